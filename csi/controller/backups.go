@@ -2,67 +2,71 @@ package controller
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"time"
+	"strings"
 
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/succession"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/client/remote"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// BackupService is the controller's interface to the servers' backup targets. Its errors are like
-// those of a VolumeService. A call may outlast the CSI request that began it, so it must also return
-// when the service's connection is closed.
-type BackupService interface {
-	// OfVolume returns the backups that may be of a volume. ErrNotFound means that the target is
+// targets are the servers' backup targets. A call may outlast the CSI request that began it, and
+// ends at the latest when the connection to the metadata service is closed.
+type targets interface {
+	// ofVolume returns the backups that may be of a volume. ErrNotFound means that the target is
 	// defined, and shows no repository.
-	OfVolume(ctx context.Context, target string, id block.VolumeID) ([]BackupRecord, error)
-	// OfClaim returns a claim's backups, those of volumes that have lost it, and all unreadable ones
-	// that may be its own. Unless repository is empty, it fails if the target holds another one,
-	// and names that.
-	OfClaim(ctx context.Context, target, repository string, claim Claim) ([]BackupRecord, error)
-	// BackUp backs up a snapshot. Repeating the call resumes the backup, or finds it finished.
-	BackUp(ctx context.Context, target string, snapshot block.VolumeID) error
-	// Delete deletes a backup that this cluster made for a VolumeSnapshot, and refuses any other.
-	Delete(ctx context.Context, b Backup) error
-	// Origin returns the backup that a volume is restored from, or zero. It contacts no target.
-	Origin(ctx context.Context, id block.VolumeID) (Backup, error)
+	ofVolume(ctx context.Context, target, volumeID string) ([]backup.Backup, error)
+	// search returns the backups from which backup.History selects those of a claim. Unless
+	// repository is empty, it fails if the target holds another repository, and names that one.
+	search(ctx context.Context, target, repository, claim string) ([]backup.Backup, error)
+	// backUp backs up a snapshot. Repeating the call resumes the backup, or finds it finished.
+	backUp(ctx context.Context, target, snapshotID string) error
+	// delete deletes a backup that this cluster made for a VolumeSnapshot, and refuses any other.
+	delete(ctx context.Context, target, backupID string) error
 }
 
-// BackupRecord describes a backup. At most one of Finished, Incomplete and Unreadable is set; none
-// is while the backup runs, or after it was abandoned.
-type BackupRecord struct {
-	ID         string
-	Finished   bool
-	Incomplete bool // it lacks lost blocks
-	Unreadable bool // only ID, Problem and Unrelated are known
-	Problem    string
-	Unrelated  bool // other records show that it is of another claim's volume
-	// Grouped means that it is of a group snapshot, and PartialGroup that a member of that group has no
-	// finished backup. Only OfClaim sets them.
-	Grouped, PartialGroup bool
-	GroupOmits            bool // the group is partial because it left out an unavailable volume
+// remoteTargets reaches the targets through jobs that the servers run.
+type remoteTargets struct{ api metapb.MetadataClient }
 
-	Cluster      string
-	Snapshot     block.VolumeID
-	SnapshotName string
-	TakenAt      time.Time
-	Size         int64 // as Volume.Size
-	BlockSize    uint32
-	Encrypted    bool
-
-	// Volume is the id of the backup's volume, and Origin says how that began. Backups without an id
-	// count as those of one volume.
-	Volume string
-	Origin succession.Origin
-	Place  succession.Place // orders it among the claim's backups
-}
-
-// needBackups refuses a feature if the controller has no BackupService.
-func (c *Controller) needBackups(feature string) error {
-	if c.Backups == nil {
-		return fmt.Errorf("%w: %s is not supported by this volume service", block.ErrInvalid, feature)
+func (r remoteTargets) ofVolume(ctx context.Context, target, volumeID string) ([]backup.Backup, error) {
+	t := remote.Target{API: r.api, Name: target}
+	list, err := t.Find(ctx, remote.VolumeIDPrefix+volumeID)
+	if errors.Is(err, block.ErrNotFound) {
+		if _, err := t.Locate(ctx); err != nil {
+			return nil, fmt.Errorf("%w: %v", block.ErrPrecondition, err)
+		}
 	}
-	return nil
+	return list, err
+}
+
+func (r remoteTargets) search(ctx context.Context, target, repository, claim string) ([]backup.Backup, error) {
+	return remote.Target{API: r.api, Name: target, Repository: repository}.Search(ctx, claim)
+}
+
+func (r remoteTargets) backUp(ctx context.Context, target, snapshotID string) error {
+	_, err := remote.Target{API: r.api, Name: target}.BackUp(ctx, &metapb.BackupJob_Create{VolumeId: snapshotID}, nil)
+	return err
+}
+
+func (r remoteTargets) delete(ctx context.Context, target, backupID string) error {
+	_, err := remote.Target{API: r.api, Name: target}.Delete(ctx, remote.CSIBackupPrefix+backupID, nil)
+	return err
+}
+
+func isFinished(b backup.Backup) bool { return b.State == backup.Finished }
+
+// snapshotOf returns the id of a backup's snapshot, without the cache epoch.
+func snapshotOf(b backup.Backup) string {
+	id, _, _ := strings.Cut(b.SnapshotID, "@")
+	return id
+}
+
+// restoredSize returns the usable size of a backup's volume.
+func restoredSize(b backup.Backup) int64 {
+	return (&metapb.Policy{Encrypted: b.Encrypted}).UsableSize(b.Size)
 }
 
 // targetError reports that a target's backups are unknown. It hides the cause's sentinel, so that no
@@ -71,6 +75,12 @@ func targetError(target string, cause error) error {
 	return fmt.Errorf("%w: the backups of target %q cannot be listed: %v", block.ErrPrecondition, target, cause)
 }
 
-func (r BackupRecord) unreadableError(target string) error {
-	return fmt.Errorf("%w: %v", block.ErrPrecondition, r.inHistory().UnreadableError(target))
+// firstUnreadable returns an error if any backup is unreadable, because it may be the one sought.
+func firstUnreadable(target string, list []backup.Backup) error {
+	for _, b := range list {
+		if b.State == backup.Unreadable {
+			return fmt.Errorf("%w: %v", block.ErrPrecondition, succession.Backup{ID: b.ID, Problem: b.Problem}.UnreadableError(target))
+		}
+	}
+	return nil
 }

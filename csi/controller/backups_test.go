@@ -11,15 +11,17 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// slowTarget is a BackupService whose backups and listings of claims wait for their outcome.
+// slowTarget is a target whose backups and listings of claims wait for their outcome.
 type slowTarget struct {
-	BackupService
+	targets
 	outcome chan error
-	records []BackupRecord
+	records []backup.Backup
 }
 
 func (s slowTarget) wait(ctx context.Context) error {
@@ -31,22 +33,24 @@ func (s slowTarget) wait(ctx context.Context) error {
 	}
 }
 
-func (s slowTarget) BackUp(ctx context.Context, _ string, _ block.VolumeID) error { return s.wait(ctx) }
+func (s slowTarget) backUp(ctx context.Context, _, _ string) error { return s.wait(ctx) }
 
-func (s slowTarget) OfClaim(ctx context.Context, _, _ string, _ Claim) ([]BackupRecord, error) {
+func (s slowTarget) search(ctx context.Context, _, _, _ string) ([]backup.Backup, error) {
 	return s.records, s.wait(ctx)
 }
 
-func (s slowTarget) OfVolume(context.Context, string, block.VolumeID) ([]BackupRecord, error) {
+func (s slowTarget) ofVolume(context.Context, string, string) ([]backup.Backup, error) {
 	return s.records, nil
 }
 
 func TestListingOutlastsItsCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		service := &restoringCluster{cluster: newCluster()}
-		target := slowTarget{outcome: make(chan error), records: []BackupRecord{{ID: "b7", Finished: true, Size: 20 << 30, BlockSize: 512}}}
+		target := slowTarget{outcome: make(chan error), records: []backup.Backup{{
+			ID: "b7", State: backup.Finished, Snapshot: backup.Snapshot{Size: 20 << 30, BlockSize: 512, ClaimNamespace: "shop", ClaimName: "data"},
+		}}}
 		c, in := New(service), restoreRequest(map[string]string{"restore-backup": "latest"})
-		c.Backups = target
+		c.targets = target
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		if _, err := c.CreateVolume(ctx, in); !errors.Is(err, driver.ErrPending) || len(service.volumes) > 0 {
@@ -54,8 +58,8 @@ func TestListingOutlastsItsCall(t *testing.T) {
 		}
 		target.outcome <- nil
 		size := testkit.Must(c.CreateVolume(t.Context(), in)).GetVolume().GetCapacityBytes()
-		v := testkit.Must(service.VolumeByName(t.Context(), "v"))
-		if service.asked.ID != "b7" || size != 20<<30 || v.Policy.BlockSize != 512 {
+		v := service.named("v")
+		if service.asked.Backup != "b7" || size != 20<<30 || v.Policy.BlockSize != 512 {
 			t.Errorf("restored %v into %+v", service.asked, v)
 		}
 	})
@@ -69,7 +73,7 @@ func backupRequest(t *testing.T, c *Controller) *csispec.CreateSnapshotRequest {
 func TestBackupIsReadyOnlyWhenFinished(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, target := New(newCluster()), slowTarget{outcome: make(chan error, 1)}
-		c.Backups = target
+		c.targets = target
 		in, handles := backupRequest(t, c), map[string]bool{}
 		expect := func(ready bool, want error) {
 			t.Helper()
@@ -99,14 +103,13 @@ func TestDeletionEndsARunningBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		service := newCluster()
 		c := New(service)
-		c.Backups = slowTarget{}
+		c.targets = slowTarget{}
 		id := testkit.Must(c.CreateSnapshot(t.Context(), backupRequest(t, c))).GetSnapshot().GetSnapshotId()
 		listed := testkit.Must(c.ListSnapshots(t.Context(), &csispec.ListSnapshotsRequest{SnapshotId: id})).GetEntries()
 		if len(listed) != 1 || listed[0].GetSnapshot().GetReadyToUse() {
 			t.Errorf("listed %v", listed)
 		}
-		local := testkit.Must(service.VolumeByName(t.Context(), localName("vault", "s")))
-		service.readers[local.ID] = map[string]Terms{jobConsumerPrefix + "killed": {ReadOnly: true}}
+		service.attachments = []*metapb.Attachment{{VolumeId: service.named(localName("vault", "s")).Id, Node: jobConsumerPrefix + "killed"}}
 		if _, err := c.DeleteSnapshot(t.Context(), &csispec.DeleteSnapshotRequest{SnapshotId: id}); err != nil || len(service.volumes) != 1 {
 			t.Errorf("got %v and %d volumes", err, len(service.volumes))
 		}
@@ -115,8 +118,8 @@ func TestDeletionEndsARunningBackup(t *testing.T) {
 
 func TestUnreadableBackupIsNotTakenForDeleted(t *testing.T) {
 	c := New(newCluster())
-	c.Backups = slowTarget{records: recordsOf("x0?")}
-	id := handle{"vault", block.VolumeID{UUID: block.NewUUID()}, block.VolumeID{UUID: block.NewUUID()}}.String()
+	c.targets = slowTarget{records: []backup.Backup{{ID: "x0", State: backup.Unreadable}}}
+	id := handle{"vault", block.NewUUID().String(), block.NewUUID().String()}.String()
 	_, deleteErr := c.DeleteSnapshot(t.Context(), &csispec.DeleteSnapshotRequest{SnapshotId: id})
 	_, listErr := c.ListSnapshots(t.Context(), &csispec.ListSnapshotsRequest{SnapshotId: id})
 	if !errors.Is(deleteErr, block.ErrPrecondition) || !errors.Is(listErr, block.ErrPrecondition) {
@@ -125,11 +128,9 @@ func TestUnreadableBackupIsNotTakenForDeleted(t *testing.T) {
 }
 
 func TestSnapshotTargetFitsAHandle(t *testing.T) {
-	c := New(newCluster())
-	c.Backups = slowTarget{}
-	tooLong := strings.Repeat("a", 129-len(handle{}.String()))
+	tooLong := strings.Repeat("a", 129-len(handle{"", numberedVolume(1), numberedVolume(2)}.String()))
 	for value, valid := range map[string]bool{" Vault": true, tooLong: false, "": false, "a:b": false} {
-		if _, err := c.snapshotTarget(map[string]string{"backup-target": value}); valid == errors.Is(err, block.ErrInvalid) {
+		if _, err := snapshotTarget(map[string]string{"backup-target": value}); valid == errors.Is(err, block.ErrInvalid) {
 			t.Errorf("%q: got %v", value, err)
 		}
 	}

@@ -42,7 +42,7 @@ func (c *Controller) supported(capability *csispec.VolumeCapability) (mode, erro
 	case err != nil, !m.nfs:
 	case m.sole:
 		err = fmt.Errorf("%w: access mode %s needs a raw block volume (volumeMode: Block)", block.ErrInvalid, wanted)
-	case c.Sharer == nil:
+	case !c.NFS:
 		err = fmt.Errorf("%w: access mode %s needs a raw block volume (ReadWriteMany with volumeMode: Block), because shared file systems are off: "+
 			"set the chart value nfs.enabled, or start the driver with --nfs", block.ErrInvalid, wanted)
 	}

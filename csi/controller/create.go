@@ -1,136 +1,207 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
+
+// order is a validated request for a volume.
+type order struct {
+	// Its Size is the usable one, and its Claim may lack either name. See request.
+	*metapb.CreateVolumeRequest
+	sizes     span
+	sourceID  string    // the volume or snapshot to clone; it excludes Load
+	populator string    // as in metapb.ClaimState
+	byName    selection // finds the real backup if that of Load is latest
+
+	volumeContext map[string]string
+	contentSource *csispec.VolumeContentSource
+}
 
 // CreateVolume implements the Controller service. It is idempotent by name.
 func (c *Controller) CreateVolume(ctx context.Context, in *csispec.CreateVolumeRequest) (*csispec.CreateVolumeResponse, error) {
-	wish, sizes, p, err := c.wishOf(in)
+	o, err := c.orderOf(ctx, in)
 	if err != nil {
 		return nil, err
 	}
-	wish, byName, err := c.withOrigin(ctx, in, wish, sizes)
-	if err != nil {
-		return nil, err
-	}
-	v, err := c.waiting(ctx, wish, sizes)
+	v, err := c.rebind(ctx, o)
 	if errors.Is(err, block.ErrNotFound) {
-		v, err = c.provision(ctx, in, wish, sizes, byName)
+		v, err = c.provision(ctx, o)
 	}
 	if err != nil {
 		return nil, err
 	}
-	out := describe(v)
-	out.VolumeContext, out.ContentSource = p.context(), in.GetVolumeContentSource()
-	return &csispec.CreateVolumeResponse{Volume: out}, nil
+	return &csispec.CreateVolumeResponse{Volume: o.describe(v)}, nil
 }
 
-// withOrigin adds the content that a request names: the claim's data source, or else the backup of
-// its class. If that is latest, the selection finds the real one.
-func (c *Controller) withOrigin(ctx context.Context, in *csispec.CreateVolumeRequest, w Wish, sizes span) (_ Wish, byName selection, err error) {
-	source := in.GetVolumeContentSource()
-	if w.Restore, byName, err = backupOf(in.GetParameters(), w.Claim); err != nil {
-		return w, byName, err
+// RebindPopulated is CreateVolume for a claim whose data source is a volume populator. It never
+// creates a volume, and returns ErrNotFound if none waits for the claim.
+func (c *Controller) RebindPopulated(ctx context.Context, in *csispec.CreateVolumeRequest, populator string) (*csispec.Volume, error) {
+	o, err := c.orderOf(ctx, in)
+	if err != nil {
+		return nil, err
 	}
-	if source != nil && w.Restore.ID == latest { // Velero and VolSync reuse the class of the original claim
-		w.Restore = Backup{}
+	o.populator = populator
+	v, err := c.rebind(ctx, o)
+	if err != nil {
+		return nil, err
 	}
-	switch {
-	case w.Restore != (Backup{}):
-		err = c.mayRestore(w, source != nil)
+	return o.describe(v), nil
+}
+
+func (o *order) describe(v *metapb.Volume) *csispec.Volume {
+	out := describe(v)
+	out.VolumeContext, out.ContentSource = o.volumeContext, o.contentSource
+	return out
+}
+
+// orderOf returns the order of a request. Its content is the claim's data source, or else the backup
+// that its class names.
+func (c *Controller) orderOf(ctx context.Context, in *csispec.CreateVolumeRequest) (*order, error) {
+	o, err := c.parseOrder(in)
+	if err != nil {
+		return nil, err
+	}
+	if o.Load, o.byName, err = backupOf(in.GetParameters(), o.Claim); err != nil {
+		return nil, err
+	}
+	switch source := o.contentSource; {
+	case source == nil:
+	case o.Load != nil && o.Load.Backup != latest: // latest yields: Velero and VolSync reuse the original claim's class
+		err = fmt.Errorf("%w: the StorageClass restores %s, so the claim cannot also have a data source: use another class", block.ErrInvalid, describeLoad(o.Load))
 	case isHandle(source.GetSnapshot().GetSnapshotId()):
-		w, err = c.byHandle(ctx, w, sizes, source.GetSnapshot().GetSnapshotId())
-	case source != nil:
-		w.Source, err = sourceID(source)
+		err = c.chooseByHandle(ctx, o, source.GetSnapshot().GetSnapshotId())
+	default:
+		o.Load = nil
+		o.sourceID, err = sourceID(source)
 	}
-	return w, byName, err
+	return o, err
+}
+
+// parseOrder validates all but the content of a request, without calling the metadata service.
+func (c *Controller) parseOrder(in *csispec.CreateVolumeRequest) (*order, error) {
+	if in.GetName() == "" {
+		return nil, fmt.Errorf("%w: the request names no volume: name is empty", block.ErrInvalid)
+	}
+	// The parameters come first: a wrong fsType is also in the capabilities, and would hide the rest.
+	p, err := parse(in.GetParameters(), in.GetMutableParameters())
+	if err != nil {
+		return nil, err
+	}
+	capabilities := in.GetVolumeCapabilities()
+	if err := cmp.Or(c.allSupported(capabilities), p.agree(capabilities), checkMountOptions(capabilities, p.fsType)); err != nil {
+		return nil, err
+	}
+	o := &order{
+		CreateVolumeRequest: &metapb.CreateVolumeRequest{Name: in.GetName(), Policy: p.policy},
+		volumeContext:       p.context(), contentSource: in.GetVolumeContentSource(),
+	}
+	o.Claim = &metapb.Claim{Namespace: in.GetParameters()[claimNamespaceKey], Name: in.GetParameters()[claimNameKey]}
+	o.Policy.FsType = p.formats(capabilities)
+	if o.sizes, err = spanOf(in.GetCapacityRange()); err != nil {
+		return nil, err
+	}
+	if o.Size, err = o.sizes.pick(minimum(capabilities, p.fsType)); err != nil {
+		return nil, err
+	}
+	o.Racks, err = racksOf(in.GetAccessibilityRequirements(), p.policy.GetAccess())
+	return o, err
+}
+
+// rebind gives the order's name to the volume that an operator has undeleted for the claim or
+// assigned to it. It returns ErrNotFound if there is none. The metadata service refuses a volume that
+// came from another source.
+func (c *Controller) rebind(ctx context.Context, o *order) (*metapb.Volume, error) {
+	if o.Claim.Name == "" {
+		return nil, block.ErrNotFound
+	}
+	in := &metapb.RebindVolumeRequest{Claim: o.Claim, Name: o.Name, Encrypted: o.Policy.Encrypted, FsType: o.Policy.FsType, Racks: o.Racks}
+	switch backupID := o.Load.GetBackup(); {
+	case o.populator != "":
+		in.Source = &metapb.RebindVolumeRequest_Populator{Populator: o.populator}
+	case backupID != "" && backupID != latest: // latest asks for the current data, which the operator has chosen
+		in.Source = &metapb.RebindVolumeRequest_Backup{Backup: backupID}
+	case o.sourceID != "":
+		in.Source = &metapb.RebindVolumeRequest_SourceId{SourceId: o.sourceID}
+	}
+	switch v, err := c.api.RebindVolume(ctx, in); {
+	case err != nil || o.sizes.has(sizeOf(v)):
+		return v, err
+	case sizeOf(v) < o.Size:
+		return c.resize(ctx, v, o.Size)
+	default:
+		return nil, outOfRange("volume %q, which waited for the claim, has %s, and that exceeds the requested limit", v.GetName(), block.FormatSize(sizeOf(v)))
+	}
 }
 
 // provision returns a new volume with the requested content.
-func (c *Controller) provision(ctx context.Context, in *csispec.CreateVolumeRequest, wish Wish, sizes span, byName selection) (v Volume, err error) {
-	switch source := in.GetVolumeContentSource(); {
-	case wish.Restore.ID == latest:
-		wish, err = c.byClaim(ctx, wish, sizes, byName)
-	case source != nil && wish.Restore == (Backup{}):
-		wish, err = c.copied(ctx, wish, sizes, source)
+func (c *Controller) provision(ctx context.Context, o *order) (v *metapb.Volume, err error) {
+	switch {
+	case o.Load.GetBackup() == latest:
+		err = c.chooseByClaim(ctx, o)
+	case o.sourceID != "":
+		err = c.checkSource(ctx, o)
 	}
 	if err != nil {
-		return v, err
+		return nil, err
 	}
-	if v, err = c.create(ctx, wish, sizes); err != nil {
-		return v, err
+	v, err = c.create(ctx, o)
+	if errors.Is(err, block.ErrExists) {
+		// After a resize, or a request with another range, the volume may have another size within
+		// this range. With that size, the metadata service compares the other settings.
+		if is, lookErr := c.named(ctx, o.Name); lookErr == nil && sizeOf(is) != o.Size && o.sizes.has(sizeOf(is)) {
+			o.Size = sizeOf(is)
+			v, err = c.create(ctx, o)
+		}
 	}
-	if v.Policy.Encrypted != wish.Policy.Encrypted { // the service reads false as "inherit" in a repeated clone
-		return v, fmt.Errorf("%w: volume %q exists with encrypted %t", block.ErrExists, v.Name, v.Policy.Encrypted)
+	if err != nil {
+		return nil, err
 	}
-	return v, c.restored(ctx, v, wish.Restore)
+	// In a repeated clone, the metadata service reads false as "inherit".
+	if encrypted := v.GetPolicy().GetEncrypted(); encrypted != o.Policy.Encrypted {
+		return nil, fmt.Errorf("%w: volume %q exists with encrypted %t", block.ErrExists, v.GetName(), encrypted)
+	}
+	return v, c.restored(ctx, v, o.Load)
 }
 
-// wishOf parses and validates a request without calling the metadata service.
-func (c *Controller) wishOf(in *csispec.CreateVolumeRequest) (w Wish, s span, p parameters, err error) {
-	if in.GetName() == "" {
-		return w, s, p, fmt.Errorf("%w: the request names no volume: name is empty", block.ErrInvalid)
+// create is idempotent by name. It returns a clone once that is ready, and a restore at once. A clone
+// converges to the policy and the rack that a new volume would get.
+func (c *Controller) create(ctx context.Context, o *order) (*metapb.Volume, error) {
+	in, err := o.request()
+	if err != nil {
+		return nil, err
 	}
-	// The parameters come first: a wrong fsType is also in the capabilities, and would hide the rest.
-	if p, err = parse(in.GetParameters(), in.GetMutableParameters()); err != nil {
-		return w, s, p, err
+	if o.sourceID == "" {
+		return c.api.CreateVolume(ctx, in)
 	}
-	if err := c.allSupported(in.GetVolumeCapabilities()); err != nil {
-		return w, s, p, err
-	}
-	if err := p.agree(in.GetVolumeCapabilities()); err != nil {
-		return w, s, p, err
-	}
-	if err := checkMountOptions(in.GetVolumeCapabilities(), p.fsType); err != nil {
-		return w, s, p, err
-	}
-	if s, err = spanOf(in.GetCapacityRange()); err != nil {
-		return w, s, p, err
-	}
-	w = Wish{Name: in.GetName(), Policy: p.policy}
-	w.Claim = Claim{Namespace: in.GetParameters()[claimNamespaceKey], Name: in.GetParameters()[claimNameKey]}
-	w.Policy.FSType = p.formats(in.GetVolumeCapabilities())
-	if w.Size, err = s.pick(minimum(in.GetVolumeCapabilities(), p.fsType)); err != nil {
-		return w, s, p, err
-	}
-	w.Racks, err = racksOf(in.GetAccessibilityRequirements(), p.policy.Access)
-	return w, s, p, err
+	return c.api.CutVolume(ctx, &metapb.CutVolumeRequest{Source: byID(o.sourceID), Volume: in, AsNew: true})
 }
 
-// create creates the volume. An existing volume may have another size within the requested range,
-// after a resize or a request with another range. In that case create retries with the existing
-// size, so that the service compares the other settings.
-func (c *Controller) create(ctx context.Context, w Wish, s span) (Volume, error) {
-	v, err := c.volumes.CreateVolume(ctx, w)
-	if !errors.Is(err, block.ErrExists) {
-		return v, err
+// request returns the order as the metadata API takes it.
+func (o *order) request() (in *metapb.CreateVolumeRequest, err error) {
+	in = proto.CloneOf(o.CreateVolumeRequest)
+	if in.Claim.Namespace == "" || in.Claim.Name == "" {
+		in.Claim = nil
 	}
-	is, lookErr := c.volumes.VolumeByName(ctx, w.Name)
-	if lookErr != nil || is.Size == w.Size || !s.has(is.Size) {
-		return v, err
-	}
-	w.Size = is.Size
-	return c.volumes.CreateVolume(ctx, w)
+	in.Size, err = o.Policy.StoredSize(o.Size)
+	return in, err
 }
 
 // DeleteVolume implements the Controller service. It succeeds if the volume does not exist.
 func (c *Controller) DeleteVolume(ctx context.Context, in *csispec.DeleteVolumeRequest) (*csispec.DeleteVolumeResponse, error) {
-	v, err := c.find(ctx, volume, in.GetVolumeId())
-	if err == nil {
-		err = c.volumes.DeleteVolume(ctx, v.ID)
-	}
-	if err != nil && !errors.Is(err, block.ErrNotFound) {
+	if err := c.deleteIfFound(ctx, volume, in.GetVolumeId()); err != nil {
 		return nil, err
 	}
 	// Also if the volume was gone: the call that deleted it may have been interrupted.
-	if id, err := parseID(volume, in.GetVolumeId()); err == nil && c.Backups != nil {
+	if id, err := parseID(volume, in.GetVolumeId()); err == nil {
 		c.pruneDeleted(ctx, id)
 	}
 	return &csispec.DeleteVolumeResponse{}, nil
@@ -156,13 +227,13 @@ func (c *Controller) ControllerExpandVolume(ctx context.Context, in *csispec.Con
 	if err != nil {
 		return nil, err
 	}
-	size := max(v.Size, roundUp(sizes.required))
+	size := max(sizeOf(v), roundUp(sizes.required))
 	if !sizes.has(size) {
-		return nil, outOfRange("volume %q has %s and would have %s, which exceeds the requested limit of %s; volumes do not shrink", v.Name, block.FormatSize(v.Size), block.FormatSize(size), block.FormatSize(sizes.limit))
+		return nil, outOfRange("volume %q has %s and would have %s, which exceeds the requested limit of %s; volumes do not shrink", v.GetName(), block.FormatSize(sizeOf(v)), block.FormatSize(size), block.FormatSize(sizes.limit))
 	}
 	// Resize even if the size is unchanged: the primary may not have confirmed it yet.
-	if v, err = c.volumes.ResizeVolume(ctx, v.ID, size); err != nil {
+	if v, err = c.resize(ctx, v, size); err != nil {
 		return nil, err
 	}
-	return &csispec.ControllerExpandVolumeResponse{CapacityBytes: v.Size, NodeExpansionRequired: true}, nil
+	return &csispec.ControllerExpandVolumeResponse{CapacityBytes: sizeOf(v), NodeExpansionRequired: true}, nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 const gib = int64(1) << 30
@@ -207,7 +208,7 @@ func TestB064Topology(t *testing.T) {
 		{"nodes with other keys", []string{"-", "r2"}, []string{"-", "r2"}, []string{"r2"}},
 		{"only other keys", []string{"-", "-"}, nil, nil},
 	} {
-		got, err := racksOf(topology(c.requisite, c.preferred), AccessCell)
+		got, err := racksOf(topology(c.requisite, c.preferred), metapb.Policy_CLUSTER)
 		if err != nil || !slices.Equal(got, c.want) {
 			t.Errorf("%s: %v, %v", c.name, got, err)
 		}

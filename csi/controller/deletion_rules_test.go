@@ -6,36 +6,48 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
+
+	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // deletionCase is a cluster and the target "vault". It records deletions, and fails one kind of call.
 // Its volume has the local snapshots old and new, each with a finished backup of the same name.
 type deletionCase struct {
-	*cluster
-	BackupService
-	snapshots []Volume
-	records   []BackupRecord
-	fails     string
-	with      error
-	deleted   []string
+	metapb.MetadataClient
+	targets
+	snapshots   []*metapb.Volume
+	attachments []*metapb.Attachment
+	records     []backup.Backup
+	fails       string
+	with        error
+	deleted     []string
 }
 
-func numberedVolume(n byte) block.VolumeID { return block.VolumeID{UUID: block.UUID{n}} }
+func numberedVolume(n byte) string { return block.UUID{n}.String() }
 
 func newDeletionCase() (*deletionCase, *Controller) {
-	d := &deletionCase{cluster: newCluster()}
+	d := &deletionCase{}
 	for i, name := range []string{"old", "new"} {
-		s := Volume{ID: numberedVolume(byte(i + 2)), Name: localName("vault", name), Snapshot: true}
-		s.Source.Volume, s.Source.TakenAt = numberedVolume(1), time.Unix(int64(i), 0)
-		d.snapshots, d.records = append(d.snapshots, s), append(d.records, BackupRecord{ID: name, Snapshot: s.ID, Finished: true})
+		s := &metapb.Volume{Id: numberedVolume(byte(i + 2)), Name: localName("vault", name), Snapshot: true}
+		s.Source = &metapb.Source{VolumeId: numberedVolume(1), TakenAt: int64(i)}
+		d.snapshots = append(d.snapshots, s)
+		d.records = append(d.records, backup.Backup{ID: name, State: backup.Finished, Snapshot: backup.Snapshot{SnapshotID: s.Id + "@1"}})
 	}
 	c := New(d)
-	c.Backups = d
+	c.targets = d
 	return d, c
+}
+
+// attachOld attaches the older snapshot.
+func (d *deletionCase) attachOld(nodes ...string) {
+	for _, node := range nodes {
+		d.attachments = append(d.attachments, &metapb.Attachment{VolumeId: d.snapshots[0].Id, Node: node})
+	}
 }
 
 func failingCall(call string, err error) func(*deletionCase) {
@@ -50,43 +62,40 @@ func (d *deletionCase) answer(call string, deletes ...string) error {
 	return nil
 }
 
-func (d *deletionCase) VolumeByID(context.Context, block.VolumeID) (Volume, error) {
-	return d.snapshots[0], d.answer("VolumeByID")
+func (d *deletionCase) GetVolume(context.Context, *metapb.GetVolumeRequest, ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
+	return &metapb.GetVolumeResponse{Volume: d.snapshots[0], Attachments: d.attachments}, d.answer("GetVolume")
 }
 
-func (d *deletionCase) ListVolumes(context.Context, Query) (Page, error) {
-	if err := d.answer("ListVolumes"); err != nil {
-		return Page{}, err
-	}
-	return Page{Volumes: d.snapshots}, nil
+func (d *deletionCase) ListVolumes(context.Context, *metapb.ListVolumesRequest, ...grpc.CallOption) (*metapb.ListVolumesResponse, error) {
+	return &metapb.ListVolumesResponse{Volumes: d.snapshots, Attachments: d.attachments}, d.answer("ListVolumes")
 }
 
-func (d *deletionCase) Detach(context.Context, block.VolumeID, string) error {
-	return d.answer("Detach", "attachment")
+func (d *deletionCase) Detach(context.Context, *metapb.DetachRequest, ...grpc.CallOption) (*metapb.DetachResponse, error) {
+	return nil, d.answer("Detach", "attachment")
 }
 
-func (d *deletionCase) DeleteVolume(_ context.Context, id block.VolumeID) error {
-	return d.answer("DeleteVolume", []string{"old", "new"}[id.UUID[0]-2])
+func (d *deletionCase) DeleteVolume(_ context.Context, in *metapb.DeleteVolumeRequest, _ ...grpc.CallOption) (*metapb.DeleteVolumeResponse, error) {
+	return nil, d.answer("DeleteVolume", map[string]string{numberedVolume(2): "old", numberedVolume(3): "new"}[in.Volume.Id])
 }
 
-func (d *deletionCase) OfVolume(context.Context, string, block.VolumeID) ([]BackupRecord, error) {
+func (d *deletionCase) ofVolume(context.Context, string, string) ([]backup.Backup, error) {
 	return d.records, d.answer("OfVolume")
 }
 
-func (d *deletionCase) Delete(_ context.Context, b Backup) error {
-	return d.answer("Delete", "backup "+b.ID)
+func (d *deletionCase) delete(_ context.Context, _, id string) error {
+	return d.answer("Delete", "backup "+id)
 }
 
 func TestPruneRules(t *testing.T) {
-	gone := failingCall("VolumeByID", block.ErrNotFound)
-	job := func(d *deletionCase) { d.snapshots[0].Nodes = []string{jobConsumerPrefix + "1", "worker"} }
+	gone := failingCall("GetVolume", block.ErrNotFound)
+	job := func(d *deletionCase) { d.attachOld(jobConsumerPrefix+"1", "worker") }
 	for name, row := range map[string]struct {
 		change  func(*deletionCase)
 		deleted string
 	}{
 		"the volume exists":        {func(*deletionCase) {}, "old"},
 		"the volume is deleted":    {gone, "new, old"},
-		"a backup is unfinished":   {func(d *deletionCase) { d.records[1].Finished = false }, ""},
+		"a backup is unfinished":   {func(d *deletionCase) { d.records[1].State = backup.Unfinished }, ""},
 		"a snapshot has no backup": {func(d *deletionCase) { d.records = d.records[1:] }, ""},
 		"another target":           {func(d *deletionCase) { d.snapshots[0].Name = localName("other", "old") }, ""},
 		"a user's snapshots": {func(d *deletionCase) {
@@ -95,7 +104,7 @@ func TestPruneRules(t *testing.T) {
 		}, ""},
 		"a job was killed":  {job, "attachment, old"},
 		"Detach fails":      {func(d *deletionCase) { job(d); failingCall("Detach", block.ErrIO)(d) }, ""},
-		"VolumeByID fails":  {failingCall("VolumeByID", block.ErrIO), "old"},
+		"GetVolume fails":   {failingCall("GetVolume", block.ErrIO), "old"},
 		"ListVolumes fails": {failingCall("ListVolumes", block.ErrIO), ""},
 		"OfVolume fails":    {failingCall("OfVolume", block.ErrIO), ""},
 	} {
@@ -108,22 +117,23 @@ func TestPruneRules(t *testing.T) {
 }
 
 func TestDeleteBackupRules(t *testing.T) {
-	h := handle{target: "vault", volume: numberedVolume(1), snapshot: numberedVolume(2)}
+	h := handle{target: "vault", volumeID: numberedVolume(1), snapshotID: numberedVolume(2)}
 	for name, row := range map[string]struct {
 		change  func(*deletionCase)
 		deleted string
 		fails   bool
 	}{
 		"no exception":                 {func(*deletionCase) {}, "old, backup old", false},
-		"the snapshot is pruned":       {failingCall("VolumeByID", block.ErrNotFound), "backup old", false},
+		"the snapshot is pruned":       {failingCall("GetVolume", block.ErrNotFound), "backup old", false},
 		"the snapshot is a user's":     {func(d *deletionCase) { d.snapshots[0].Name = "mine" }, "backup old", false},
-		"it is of another volume":      {func(d *deletionCase) { d.snapshots[0].Source.Volume = numberedVolume(9) }, "backup old", false},
-		"another backup is unreadable": {func(d *deletionCase) { d.records[1] = BackupRecord{Unreadable: true} }, "old, backup old", false},
-		"its backup is unreadable":     {func(d *deletionCase) { d.records[0] = BackupRecord{Unreadable: true} }, "old", true},
+		"it is of another volume":      {func(d *deletionCase) { d.snapshots[0].Source.VolumeId = numberedVolume(9) }, "backup old", false},
+		"another backup is unreadable": {func(d *deletionCase) { d.records[1] = backup.Backup{State: backup.Unreadable} }, "old, backup old", false},
+		"its backup is unreadable":     {func(d *deletionCase) { d.records[0] = backup.Backup{State: backup.Unreadable} }, "old", true},
 		"a job cannot be detached": {func(d *deletionCase) {
-			d.snapshots[0].Nodes, d.fails, d.with = []string{jobConsumerPrefix}, "Detach", block.ErrIO
+			d.attachOld(jobConsumerPrefix)
+			d.fails, d.with = "Detach", block.ErrIO
 		}, "", true},
-		"VolumeByID fails":        {func(d *deletionCase) { d.snapshots[0], d.fails, d.with = Volume{}, "VolumeByID", block.ErrIO }, "", true},
+		"GetVolume fails":         {func(d *deletionCase) { d.snapshots[0], d.fails, d.with = nil, "GetVolume", block.ErrIO }, "", true},
 		"DeleteVolume fails":      {failingCall("DeleteVolume", block.ErrInUse), "", true},
 		"OfVolume fails":          {failingCall("OfVolume", block.ErrIO), "old", true},
 		"Delete fails":            {failingCall("Delete", block.ErrIO), "old", true},
@@ -140,33 +150,31 @@ func TestDeleteBackupRules(t *testing.T) {
 
 func TestDeleteBackupRulesForUnusableHandles(t *testing.T) {
 	d, c := newDeletionCase()
-	c.Backups = nil
-	for id, fails := range map[string]bool{handlePrefix + "nonsense": false, handle{"vault", numberedVolume(1), numberedVolume(2)}.String(): true} {
-		if err := c.deleteBackup(t.Context(), id); (err != nil) != fails || d.deleted != nil {
-			t.Errorf("%s: deleted %q; error %v", id, d.deleted, err)
-		}
+	if err := c.deleteBackup(t.Context(), handlePrefix+"nonsense"); err != nil || d.deleted != nil {
+		t.Errorf("deleted %q; error %v", d.deleted, err)
 	}
 }
 
 func TestFailedRestoreRules(t *testing.T) {
-	failed := Restore{Running: true, Problem: "damage", Failed: true}
+	failed := &metapb.Load{Failure: "damage", Permanent: true}
 	for name, row := range map[string]struct {
-		restore        Restore
+		load           *metapb.Load
 		fails, deleted string
 		err            error
 		says           string
 	}{
-		"finished":                 {Restore{}, "", "", nil, ""},
-		"finished after a failure": {Restore{Problem: "damage", Failed: true}, "", "", nil, ""},
-		"running":                  {Restore{Running: true, Percent: 7}, "", "", driver.ErrPending, "7% done"},
-		"waiting":                  {Restore{Running: true, Problem: "outage"}, "", "", driver.ErrPending, "waiting at 0%: outage"},
-		"failed without a problem": {Restore{Running: true, Failed: true}, "", "", driver.ErrPending, "0% done"},
+		"finished":                 {nil, "", "", nil, ""},
+		"finished after a failure": {&metapb.Load{Finished: true, Failure: "damage", Permanent: true}, "", "", nil, ""},
+		"running":                  {&metapb.Load{Offset: 7}, "", "", driver.ErrPending, "7% done"},
+		"waiting":                  {&metapb.Load{Failure: "outage"}, "", "", driver.ErrPending, "waiting at 0%: outage"},
+		"failed without a problem": {&metapb.Load{Permanent: true}, "", "", driver.ErrPending, "0% done"},
 		"failed":                   {failed, "", "old", block.ErrPrecondition, "was deleted: damage"},
+		"failed, then suspended":   {&metapb.Load{Failure: "damage", Permanent: true, Suspended: true}, "", "", driver.ErrPending, "quorum recovery"},
 		"DeleteVolume fails":       {failed, "DeleteVolume", "", driver.ErrPending, "not deleted yet"},
 	} {
 		d, c := newDeletionCase()
 		d.fails, d.with = row.fails, block.ErrIO
-		err := c.restored(t.Context(), Volume{ID: numberedVolume(2), Restore: row.restore}, Backup{})
+		err := c.restored(t.Context(), &metapb.Volume{Id: numberedVolume(2), Size: 100, Load: row.load}, nil)
 		if strings.Join(d.deleted, ", ") != row.deleted || !errors.Is(err, row.err) || !strings.Contains(fmt.Sprint(err), row.says) {
 			t.Errorf("%s: deleted %q, want %q; error %v", name, d.deleted, row.deleted, err)
 		}
@@ -174,21 +182,14 @@ func TestFailedRestoreRules(t *testing.T) {
 }
 
 // formerMembers serves the snapshots of a deletionCase. Only calls about the first one fail.
-type formerMembers struct {
-	GroupSnapshotter
-	d *deletionCase
-}
+type formerMembers struct{ *deletionCase }
 
-func (f formerMembers) VolumeByID(ctx context.Context, id block.VolumeID) (Volume, error) {
-	if second := f.d.snapshots[1]; id == second.ID {
-		f.d.fails = ""
-		return second, nil
+func (f formerMembers) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest, _ ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
+	if second := f.snapshots[1]; in.Volume.Id == second.Id {
+		f.fails = ""
+		return &metapb.GetVolumeResponse{Volume: second}, nil
 	}
-	return f.d.VolumeByID(ctx, id)
-}
-
-func (f formerMembers) DeleteVolume(ctx context.Context, id block.VolumeID) error {
-	return f.d.DeleteVolume(ctx, id)
+	return f.deletionCase.GetVolume(ctx, in)
 }
 
 func TestFormerMemberRules(t *testing.T) {
@@ -198,17 +199,17 @@ func TestFormerMemberRules(t *testing.T) {
 		err     error
 	}{
 		"both are in no group":     {func(*deletionCase) {}, "old, new", nil},
-		"one is in a group":        {func(d *deletionCase) { d.snapshots[0].Source.Group = "other" }, "new", nil},
+		"one is in a group":        {func(d *deletionCase) { d.snapshots[0].Source.Group = &metapb.SnapshotGroup{Id: "other"} }, "new", nil},
 		"one is a volume":          {func(d *deletionCase) { d.snapshots[0].Snapshot = false }, "new", nil},
-		"one is gone":              {failingCall("VolumeByID", block.ErrNotFound), "new", nil},
+		"one is gone":              {failingCall("GetVolume", block.ErrNotFound), "new", nil},
 		"one is deleted meanwhile": {failingCall("DeleteVolume", block.ErrNotFound), "new", nil},
-		"VolumeByID fails":         {failingCall("VolumeByID", block.ErrIO), "", block.ErrIO},
+		"GetVolume fails":          {failingCall("GetVolume", block.ErrIO), "", block.ErrIO},
 		"DeleteVolume fails":       {failingCall("DeleteVolume", block.ErrInUse), "", block.ErrInUse},
 	} {
 		d, _ := newDeletionCase()
 		row.change(d)
-		listed := []string{"nonsense", d.snapshots[0].ID.String(), d.snapshots[1].ID.String()}
-		err := groups{volumes: formerMembers{d: d}}.deleteFormerMembers(t.Context(), listed)
+		listed := []string{"nonsense", d.snapshots[0].Id, d.snapshots[1].Id}
+		err := New(formerMembers{d}).deleteFormerMembers(t.Context(), listed)
 		if strings.Join(d.deleted, ", ") != row.deleted || !errors.Is(err, row.err) {
 			t.Errorf("%s: deleted %q, want %q; error %v", name, d.deleted, row.deleted, err)
 		}

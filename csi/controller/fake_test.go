@@ -13,32 +13,33 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"go.uber.org/goleak"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// cluster is a VolumeService in memory: the rules of the real one, and a list of the calls it got.
+// cluster is a metadata service in memory: the rules of the real one, and a list of the calls it got.
 type cluster struct {
-	mu       sync.Mutex
-	volumes  map[block.VolumeID]*Volume
-	readers  map[block.VolumeID]map[string]Terms // by node
-	ids      map[string]block.AttachmentID       // by volume and node
-	nodes    map[string]string                   // rack by name
-	racks    []string                            // with storage
-	room     int64
-	calls    []string
-	failWith error         // of every call
-	cutting  chan struct{} // clones stay pending until it is closed
+	metapb.MetadataClient
+	mu          sync.Mutex
+	volumes     map[string]*metapb.Volume
+	attachments []*metapb.Attachment
+	conditions  []*metapb.Condition
+	nodes       map[string]string // rack by name
+	racks       []string          // with storage
+	room        int64
+	calls       []string
+	failWith    error         // of every call
+	cutting     chan struct{} // clones stay pending until it is closed
 }
 
 func newCluster() *cluster {
-	return &cluster{
-		volumes: map[block.VolumeID]*Volume{}, readers: map[block.VolumeID]map[string]Terms{}, ids: map[string]block.AttachmentID{},
-		nodes: map[string]string{"n1": "r1", "n2": "r2"}, racks: []string{"r1", "r2", "r3"}, room: 1 << 50,
-	}
+	return &cluster{volumes: map[string]*metapb.Volume{}, nodes: map[string]string{"n1": "r1", "n2": "r2"}, racks: []string{"r1", "r2", "r3"}, room: 1 << 50}
 }
 
 func (c *cluster) call(format string, args ...any) (func(), error) {
@@ -55,8 +56,55 @@ func (c *cluster) made() string {
 	return s
 }
 
-func (c *cluster) CreateVolume(ctx context.Context, w Wish) (Volume, error) {
-	v, err := c.record(w)
+func (c *cluster) lookUp(ref *metapb.VolumeRef) (*metapb.Volume, error) {
+	for _, v := range c.volumes {
+		if v.Id == ref.Id || v.Name == ref.Name {
+			return v, nil
+		}
+	}
+	return nil, fmt.Errorf("%w: there is no volume %v", block.ErrNotFound, ref)
+}
+
+func (c *cluster) named(name string) *metapb.Volume {
+	v, _ := c.lookUp(&metapb.VolumeRef{Name: name})
+	return v
+}
+
+func (c *cluster) store(v *metapb.Volume) *metapb.Volume {
+	v.Id, v.WantedSize = block.NewUUID().String(), v.Size
+	c.volumes[v.Id] = v
+	return proto.CloneOf(v)
+}
+
+func (c *cluster) CreateVolume(_ context.Context, in *metapb.CreateVolumeRequest, _ ...grpc.CallOption) (*metapb.Volume, error) {
+	done, err := c.call("create:%s:%d", in.Name, in.Size)
+	defer done()
+	if err != nil {
+		return nil, err
+	}
+	policy := in.Policy.WithDefaults(&metapb.InitCluster{DefaultReplicas: 1})
+	if v := c.named(in.Name); v != nil {
+		if v.Source != nil || v.Size != in.Size || !proto.Equal(v.Policy, policy) || v.Rack != "" && len(in.Racks) > 0 && !slices.Contains(in.Racks, v.Rack) {
+			return nil, fmt.Errorf("%w: volume %s is there with size %d, %v", block.ErrExists, in.Name, v.Size, v.Policy)
+		}
+		return proto.CloneOf(v), nil
+	}
+	v := &metapb.Volume{Name: in.Name, Size: in.Size, Policy: policy}
+	if policy.Access == metapb.Policy_SAME_RACK {
+		at := slices.IndexFunc(in.Racks, func(r string) bool { return slices.Contains(c.racks, r) })
+		if at < 0 && len(in.Racks) > 0 {
+			return nil, fmt.Errorf("%w: no rack of %v has disks", block.ErrNoSpace, in.Racks)
+		}
+		v.Rack = append(in.Racks, c.racks...)[max(at, 0)]
+	}
+	if in.Size > c.room {
+		return nil, fmt.Errorf("%w: %d bytes are left", block.ErrNoSpace, c.room)
+	}
+	return c.store(v), nil
+}
+
+func (c *cluster) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest, _ ...grpc.CallOption) (*metapb.Volume, error) {
+	v, err := c.recordClone(in)
 	if err != nil || !v.Source.Pending {
 		return v, err
 	}
@@ -64,226 +112,181 @@ func (c *cluster) CreateVolume(ctx context.Context, w Wish) (Volume, error) {
 		select {
 		case <-c.cutting:
 		case <-ctx.Done():
-			return Volume{}, fmt.Errorf("%w: the copies of %s are not whole yet", ctx.Err(), w.Name)
+			return nil, fmt.Errorf("%w: the replicas of %s are not whole yet", ctx.Err(), v.Name)
 		}
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if is := c.volumes[v.ID]; is != nil && is.Source.Pending {
-		is.Source.Pending, is.Source.TakenAt = false, time.Now()
+	if v, err = c.lookUp(byID(v.Id)); err == nil && v.Source.Pending {
+		v.Source.Pending, v.Source.TakenAt = false, time.Now().UnixNano()
 	}
-	if v, err := c.find(v.ID); err != nil {
-		return Volume{}, err
-	} else {
-		return c.view(v), nil
-	}
+	return proto.CloneOf(v), err
 }
 
-// record makes a volume, which is pending if it has a source, or finds the one that is there.
-func (c *cluster) record(w Wish) (Volume, error) {
-	done, err := c.call("create:%s:%d", w.Name, w.Size)
-	defer done()
-	if err != nil {
-		return Volume{}, err
-	}
-	if !w.Source.IsZero() {
-		return c.recordCopy(w)
-	}
-	full := Policy{Replicas: cmp.Or(w.Policy.Replicas, 1), Spread: cmp.Or(w.Policy.Spread, SpreadRack), Access: cmp.Or(w.Policy.Access, AccessCell),
-		Durability: cmp.Or(w.Policy.Durability, Flush), OnFull: cmp.Or(w.Policy.OnFull, OnFullWait), BlockSize: cmp.Or(w.Policy.BlockSize, 4096), FSType: w.Policy.FSType}
-	for _, v := range c.volumes {
-		if v.Name != w.Name {
-			continue
-		}
-		if !v.Source.Volume.IsZero() || v.Size != w.Size || v.Policy != full || v.Rack != "" && len(w.Racks) > 0 && !slices.Contains(w.Racks, v.Rack) {
-			return Volume{}, fmt.Errorf("%w: volume %s is there with size %d, %v", block.ErrExists, w.Name, v.Size, v.Policy)
-		}
-		return c.view(v), nil
-	}
-	v := &Volume{ID: block.VolumeID{UUID: block.NewUUID()}, Name: w.Name, Size: w.Size, Policy: full}
-	if full.Access == AccessRack {
-		at := slices.IndexFunc(w.Racks, func(r string) bool { return slices.Contains(c.racks, r) })
-		if at < 0 && len(w.Racks) > 0 {
-			return Volume{}, fmt.Errorf("%w: no rack of %v has disks", block.ErrNoSpace, w.Racks)
-		}
-		v.Rack = append(w.Racks, c.racks...)[max(at, 0)]
-	}
-	if w.Size > c.room {
-		return Volume{}, fmt.Errorf("%w: %d bytes are left", block.ErrNoSpace, c.room)
-	}
-	c.volumes[v.ID] = v
-	return *v, nil
-}
-
-// recordCopy is record for a request with a source, which is looked up only if no volume has the
+// recordClone makes a pending clone or snapshot. It looks the source up only if no volume has the
 // name.
-func (c *cluster) recordCopy(w Wish) (Volume, error) {
-	for _, v := range c.volumes {
-		if v.Name != w.Name {
-			continue
-		}
-		if v.Source.Volume != w.Source || v.Snapshot != w.Snapshot || !w.Snapshot && v.Size != w.Size || describeUnmet(v.Policy.Proto().Differences(w.Policy.Proto())) != "" {
-			return Volume{}, fmt.Errorf("%w: %s is there with size %d, made of %s", block.ErrExists, w.Name, v.Size, v.Source.Volume)
-		}
-		return c.view(v), nil
-	}
-	from, err := c.find(w.Source)
-	if err != nil {
-		return Volume{}, err
-	}
-	v := &Volume{
-		ID: block.VolumeID{UUID: block.NewUUID()}, Name: w.Name, Size: cmp.Or(w.Size, from.Size), Policy: from.Policy, Rack: from.Rack,
-		Snapshot: w.Snapshot, Source: Source{Volume: w.Source, Pending: true},
-	}
-	c.volumes[v.ID] = v
-	return *v, nil
-}
-
-func (c *cluster) view(v *Volume) Volume {
-	out := *v
-	out.Nodes = slices.Sorted(maps.Keys(c.readers[v.ID]))
-	return out
-}
-
-func (c *cluster) VolumeByName(_ context.Context, name string) (Volume, error) {
-	done, err := c.call("name:%s", name)
+func (c *cluster) recordClone(in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
+	wanted := in.Volume
+	done, err := c.call("create:%s:%d", wanted.Name, wanted.Size)
 	defer done()
-	for _, v := range c.volumes {
-		if v.Name == name {
-			return c.view(v), err
+	if err != nil {
+		return nil, err
+	}
+	if v := c.named(wanted.Name); v != nil {
+		if v.GetSource().GetVolumeId() != in.Source.Id || v.Snapshot != in.Snapshot || !in.Snapshot && v.Size != wanted.Size {
+			return nil, fmt.Errorf("%w: %s is there with size %d, made of %v", block.ErrExists, v.Name, v.Size, v.Source)
 		}
+		return proto.CloneOf(v), nil
 	}
-	return Volume{}, cmp.Or(err, fmt.Errorf("%w: there is no volume %q", block.ErrNotFound, name))
+	from, err := c.lookUp(in.Source)
+	if err != nil {
+		return nil, err
+	}
+	v := &metapb.Volume{
+		Name: wanted.Name, Size: cmp.Or(wanted.Size, from.Size), Policy: from.Policy, Rack: from.Rack,
+		Snapshot: in.Snapshot, Source: &metapb.Source{VolumeId: from.Id, Pending: true},
+	}
+	if in.AsNew {
+		v.Policy = &metapb.Policy{BlockSize: from.Policy.BlockSize, FsType: from.Policy.FsType}
+		proto.Merge(v.Policy, wanted.Policy)
+		v.Rack = append(wanted.Racks, c.racks...)[0]
+	}
+	return c.store(v), nil
 }
 
-func (c *cluster) find(id block.VolumeID) (*Volume, error) {
-	if v := c.volumes[id]; v != nil {
-		return v, nil
-	}
-	return nil, fmt.Errorf("%w: there is no volume %s", block.ErrNotFound, id)
+func (c *cluster) RebindVolume(context.Context, *metapb.RebindVolumeRequest, ...grpc.CallOption) (*metapb.Volume, error) {
+	done, err := c.call("rebind")
+	defer done()
+	return nil, cmp.Or(err, block.ErrNotFound)
 }
 
-func (c *cluster) VolumeByID(_ context.Context, id block.VolumeID) (Volume, error) {
+func (c *cluster) attachmentsOf(id string) []*metapb.Attachment {
+	return slices.DeleteFunc(slices.Clone(c.attachments), func(a *metapb.Attachment) bool { return a.VolumeId != id })
+}
+
+func (c *cluster) GetVolume(_ context.Context, in *metapb.GetVolumeRequest, _ ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
 	done, err := c.call("get")
 	defer done()
-	v, missing := c.find(id)
+	v, missing := c.lookUp(in.Volume)
 	if err = cmp.Or(err, missing); err != nil {
-		return Volume{}, err
+		return nil, err
 	}
-	return c.view(v), nil
+	conditions := slices.DeleteFunc(slices.Clone(c.conditions), func(x *metapb.Condition) bool { return x.VolumeId != v.Id })
+	return &metapb.GetVolumeResponse{Volume: proto.CloneOf(v), Attachments: c.attachmentsOf(v.Id), Conditions: conditions}, nil
 }
 
-func (c *cluster) ListVolumes(_ context.Context, q Query) (Page, error) {
-	limit, token := q.Limit, q.Token
+func (c *cluster) GetStatus(context.Context, *metapb.GetStatusRequest, ...grpc.CallOption) (*metapb.GetStatusResponse, error) {
+	done, err := c.call("status")
+	defer done()
+	return &metapb.GetStatusResponse{Conditions: c.conditions}, err
+}
+
+func (c *cluster) ListVolumes(_ context.Context, in *metapb.ListVolumesRequest, _ ...grpc.CallOption) (*metapb.ListVolumesResponse, error) {
+	limit, token := int(in.MaxEntries), in.StartingToken
 	done, err := c.call("list:%d:%s", limit, token)
 	defer done()
 	if err != nil {
-		return Page{}, err
+		return nil, err
 	}
 	if token != "" && !strings.HasPrefix(token, "after ") {
-		return Page{}, fmt.Errorf("%w: token %q", block.ErrStale, token)
+		return nil, fmt.Errorf("%w: %q", metapb.ErrPageToken, token)
 	}
-	var p Page
-	for _, v := range slices.SortedFunc(maps.Values(c.volumes), func(a, b *Volume) int { return cmp.Compare(a.Name, b.Name) }) {
-		if "after "+v.Name <= token || v.Snapshot != q.Snapshots || !q.Source.IsZero() && v.Source.Volume != q.Source {
+	page := &metapb.ListVolumesResponse{}
+	for _, v := range slices.SortedFunc(maps.Values(c.volumes), func(a, b *metapb.Volume) int { return cmp.Compare(a.Name, b.Name) }) {
+		if "after "+v.Name <= token || v.Snapshot != in.Snapshots || in.SourceId != "" && v.GetSource().GetVolumeId() != in.SourceId {
 			continue
 		}
-		if len(p.Volumes) == cmp.Or(limit, 100) {
-			p.Next = "after " + p.Volumes[len(p.Volumes)-1].Name
+		if len(page.Volumes) == cmp.Or(limit, 100) {
+			page.NextToken = "after " + page.Volumes[len(page.Volumes)-1].Name
 			break
 		}
-		p.Volumes = append(p.Volumes, c.view(v))
+		page.Volumes, page.Attachments = append(page.Volumes, proto.CloneOf(v)), append(page.Attachments, c.attachmentsOf(v.Id)...)
 	}
-	return p, nil
+	return page, nil
 }
 
-func (c *cluster) ResizeVolume(_ context.Context, id block.VolumeID, size int64) (Volume, error) {
-	done, err := c.call("resize:%d", size)
+func (c *cluster) ResizeVolume(_ context.Context, in *metapb.ResizeVolumeRequest, _ ...grpc.CallOption) (*metapb.Volume, error) {
+	done, err := c.call("resize:%d", in.Size)
 	defer done()
-	v, missing := c.find(id)
+	v, missing := c.lookUp(in.Volume)
 	if err = cmp.Or(err, missing); err != nil {
-		return Volume{}, err
+		return nil, err
 	}
-	if size < v.Size {
-		return Volume{}, fmt.Errorf("%w: volumes do not shrink", block.ErrInvalid)
+	if in.Size < v.Size {
+		return nil, fmt.Errorf("%w: volumes do not shrink", block.ErrInvalid)
 	}
-	v.Size = size
-	return c.view(v), nil
+	v.Size, v.WantedSize = in.Size, in.Size
+	return proto.CloneOf(v), nil
 }
 
-func (c *cluster) DeleteVolume(_ context.Context, id block.VolumeID) error {
+func (c *cluster) DeleteVolume(_ context.Context, in *metapb.DeleteVolumeRequest, _ ...grpc.CallOption) (*metapb.DeleteVolumeResponse, error) {
 	done, err := c.call("delete")
 	defer done()
-	for node := range c.readers[id] {
-		return fmt.Errorf("%w: it is attached to %s", block.ErrInUse, node)
+	if attached := c.attachmentsOf(in.Volume.Id); len(attached) > 0 {
+		return nil, fmt.Errorf("%w: it is attached to %s", block.ErrInUse, attached[0].Node)
 	}
 	for _, v := range c.volumes {
-		if v.Source.Pending && v.Source.Volume == id {
-			return fmt.Errorf("%w: %s is being made of it", block.ErrInUse, v.Name)
+		if v.GetSource().GetPending() && v.Source.VolumeId == in.Volume.Id {
+			return nil, fmt.Errorf("%w: %s is being made of it", block.ErrInUse, v.Name)
 		}
 	}
-	delete(c.volumes, id)
-	return err
+	delete(c.volumes, in.Volume.Id)
+	return nil, err
 }
 
-func (c *cluster) Attach(_ context.Context, id block.VolumeID, node string, t Terms) (block.AttachmentID, error) {
-	done, err := c.call("attach:%s:%v", node, t.ReadOnly)
+func (c *cluster) Attach(_ context.Context, in *metapb.AttachRequest, _ ...grpc.CallOption) (*metapb.AttachResponse, error) {
+	done, err := c.call("attach:%s:%v", in.Node, in.ReadOnly)
 	defer done()
-	_, missing := c.find(id)
+	_, missing := c.lookUp(in.Volume)
 	if err = cmp.Or(err, missing); err != nil {
-		return block.AttachmentID{}, err
+		return nil, err
 	}
-	for n, has := range c.readers[id] {
+	for _, has := range c.attachmentsOf(in.Volume.Id) {
 		switch {
-		case n == node && has.ReadOnly != t.ReadOnly:
-			return block.AttachmentID{}, fmt.Errorf("%w: node %s has it with read-only %v", block.ErrExists, n, has.ReadOnly)
-		case n == node:
-			t.Alone = t.Alone || has.Alone
-		case has.Shared && t.Shared && (has.ReadOnly || t.ReadOnly || !has.SoleWriter && !t.SoleWriter):
-		case !has.ReadOnly || !t.ReadOnly || has.Alone || t.Alone:
-			return block.AttachmentID{}, fmt.Errorf("%w: it is attached to %s", block.ErrInUse, n)
+		case has.Node == in.Node && has.ReadOnly != in.ReadOnly:
+			return nil, fmt.Errorf("%w: node %s has it with read-only %v", block.ErrExists, has.Node, has.ReadOnly)
+		case has.Node == in.Node:
+			return &metapb.AttachResponse{Attachment: has}, nil
+		case has.Shared && in.Shared && (has.ReadOnly || in.ReadOnly || !has.SoleWriter && !in.SoleWriter):
+		case !has.ReadOnly || !in.ReadOnly || has.Alone || in.Alone:
+			return nil, fmt.Errorf("%w: it is attached to %s", block.ErrInUse, has.Node)
 		}
 	}
-	if c.readers[id] == nil {
-		c.readers[id] = map[string]Terms{}
+	a := &metapb.Attachment{
+		Id: block.NewUUID().String(), VolumeId: in.Volume.Id, Node: in.Node, ReadOnly: in.ReadOnly, Alone: in.Alone, Shared: in.Shared, SoleWriter: in.SoleWriter,
 	}
-	key := id.String() + node
-	if _, has := c.readers[id][node]; !has {
-		c.ids[key] = block.AttachmentID{UUID: block.NewUUID()}
-	}
-	c.readers[id][node] = t
-	return c.ids[key], nil
+	c.attachments = append(c.attachments, a)
+	return &metapb.AttachResponse{Attachment: a}, nil
 }
 
-func (c *cluster) Detach(_ context.Context, id block.VolumeID, node string) error {
-	done, err := c.call("detach:%s", node)
+func (c *cluster) Detach(_ context.Context, in *metapb.DetachRequest, _ ...grpc.CallOption) (*metapb.DetachResponse, error) {
+	done, err := c.call("detach:%s", in.Node)
 	defer done()
-	if node == "" {
-		delete(c.readers, id)
-	}
-	delete(c.readers[id], node)
-	return err
+	c.attachments = slices.DeleteFunc(c.attachments, func(a *metapb.Attachment) bool {
+		return a.VolumeId == in.Volume.Id && (in.Node == "" || a.Node == in.Node)
+	})
+	return nil, err
 }
 
-func (c *cluster) Consumer(_ context.Context, name string) error {
-	done, err := c.call("consumer:%s", name)
+func (c *cluster) GetConsumer(_ context.Context, in *metapb.GetConsumerRequest, _ ...grpc.CallOption) (*metapb.Consumer, error) {
+	done, err := c.call("consumer:%s", in.Name)
 	defer done()
-	if _, ok := c.nodes[name]; !ok && err == nil {
-		err = fmt.Errorf("%w: node %q never registered", block.ErrNotFound, name)
+	if _, ok := c.nodes[in.Name]; !ok && err == nil {
+		err = fmt.Errorf("%w: node %q never registered", block.ErrNotFound, in.Name)
 	}
-	return err
+	return nil, err
 }
 
 // absentType is a disk type that the cluster lacks.
 const absentType = "tape"
 
-func (c *cluster) Capacity(_ context.Context, p Policy, rack string) (Capacity, error) {
-	done, err := c.call("capacity:%d:%s:%s", p.Replicas, p.Access, rack)
+func (c *cluster) GetCapacity(_ context.Context, in *metapb.GetCapacityRequest, _ ...grpc.CallOption) (*metapb.GetCapacityResponse, error) {
+	done, err := c.call("capacity:%d:%s:%s", in.Replicas, in.Policy.Text("access"), in.Rack)
 	defer done()
-	if p.DiskType == absentType {
-		return Capacity{}, err
+	if in.Policy.DiskType == absentType {
+		return &metapb.GetCapacityResponse{}, err
 	}
-	return Capacity{c.room, min(c.room, block.MaxVolumeSize)}, err
+	return &metapb.GetCapacityResponse{Available: c.room, MaximumVolumeSize: min(c.room, block.MaxVolumeSize)}, err
 }
 
 // Request builders.

@@ -10,19 +10,9 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/apiclient"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
-
-// GroupSnapshotter is a VolumeService that can take snapshots of several volumes at one moment.
-type GroupSnapshotter interface {
-	VolumeService
-	// CreateGroup returns the members of a group snapshot once they are ready. It is idempotent by
-	// name, and returns ErrExists if that group has other sources.
-	CreateGroup(ctx context.Context, name string, sources []block.VolumeID) ([]Volume, error)
-	// Group returns the members of the group with an id, or ErrNotFound.
-	Group(ctx context.Context, id string) ([]Volume, error)
-	// DeleteGroup deletes the group that a snapshot is a member of, if that exists.
-	DeleteGroup(ctx context.Context, member block.VolumeID) error
-}
 
 // ignoredGroupKeys are the parameters that a VolumeGroupSnapshotClass may have. External-snapshotter
 // adds the first three, and Kubernetes' test suite copies the class's own deletionPolicy.
@@ -31,19 +21,8 @@ var ignoredGroupKeys = []string{
 	"csi.storage.k8s.io/volumegroupsnapshotcontent/name", "deletionPolicy",
 }
 
-// groups is the CSI GroupController service.
-type groups struct {
-	csispec.UnimplementedGroupControllerServer
-	volumes GroupSnapshotter
-}
-
-// NewGroupController returns the CSI GroupController service.
-func NewGroupController(volumes GroupSnapshotter) csispec.GroupControllerServer {
-	return groups{volumes: volumes}
-}
-
 // GroupControllerGetCapabilities implements the GroupController service.
-func (groups) GroupControllerGetCapabilities(context.Context, *csispec.GroupControllerGetCapabilitiesRequest) (*csispec.GroupControllerGetCapabilitiesResponse, error) {
+func (*Controller) GroupControllerGetCapabilities(context.Context, *csispec.GroupControllerGetCapabilitiesRequest) (*csispec.GroupControllerGetCapabilitiesResponse, error) {
 	rpc := &csispec.GroupControllerServiceCapability_RPC{Type: csispec.GroupControllerServiceCapability_RPC_CREATE_DELETE_GET_VOLUME_GROUP_SNAPSHOT}
 	return &csispec.GroupControllerGetCapabilitiesResponse{
 		Capabilities: []*csispec.GroupControllerServiceCapability{{Type: &csispec.GroupControllerServiceCapability_Rpc{Rpc: rpc}}},
@@ -52,14 +31,14 @@ func (groups) GroupControllerGetCapabilities(context.Context, *csispec.GroupCont
 
 // CreateVolumeGroupSnapshot implements the GroupController service. It returns once the group is
 // ready, and is idempotent by name even after a source is deleted.
-func (g groups) CreateVolumeGroupSnapshot(ctx context.Context, in *csispec.CreateVolumeGroupSnapshotRequest) (*csispec.CreateVolumeGroupSnapshotResponse, error) {
+func (c *Controller) CreateVolumeGroupSnapshot(ctx context.Context, in *csispec.CreateVolumeGroupSnapshotRequest) (*csispec.CreateVolumeGroupSnapshotResponse, error) {
 	if in.GetName() == "" {
 		return nil, fmt.Errorf("%w: the request names no group snapshot: name is empty", block.ErrInvalid)
 	}
 	if err := checkGroupParameters(in.GetParameters()); err != nil {
 		return nil, err
 	}
-	var sources []block.VolumeID
+	var sources []string
 	for _, text := range in.GetSourceVolumeIds() {
 		id, err := parseID(volume, text)
 		if err != nil {
@@ -67,11 +46,11 @@ func (g groups) CreateVolumeGroupSnapshot(ctx context.Context, in *csispec.Creat
 		}
 		sources = append(sources, id)
 	}
-	members, err := g.volumes.CreateGroup(ctx, in.GetName(), sources)
+	r, err := c.api.CutGroup(ctx, &metapb.CutGroupRequest{Name: in.GetName(), SourceIds: sources})
 	if err != nil {
 		return nil, err
 	}
-	return &csispec.CreateVolumeGroupSnapshotResponse{GroupSnapshot: describeGroup(members)}, nil
+	return &csispec.CreateVolumeGroupSnapshotResponse{GroupSnapshot: describeGroup(r.GetSnapshots())}, nil
 }
 
 func checkGroupParameters(given map[string]string) error {
@@ -89,8 +68,8 @@ func checkGroupParameters(given map[string]string) error {
 }
 
 // GetVolumeGroupSnapshot implements the GroupController service.
-func (g groups) GetVolumeGroupSnapshot(ctx context.Context, in *csispec.GetVolumeGroupSnapshotRequest) (*csispec.GetVolumeGroupSnapshotResponse, error) {
-	members, err := g.find(ctx, in.GetGroupSnapshotId(), in.GetSnapshotIds())
+func (c *Controller) GetVolumeGroupSnapshot(ctx context.Context, in *csispec.GetVolumeGroupSnapshotRequest) (*csispec.GetVolumeGroupSnapshotResponse, error) {
+	members, err := c.findGroup(ctx, in.GetGroupSnapshotId(), in.GetSnapshotIds())
 	if err != nil {
 		return nil, err
 	}
@@ -99,13 +78,13 @@ func (g groups) GetVolumeGroupSnapshot(ctx context.Context, in *csispec.GetVolum
 
 // DeleteVolumeGroupSnapshot implements the GroupController service. It succeeds if the group does
 // not exist.
-func (g groups) DeleteVolumeGroupSnapshot(ctx context.Context, in *csispec.DeleteVolumeGroupSnapshotRequest) (*csispec.DeleteVolumeGroupSnapshotResponse, error) {
-	members, err := g.find(ctx, in.GetGroupSnapshotId(), in.GetSnapshotIds())
+func (c *Controller) DeleteVolumeGroupSnapshot(ctx context.Context, in *csispec.DeleteVolumeGroupSnapshotRequest) (*csispec.DeleteVolumeGroupSnapshotResponse, error) {
+	members, err := c.findGroup(ctx, in.GetGroupSnapshotId(), in.GetSnapshotIds())
 	if err == nil {
-		err = g.volumes.DeleteGroup(ctx, members[0].ID)
+		_, err = c.api.DeleteVolume(ctx, &metapb.DeleteVolumeRequest{Volume: byID(members[0].GetId()), WithGroup: true})
 	}
 	if err == nil || errors.Is(err, block.ErrNotFound) { // it may have been dissolved since it was found
-		err = g.deleteFormerMembers(ctx, in.GetSnapshotIds())
+		err = c.deleteFormerMembers(ctx, in.GetSnapshotIds())
 	}
 	if err != nil {
 		return nil, err
@@ -115,29 +94,32 @@ func (g groups) DeleteVolumeGroupSnapshot(ctx context.Context, in *csispec.Delet
 
 // deleteFormerMembers deletes the listed snapshots that are in no group. A quorum recovery or the
 // deletion of a member dissolves a group, and Kubernetes may not call DeleteSnapshot for the rest.
-func (g groups) deleteFormerMembers(ctx context.Context, listed []string) error {
+func (c *Controller) deleteFormerMembers(ctx context.Context, listed []string) error {
 	for _, id := range listed {
-		v, err := findIn(ctx, g.volumes, snapshot, id)
-		if err == nil && v.Source.Group == "" {
-			err = g.volumes.DeleteVolume(ctx, v.ID)
+		v, err := c.find(ctx, snapshot, id)
+		if err == nil && groupOf(v) == "" {
+			err = c.delete(ctx, v)
 		}
-		if err != nil && !errors.Is(err, block.ErrNotFound) {
+		if unlessMissing(err) != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// find returns the members of a group, and checks that they are the ones that a request lists.
-func (g groups) find(ctx context.Context, id string, listed []string) ([]Volume, error) {
+// findGroup returns the members of a group, and checks that they are the ones that a request lists.
+func (c *Controller) findGroup(ctx context.Context, id string, listed []string) ([]*metapb.Volume, error) {
 	if id == "" {
 		return nil, fmt.Errorf("%w: the request names no group snapshot: its id is empty", block.ErrInvalid)
 	}
-	members, err := g.volumes.Group(ctx, id)
+	members, err := apiclient.Group(ctx, c.api, id)
 	if err != nil {
 		return nil, err
 	}
-	unlisted := func(m Volume) bool { return !slices.Contains(listed, m.ID.String()) }
+	if groupOf(members[0]) != id {
+		return nil, fmt.Errorf("%w: there is no group snapshot with the id %q: that is a name", block.ErrNotFound, id)
+	}
+	unlisted := func(m *metapb.Volume) bool { return !slices.Contains(listed, m.GetId()) }
 	if len(listed) != len(members) || slices.ContainsFunc(members, unlisted) {
 		return nil, fmt.Errorf("%w: snapshot_ids must list exactly the %d members of group snapshot %s: see `gabion snapshot group list -o json`",
 			block.ErrInvalid, len(members), id)
@@ -145,12 +127,15 @@ func (g groups) find(ctx context.Context, id string, listed []string) ([]Volume,
 	return members, nil
 }
 
-func describeGroup(members []Volume) *csispec.VolumeGroupSnapshot {
+// groupOf returns the id of the group snapshot that a snapshot is a member of, or "".
+func groupOf(v *metapb.Volume) string { return v.GetSource().GetGroup().GetId() }
+
+func describeGroup(members []*metapb.Volume) *csispec.VolumeGroupSnapshot {
 	first := describeSnapshot(members[0])
-	group := &csispec.VolumeGroupSnapshot{GroupSnapshotId: members[0].Source.Group, CreationTime: first.CreationTime, ReadyToUse: first.ReadyToUse}
+	group := &csispec.VolumeGroupSnapshot{GroupSnapshotId: groupOf(members[0]), CreationTime: first.CreationTime, ReadyToUse: first.ReadyToUse}
 	for _, m := range members {
 		s := describeSnapshot(m)
-		s.GroupSnapshotId = m.Source.Group
+		s.GroupSnapshotId = groupOf(m)
 		group.Snapshots = append(group.Snapshots, s)
 	}
 	return group

@@ -2,6 +2,7 @@ package controller
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -11,62 +12,92 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // ListVolumes implements the Controller service.
 func (c *Controller) ListVolumes(ctx context.Context, in *csispec.ListVolumesRequest) (*csispec.ListVolumesResponse, error) {
-	page, err := c.page(ctx, in.GetMaxEntries(), Query{Token: in.GetStartingToken()})
+	page, conditions, err := c.pageWithConditions(ctx, in.GetMaxEntries(), in.GetStartingToken())
 	if err != nil {
 		return nil, err
 	}
-	out := &csispec.ListVolumesResponse{NextToken: page.Next}
-	for _, v := range page.Volumes {
-		status := &csispec.ListVolumesResponse_VolumeStatus{PublishedNodeIds: v.Nodes}
-		setCondition(status, v)
+	out := &csispec.ListVolumesResponse{NextToken: page.GetNextToken()}
+	for _, v := range page.GetVolumes() {
+		status := &csispec.ListVolumesResponse_VolumeStatus{PublishedNodeIds: nodesOf(v, page.GetAttachments())}
+		setCondition(status, conditions[v.GetId()])
 		out.Entries = append(out.Entries, &csispec.ListVolumesResponse_Entry{Volume: describe(v), Status: status})
 	}
 	return out, nil
 }
 
-func (c *Controller) page(ctx context.Context, limit int32, q Query) (Page, error) {
-	if limit < 0 {
-		return Page{}, fmt.Errorf("%w: max_entries is %d; it must be positive, or 0 for the default page size", block.ErrInvalid, limit)
+// page returns one page of a listing, or ErrStale if the metadata service did not issue its token.
+func (c *Controller) page(ctx context.Context, in *metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
+	if in.MaxEntries < 0 {
+		return nil, fmt.Errorf("%w: max_entries is %d; it must be positive, or 0 for the default page size", block.ErrInvalid, in.MaxEntries)
 	}
-	q.Limit = int(limit)
-	return c.volumes.ListVolumes(ctx, q)
+	page, err := c.api.ListVolumes(ctx, in)
+	if errors.Is(err, metapb.ErrPageToken) {
+		err = fmt.Errorf("%w: %w", block.ErrStale, err)
+	}
+	return page, err
 }
 
-func describe(v Volume) *csispec.Volume {
-	return &csispec.Volume{VolumeId: v.ID.String(), CapacityBytes: v.Size, AccessibleTopology: topologyOf(v)}
+// pageWithConditions returns a page of volumes, and their conditions by volume id.
+func (c *Controller) pageWithConditions(ctx context.Context, limit int32, token string) (*metapb.ListVolumesResponse, map[string][]*metapb.Condition, error) {
+	page, err := c.page(ctx, &metapb.ListVolumesRequest{MaxEntries: limit, StartingToken: token})
+	if err != nil {
+		return nil, nil, err
+	}
+	status, err := c.api.GetStatus(ctx, &metapb.GetStatusRequest{})
+	if err != nil {
+		return nil, nil, err
+	}
+	conditions := map[string][]*metapb.Condition{}
+	for _, condition := range status.GetConditions() {
+		id := condition.GetVolumeId()
+		conditions[id] = append(conditions[id], condition)
+	}
+	for _, v := range page.GetVolumes() { // the status names only some of the degraded volumes
+		if have, want := v.GetPolicy().GetReplicas(), v.Wanted().GetReplicas(); have < want && conditions[v.GetId()] == nil {
+			conditions[v.GetId()] = []*metapb.Condition{{
+				Problem: fmt.Sprintf("It is degraded: it has %d of %d replicas.", have, want), Remedy: "`gabion rebalance` shows the progress of the others.",
+			}}
+		}
+	}
+	return page, conditions, nil
+}
+
+func describe(v *metapb.Volume) *csispec.Volume {
+	return &csispec.Volume{VolumeId: v.GetId(), CapacityBytes: sizeOf(v), AccessibleTopology: topologyOf(v)}
 }
 
 // ControllerGetVolume implements the Controller service.
 func (c *Controller) ControllerGetVolume(ctx context.Context, in *csispec.ControllerGetVolumeRequest) (*csispec.ControllerGetVolumeResponse, error) {
-	v, err := c.find(ctx, volume, in.GetVolumeId())
+	r, err := c.get(ctx, volume, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
-	status := &csispec.ControllerGetVolumeResponse_VolumeStatus{PublishedNodeIds: v.Nodes}
-	setCondition(status, v)
-	return &csispec.ControllerGetVolumeResponse{Volume: describe(v), Status: status}, nil
+	status := &csispec.ControllerGetVolumeResponse_VolumeStatus{PublishedNodeIds: nodesOf(r.GetVolume(), r.GetAttachments())}
+	setCondition(status, r.GetConditions())
+	return &csispec.ControllerGetVolumeResponse{Volume: describe(r.GetVolume()), Status: status}, nil
 }
 
 // setCondition reports all of a volume's problems in one message.
-func setCondition(status proto.Message, v Volume) {
+func setCondition(status proto.Message, conditions []*metapb.Condition) {
 	var all []string
-	for _, t := range v.Trouble {
-		all = append(all, t.Message)
+	for _, condition := range conditions {
+		all = append(all, healthEntry(condition).Message)
 	}
 	driver.SetCondition(status, len(all) > 0, strings.Join(all, " "))
 }
 
 // ControllerGetVolumeHealth implements the Controller service.
 func (c *Controller) ControllerGetVolumeHealth(ctx context.Context, in *csispec.ControllerGetVolumeHealthRequest) (*csispec.ControllerGetVolumeHealthResponse, error) {
-	v, err := c.find(ctx, volume, in.GetVolumeId())
+	r, err := c.get(ctx, volume, in.GetVolumeId())
 	if err != nil {
 		return nil, err
 	}
-	return &csispec.ControllerGetVolumeHealthResponse{VolumeHealth: health(v)}, nil
+	return &csispec.ControllerGetVolumeHealthResponse{VolumeHealth: health(r.GetVolume(), r.GetConditions())}, nil
 }
 
 // ControllerListVolumeHealth implements the Controller service. It filters a page of volumes down
@@ -74,40 +105,47 @@ func (c *Controller) ControllerGetVolumeHealth(ctx context.Context, in *csispec.
 func (c *Controller) ControllerListVolumeHealth(ctx context.Context, in *csispec.ControllerListVolumeHealthRequest) (*csispec.ControllerListVolumeHealthResponse, error) {
 	out := &csispec.ControllerListVolumeHealthResponse{}
 	for token := in.GetStartingToken(); ; token = out.NextToken {
-		page, err := c.page(ctx, in.GetMaxEntries(), Query{Token: token})
+		page, conditions, err := c.pageWithConditions(ctx, in.GetMaxEntries(), token)
 		if err != nil {
 			return nil, err
 		}
-		for _, v := range page.Volumes {
-			if len(v.Trouble) > 0 {
-				out.Entries = append(out.Entries, health(v))
+		for _, v := range page.GetVolumes() {
+			if own := conditions[v.GetId()]; len(own) > 0 {
+				out.Entries = append(out.Entries, health(v, own))
 			}
 		}
-		out.NextToken = page.Next
-		if page.Next == "" || in.GetMaxEntries() > 0 { // without a limit, read all pages
+		out.NextToken = page.GetNextToken()
+		if out.NextToken == "" || in.GetMaxEntries() > 0 { // without a limit, read all pages
 			return out, nil
 		}
 	}
 }
 
 // health lists a volume's problems with one entry per status and reason, as CSI requires.
-func health(v Volume) *csispec.VolumeHealth {
-	out := &csispec.VolumeHealth{VolumeId: v.ID.String()}
-	seen := map[string]*csispec.VolumeHealth_VolumeHealthEntry{}
-	for _, t := range v.Trouble {
-		status := csispec.VolumeHealthErrorType_DEGRADED
-		if t.Severe {
-			status = csispec.VolumeHealthErrorType_INACCESSIBLE
-		}
-		key := status.String() + t.Reason
-		if same := seen[key]; same != nil {
-			same.Message += " " + t.Message
+func health(v *metapb.Volume, conditions []*metapb.Condition) *csispec.VolumeHealth {
+	out := &csispec.VolumeHealth{VolumeId: v.GetId()}
+	byReason := map[string]*csispec.VolumeHealth_VolumeHealthEntry{} // each reason has one status
+	for _, condition := range conditions {
+		entry := healthEntry(condition)
+		if same := byReason[entry.Reason]; same != nil {
+			same.Message += " " + entry.Message
 			continue
 		}
-		seen[key] = &csispec.VolumeHealth_VolumeHealthEntry{Status: status, Reason: t.Reason, Message: t.Message}
-		out.HealthStatuses = append(out.HealthStatuses, seen[key])
+		byReason[entry.Reason] = entry
+		out.HealthStatuses = append(out.HealthStatuses, entry)
 	}
 	return out
+}
+
+func healthEntry(c *metapb.Condition) *csispec.VolumeHealth_VolumeHealthEntry {
+	entry := &csispec.VolumeHealth_VolumeHealthEntry{Status: csispec.VolumeHealthErrorType_DEGRADED, Reason: "Impaired", Message: c.GetProblem() + " " + c.GetRemedy()}
+	switch {
+	case c.GetDamage(): // the rest of the volume is served
+		entry.Reason = "DataDamaged"
+	case c.GetSeverity() == metapb.Condition_ERROR:
+		entry.Status, entry.Reason = csispec.VolumeHealthErrorType_INACCESSIBLE, "NotServed"
+	}
+	return entry
 }
 
 // GetCapacity implements the Controller service. It returns the space left for volumes with these
@@ -122,26 +160,30 @@ func (c *Controller) GetCapacity(ctx context.Context, in *csispec.GetCapacityReq
 		return &csispec.GetCapacityResponse{MaximumVolumeSize: wrapperspb.Int64(0)}, nil
 	}
 	if c.LenientCapacity && p.policy.DiskType != "" {
-		ofType, err := c.volumes.Capacity(ctx, Policy{Replicas: 1, DiskType: p.policy.DiskType}, "")
+		ofType, err := c.capacity(ctx, &metapb.Policy{Replicas: 1, DiskType: p.policy.DiskType}, "")
 		if err != nil {
 			return nil, err
 		}
-		if ofType.Largest == 0 { // the type may be mistyped, which only CreateVolume can report
+		if ofType.GetMaximumVolumeSize() == 0 { // the type may be mistyped, which only CreateVolume can report
 			p.policy.DiskType = ""
 		}
 	}
 	segments := in.GetAccessibleTopology().GetSegments()
 	rack, named := segments[driver.TopologyRack]
-	var capacity Capacity
+	var capacity *metapb.GetCapacityResponse
 	// A topology without a rack has no capacity for volumes that are confined to one.
-	if named || len(segments) == 0 || p.policy.Access != AccessRack {
-		if capacity, err = c.volumes.Capacity(ctx, p.policy, rack); err != nil {
+	if named || len(segments) == 0 || p.policy.Access != metapb.Policy_SAME_RACK {
+		if capacity, err = c.capacity(ctx, p.policy, rack); err != nil {
 			return nil, err
 		}
 	}
 	return &csispec.GetCapacityResponse{
-		AvailableCapacity: capacity.Available,
-		MaximumVolumeSize: wrapperspb.Int64(capacity.Largest),
+		AvailableCapacity: p.policy.UsableSize(capacity.GetAvailable()),
+		MaximumVolumeSize: wrapperspb.Int64(p.policy.UsableSize(capacity.GetMaximumVolumeSize())),
 		MinimumVolumeSize: wrapperspb.Int64(minimum(in.GetVolumeCapabilities(), p.fsType)),
 	}, nil
+}
+
+func (c *Controller) capacity(ctx context.Context, p *metapb.Policy, rack string) (*metapb.GetCapacityResponse, error) {
+	return c.api.GetCapacity(ctx, &metapb.GetCapacityRequest{Rack: rack, Replicas: p.GetReplicas(), Policy: p})
 }

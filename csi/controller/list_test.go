@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // B063, the controller's part: pages, tokens and bounds are passed on as they are.
@@ -62,10 +63,12 @@ func TestHealth(t *testing.T) {
 	for i := range 7 {
 		v := create(t, c, fmt.Sprintf("v%d", i), gib)
 		if i%3 == 1 {
-			id, _ := parseID(volume, v.GetVolumeId())
-			service.volumes[id].Trouble = []Trouble{
-				{Severe: true, Reason: "NotServed", Message: "A."}, {Severe: true, Reason: "NotServed", Message: "B."}, {Reason: "Impaired", Message: "C."},
-			}
+			id := v.GetVolumeId()
+			service.conditions = append(service.conditions,
+				&metapb.Condition{VolumeId: id, Severity: metapb.Condition_ERROR, Problem: "A.", Remedy: "a."},
+				&metapb.Condition{VolumeId: id, Severity: metapb.Condition_ERROR, Problem: "B.", Remedy: "b."},
+				&metapb.Condition{VolumeId: id, Severity: metapb.Condition_WARNING, Problem: "C.", Remedy: "c."},
+				&metapb.Condition{Object: "node v0", Severity: metapb.Condition_ERROR})
 		}
 	}
 	all, err := c.ControllerListVolumeHealth(t.Context(), &csispec.ControllerListVolumeHealthRequest{})
@@ -73,14 +76,14 @@ func TestHealth(t *testing.T) {
 		t.Fatalf("%v, %v", all, err)
 	}
 	list := all.GetEntries()[0].GetHealthStatuses()
-	if len(list) != 2 || list[0].GetMessage() != "A. B." || list[0].GetStatus() != csispec.VolumeHealthErrorType_INACCESSIBLE ||
+	if len(list) != 2 || list[0].GetMessage() != "A. a. B. b." || list[0].GetStatus() != csispec.VolumeHealthErrorType_INACCESSIBLE ||
 		list[1].GetReason() != "Impaired" || list[1].GetStatus() != csispec.VolumeHealthErrorType_DEGRADED {
 		t.Errorf("got %v", list)
 	}
 	listed, err := c.ListVolumes(t.Context(), &csispec.ListVolumesRequest{})
 	testkit.Check(t, err)
 	for i, e := range listed.GetEntries() {
-		if abnormal, message, ok := driver.Condition(e.GetStatus()); !ok || abnormal != (i%3 == 1) || abnormal && message != "A. B. C." {
+		if abnormal, message, ok := driver.Condition(e.GetStatus()); !ok || abnormal != (i%3 == 1) || abnormal && message != "A. a. B. b. C. c." {
 			t.Errorf("v%d: %v, %q, %v", i, abnormal, message, ok)
 		}
 	}
@@ -154,5 +157,15 @@ func TestCapabilities(t *testing.T) {
 	r, err := New(newCluster()).ControllerGetCapabilities(t.Context(), &csispec.ControllerGetCapabilitiesRequest{})
 	if err != nil || len(r.GetCapabilities()) != len(capabilities) {
 		t.Errorf("%v, %v", r, err)
+	}
+}
+
+// Kubernetes must not take a volume with a lost block for one that is down.
+func TestDamageIsNoOutage(t *testing.T) {
+	if got := healthEntry(&metapb.Condition{Severity: metapb.Condition_ERROR, Damage: true}); got.Status != csispec.VolumeHealthErrorType_DEGRADED || got.Reason != "DataDamaged" {
+		t.Errorf("damage: %v", got)
+	}
+	if got := healthEntry(&metapb.Condition{Severity: metapb.Condition_ERROR}); got.Status != csispec.VolumeHealthErrorType_INACCESSIBLE || got.Reason != "NotServed" {
+		t.Errorf("outage: %v", got)
 	}
 }

@@ -10,23 +10,9 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// PolicyChanger is a VolumeService that can change the policy of an existing volume. The controller
-// advertises MODIFY_VOLUME only over such a service.
-type PolicyChanger interface {
-	VolumeService
-	// ChangePolicy applies all of the changes or none, and keeps the parameters that they leave
-	// unset. It returns before data has moved, and is safe to repeat.
-	ChangePolicy(ctx context.Context, id block.VolumeID, changes *metapb.Policy, anyDiskType bool) error
-}
-
-// ControllerModifyVolume implements the Controller service. It applies a VolumeAttributesClass. As
-// CSI requires, parameters that the class omits keep their values. The receiver is a value because
-// the released Controller has this method as a value too.
-func (c Controller) ControllerModifyVolume(ctx context.Context, in *csispec.ControllerModifyVolumeRequest) (*csispec.ControllerModifyVolumeResponse, error) {
-	changer, ok := c.volumes.(PolicyChanger)
-	if !ok {
-		return c.UnimplementedControllerServer.ControllerModifyVolume(ctx, in)
-	}
+// ControllerModifyVolume implements the Controller service. It applies a VolumeAttributesClass, and
+// returns before data has moved. As CSI requires, parameters that the class omits keep their values.
+func (c *Controller) ControllerModifyVolume(ctx context.Context, in *csispec.ControllerModifyVolumeRequest) (*csispec.ControllerModifyVolumeResponse, error) {
 	v, err := c.find(ctx, volume, in.GetVolumeId())
 	if err != nil {
 		return nil, err
@@ -38,7 +24,8 @@ func (c Controller) ControllerModifyVolume(ctx context.Context, in *csispec.Cont
 	if len(changes) == 0 {
 		return nil, fmt.Errorf("%w: the request has no mutable parameter; the valid parameters are %s", block.ErrInvalid, attributesClass.keys())
 	}
-	if err := changer.ChangePolicy(ctx, v.ID, changes.policy(), changes.anyDiskType()); err != nil {
+	request := &metapb.SetVolumePolicyRequest{Volume: byID(v.GetId()), Changes: changes.policy(), AnyDiskType: changes.anyDiskType()}
+	if _, err := c.api.SetVolumePolicy(ctx, request); err != nil {
 		return nil, err
 	}
 	return &csispec.ControllerModifyVolumeResponse{}, nil

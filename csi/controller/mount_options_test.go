@@ -30,7 +30,7 @@ func TestCreateChecksMountOptions(t *testing.T) {
 			service, capability := newCluster(), mounted("", c.mode)
 			capability.GetMount().MountFlags = []string{"noatime", c.flag}
 			controller := New(service)
-			controller.Sharer = struct{ Sharer }{}
+			controller.NFS = true
 			_, err := controller.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
 				Name: "v", VolumeCapabilities: caps(capability), Parameters: map[string]string{"fsType": c.fs},
 			})

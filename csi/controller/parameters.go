@@ -12,11 +12,12 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/internal/kms"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // parameters are the parsed parameters of a StorageClass and a VolumeAttributesClass.
 type parameters struct {
-	policy   Policy
+	policy   *metapb.Policy
 	fsType   string // empty if unspecified
 	kmsKeyID string // empty: a passphrase, if the policy encrypts
 }
@@ -35,7 +36,7 @@ func combine(given, mutable map[string]string) (settings, error) {
 	return s, nil
 }
 
-// parse returns zero parameters with an error.
+// parse returns empty parameters with an error.
 func parse(given, mutable map[string]string) (parameters, error) {
 	s, err := combine(given, mutable)
 	return s.parameters(), err
@@ -45,7 +46,10 @@ func (s settings) parameters() parameters {
 	policy := s.policy()
 	fsType := policy.FsType
 	policy.FsType = "" // it applies only to mounted volumes: see formats
-	return parameters{policy: PolicyFromProto(policy), fsType: fsType, kmsKeyID: s[kms.KeyID]}
+	backupPolicy := policy.BackupPolicy
+	policy.DropRemovedLimits()
+	policy.BackupPolicy = backupPolicy // a repeated clone compares an explicit "inherit" too
+	return parameters{policy: policy, fsType: fsType, kmsKeyID: s[kms.KeyID]}
 }
 
 // fsTypeOf returns the file system that a capability names. external-provisioner copies it from the

@@ -1,12 +1,14 @@
 package controller
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
 	"testing"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/internal/block"
@@ -21,9 +23,9 @@ func TestParameters(t *testing.T) {
 	}{
 		{nil, parameters{}, ""},
 		{map[string]string{"replicas": "2", "spread": "node", "access": "rack", "durability": "write-through", "on-full": "error", "blockSize": "512", driver.FSTypeKey: "xfs"},
-			parameters{policy: Policy{Replicas: 2, Spread: SpreadNode, Access: AccessRack, Durability: WriteThrough, OnFull: OnFullError, BlockSize: 512}, fsType: "xfs"}, ""},
+			parameters{policy: &metapb.Policy{Replicas: 2, Spread: metapb.Policy_NODE, Access: metapb.Policy_SAME_RACK, Durability: metapb.Policy_WRITE_THROUGH, OnFull: metapb.Policy_ERROR, BlockSize: 512}, fsType: "xfs"}, ""},
 		{map[string]string{"replicas": "3", "spread": "rack", "access": "cluster", "durability": "flush", "on-full": "wait", "blockSize": "4096", driver.FSTypeKey: "ext4"},
-			parameters{policy: Policy{Replicas: 3, Spread: SpreadRack, Access: AccessCell, Durability: Flush, OnFull: OnFullWait, BlockSize: 4096}, fsType: "ext4"}, ""},
+			parameters{policy: &metapb.Policy{Replicas: 3, Spread: metapb.Policy_RACK, Access: metapb.Policy_CLUSTER, Durability: metapb.Policy_FLUSH, OnFull: metapb.Policy_WAIT, BlockSize: 4096}, fsType: "ext4"}, ""},
 		{map[string]string{"csi.storage.k8s.io/pvc/name": "x", "csi.storage.k8s.io/pvc/namespace": "y", "csi.storage.k8s.io/pv/name": "z"}, parameters{}, ""},
 		{map[string]string{"csi.storage.k8s.io/node-stage-secret-name": "x", "csi.storage.k8s.io/node-stage-secret-namespace": "y"}, parameters{}, ""},
 		{map[string]string{"csi.storage.k8s.io/pvc/names": "x"}, parameters{}, "is unknown; the valid parameters are access, "},
@@ -37,20 +39,20 @@ func TestParameters(t *testing.T) {
 		{map[string]string{"on-full": "block"}, parameters{}, "it must be wait or error"},
 		{map[string]string{driver.FSTypeKey: "btrfs"}, parameters{}, "it must be ext4 or xfs"},
 		{map[string]string{"type": "gp3", "iops": "3000", "throughput": "125", "encrypted": "true", "fsType": "ext4"},
-			parameters{policy: Policy{DiskType: "gp3", IOPS: 3000, Throughput: 125 << 20, Encrypted: true}, fsType: "ext4"}, ""},
+			parameters{policy: &metapb.Policy{DiskType: "gp3", Iops: proto.Uint64(3000), Throughput: proto.Uint64(125 << 20), Encrypted: true}, fsType: "ext4"}, ""},
 		{map[string]string{"Type": "ANY", "iops": "unlimited", "throughput": "0", "encrypted": "False"}, parameters{}, ""},
 		{map[string]string{" Replicas": "2 ", "ACCESS": "Rack", "onFull": "ERROR", "block-size": "\t512", "FSTYPE": " XFS", "type": "NVMe"},
-			parameters{policy: Policy{Replicas: 2, Access: AccessRack, OnFull: OnFullError, BlockSize: 512, DiskType: "nvme"}, fsType: "xfs"}, ""},
+			parameters{policy: &metapb.Policy{Replicas: 2, Access: metapb.Policy_SAME_RACK, OnFull: metapb.Policy_ERROR, BlockSize: 512, DiskType: "nvme"}, fsType: "xfs"}, ""},
 		{map[string]string{"on-full": "error", "onFull": "Error", "throughput": "1024", "Throughput": "1GiB/s"},
-			parameters{policy: Policy{OnFull: OnFullError, Throughput: 1 << 30}}, ""},
+			parameters{policy: &metapb.Policy{OnFull: metapb.Policy_ERROR, Throughput: proto.Uint64(1 << 30)}}, ""},
 		{map[string]string{"on-full": "wait", "onFull": "error"}, parameters{}, `"on-full" and "onFull" are the same setting, but one is wait and the other error`},
 		{map[string]string{"fsType": "xfs", driver.FSTypeKey: "ext4"}, parameters{}, "are the same setting"},
 		{map[string]string{"type": "any", "Type": "ssd"}, parameters{}, "are the same setting"},
 		{map[string]string{"iops": "99"}, parameters{}, "it must be a whole number from 100"},
-		{map[string]string{"checksums": "False"}, parameters{policy: Policy{Checksums: ChecksumsOff}}, ""},
+		{map[string]string{"checksums": "False"}, parameters{policy: &metapb.Policy{Checksums: proto.Bool(false)}}, ""},
 		{map[string]string{"checksums": "crc32"}, parameters{}, "it must be true or false"},
 		{map[string]string{"throughput": "4"}, parameters{}, "it must be a rate from 5MiB/s"},
-		{map[string]string{"kmskeyid": " Team-A.volumes"}, parameters{policy: Policy{Encrypted: true}, kmsKeyID: "Team-A.volumes"}, ""},
+		{map[string]string{"kmskeyid": " Team-A.volumes"}, parameters{policy: &metapb.Policy{Encrypted: true}, kmsKeyID: "Team-A.volumes"}, ""},
 		{map[string]string{"kmsKeyId": "k", "encrypted": "False"}, parameters{}, `"kmsKeyId" encrypts the volume, but "encrypted" is false`},
 		{map[string]string{"kmsKeyId": "arn:aws:kms:eu-west-1:1:key/k"}, parameters{}, "it must be the name of a Vault or OpenBao transit key"},
 		{map[string]string{"kmsKeyId": ""}, parameters{}, "it must be the name of a Vault or OpenBao transit key"},
@@ -59,7 +61,7 @@ func TestParameters(t *testing.T) {
 			`"a" is unknown; parameter "replicas" is "4"; it must be 1, 2 or 3; parameter "zone" is unknown; the valid`},
 	} {
 		got, err := parse(c.given, nil)
-		if c.says == "" && (err != nil || got != c.want) {
+		if c.says == "" && (err != nil || !proto.Equal(got.policy, cmp.Or(c.want.policy, &metapb.Policy{})) || got.fsType != c.want.fsType || got.kmsKeyID != c.want.kmsKeyID) {
 			t.Errorf("%v: %v, %v", c.given, got, err)
 		}
 		if c.says != "" && (!errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), c.says) || len(err.Error()) > 600) {
@@ -109,7 +111,7 @@ func TestMutableParametersTakePrecedence(t *testing.T) {
 	got, err := parse(
 		map[string]string{"replicas": "3", "iops": "3000", "throughput": "125", "type": "ssd"},
 		map[string]string{"Replicas": "2", "iops": "unlimited", "type": "any"})
-	if want := (Policy{Replicas: 2, Throughput: 125 << 20}); err != nil || got.policy != want {
+	if want := (&metapb.Policy{Replicas: 2, Throughput: proto.Uint64(125 << 20)}); err != nil || !proto.Equal(got.policy, want) {
 		t.Errorf("got %+v, want %+v: %v", got.policy, want, err)
 	}
 	_, err = parse(map[string]string{"zone": "a"}, map[string]string{"encrypted": "true", "kmsKeyId": "k"})
@@ -122,11 +124,11 @@ func TestMutableParametersTakePrecedence(t *testing.T) {
 
 // external-provisioner copies fsType into the capability as the user typed it.
 func TestFSTypeAsTyped(t *testing.T) {
-	w, _, _, err := new(Controller).wishOf(&csispec.CreateVolumeRequest{
+	w, err := new(Controller).parseOrder(&csispec.CreateVolumeRequest{
 		Name: "v", VolumeCapabilities: caps(mounted("XFS ", writer)), Parameters: map[string]string{"fsType": "XFS "},
 		CapacityRange: &csispec.CapacityRange{RequiredBytes: 1},
 	})
-	if err != nil || w.Policy.FSType != "xfs" || w.Size != minXFS {
+	if err != nil || w.Policy.FsType != "xfs" || w.Size != minXFS {
 		t.Errorf("%+v, %v", w, err)
 	}
 }
@@ -146,7 +148,7 @@ func FuzzParameters(f *testing.F) {
 			return
 		}
 		policy := s.policy().WithDefaults(&metapb.InitCluster{DefaultReplicas: 3})
-		if err, unmet := policy.Validate(), s.unmetBy(PolicyFromProto(policy)); err != nil || unmet != "" {
+		if err, unmet := policy.Validate(), s.unmetBy(policy); err != nil || unmet != "" {
 			t.Errorf("%v gives {%v}: %v %s", s, policy, err, unmet)
 		}
 	})

@@ -2,7 +2,6 @@ package controller
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
@@ -10,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/internal/kms"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // ControllerPublishVolume implements the Controller service. It grants the node access to the
@@ -26,30 +26,37 @@ func (c *Controller) ControllerPublishVolume(ctx context.Context, in *csispec.Co
 	if err != nil {
 		return nil, err
 	}
-	if err := c.volumes.Consumer(ctx, in.GetNodeId()); err != nil {
+	if _, err := c.api.GetConsumer(ctx, &metapb.GetConsumerRequest{Name: in.GetNodeId()}); err != nil {
 		return nil, err
 	}
-	terms := Terms{ReadOnly: in.GetReadonly() || mode.reads, Alone: mode.single, Shared: mode.shared}
-	terms.SoleWriter = mode.sole && !terms.ReadOnly
-	var attachment block.AttachmentID
-	if mode.nfs {
-		attachment, err = c.Sharer.Share(ctx, v.ID, in.GetNodeId(), terms.ReadOnly)
-	} else {
-		attachment, err = c.volumes.Attach(ctx, v.ID, in.GetNodeId(), terms)
-	}
+	attachment, err := c.attach(ctx, v, in.GetNodeId(), mode, in.GetReadonly() || mode.reads)
 	if err != nil {
 		return nil, err
 	}
-	published := map[string]string{driver.AttachmentKey: attachment.String()}
+	published := map[string]string{driver.AttachmentKey: attachment}
 	if in.GetVolumeContext()[kms.KeyID] != "" && !mode.nfs {
-		published[driver.AttachmentKey] = kms.AttachmentPrefix + attachment.String()
+		published[driver.AttachmentKey] = kms.AttachmentPrefix + attachment
 	}
 	if mode.nfs {
 		published[driver.SharedKey] = driver.SharedByNFS
-	} else if terms.Shared {
+	} else if mode.shared {
 		published[driver.SharedKey] = "true"
 	}
 	return &csispec.ControllerPublishVolumeResponse{PublishContext: published}, nil
+}
+
+// attach is idempotent by volume and node. It returns the id of the attachment or of the NFS client,
+// and never the attachment's token.
+func (c *Controller) attach(ctx context.Context, v *metapb.Volume, node string, m mode, readOnly bool) (string, error) {
+	if m.nfs {
+		client, err := c.api.ShareVolume(ctx, &metapb.ShareVolumeRequest{VolumeId: v.GetId(), Node: node, ReadOnly: readOnly})
+		return client.GetId(), err
+	}
+	r, err := c.api.Attach(ctx, &metapb.AttachRequest{
+		Volume: byID(v.GetId()), Node: node, ReadOnly: readOnly, Alone: m.single, Shared: m.shared, SoleWriter: m.sole && !readOnly,
+		RecordsFormat: true, KnowsEncryption: true,
+	})
+	return r.GetAttachment().GetId(), err
 }
 
 // ControllerUnpublishVolume implements the Controller service. It returns once no I/O from the node
@@ -58,9 +65,9 @@ func (c *Controller) ControllerPublishVolume(ctx context.Context, in *csispec.Co
 func (c *Controller) ControllerUnpublishVolume(ctx context.Context, in *csispec.ControllerUnpublishVolumeRequest) (*csispec.ControllerUnpublishVolumeResponse, error) {
 	id, err := parseID(volume, in.GetVolumeId())
 	if err == nil {
-		err = c.volumes.Detach(ctx, id, in.GetNodeId())
+		_, err = c.api.Detach(ctx, &metapb.DetachRequest{Volume: byID(id), Node: in.GetNodeId()})
 	}
-	if err != nil && !errors.Is(err, block.ErrNotFound) {
+	if unlessMissing(err) != nil {
 		return nil, err
 	}
 	return &csispec.ControllerUnpublishVolumeResponse{}, nil
@@ -85,7 +92,7 @@ func (c *Controller) ValidateVolumeCapabilities(ctx context.Context, in *csispec
 }
 
 // valid returns an error if the volume does not match the request.
-func (c *Controller) valid(v Volume, in *csispec.ValidateVolumeCapabilitiesRequest) error {
+func (c *Controller) valid(v *metapb.Volume, in *csispec.ValidateVolumeCapabilitiesRequest) error {
 	if err := c.allSupported(in.GetVolumeCapabilities()); err != nil {
 		return err
 	}
@@ -96,8 +103,8 @@ func (c *Controller) valid(v Volume, in *csispec.ValidateVolumeCapabilitiesReque
 	if err := s.parameters().agree(in.GetVolumeCapabilities()); err != nil {
 		return err
 	}
-	if d := s.unmetBy(v.Policy); d != "" {
-		return fmt.Errorf("%w: volume %q does not match the parameters: %s", block.ErrPrecondition, v.Name, d)
+	if d := s.unmetBy(v.Wanted()); d != "" {
+		return fmt.Errorf("%w: volume %q does not match the parameters: %s", block.ErrPrecondition, v.GetName(), d)
 	}
 	return nil
 }

@@ -7,38 +7,11 @@ import (
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Restorer is a VolumeService that honours Wish.Restore. CreateVolume returns at once, and the
-// volume cannot be attached until its Restore is finished.
-type Restorer interface {
-	VolumeService
-	// RestoresBackups only marks the implementation.
-	RestoresBackups()
-}
-
-// Backup names a backup in one of the servers' targets. It is zero for none.
-type Backup struct{ Target, ID string }
-
-func (b Backup) String() string { return fmt.Sprintf("backup %q of target %q", b.ID, b.Target) }
-
-// Restore is the state of an unfinished restore. It is zero once the volume can be used.
-type Restore struct {
-	Running bool
-	Percent int
-	Problem string // why it makes no progress, if known
-	Failed  bool   // with Problem: no retry can succeed
-}
-
-// mayRestore checks a request that names a backup.
-func (c *Controller) mayRestore(w Wish, hasSource bool) error {
-	if hasSource {
-		return fmt.Errorf("%w: the StorageClass restores %s, so the claim cannot also have a data source: use another class", block.ErrInvalid, w.Restore)
-	}
-	if _, ok := c.volumes.(Restorer); !ok {
-		return fmt.Errorf("%w: parameter %q is not supported by this volume service", block.ErrInvalid, restoreBackupKey)
-	}
-	return nil
+func describeLoad(l *metapb.Load) string {
+	return fmt.Sprintf("backup %q of target %q", l.GetBackup(), l.GetTarget())
 }
 
 // restoringError reports an unfinished restore. Its code, ABORTED, makes external-provisioner
@@ -47,18 +20,23 @@ func restoringError(message string) error { return text.Error(driver.ErrPending,
 
 // restored returns nil once a volume may be offered. It deletes a volume whose restore has failed,
 // because a final error tells the caller that no volume exists.
-func (c *Controller) restored(ctx context.Context, v Volume, from Backup) error {
-	r := v.Restore
-	switch {
-	case !r.Running:
+func (c *Controller) restored(ctx context.Context, v *metapb.Volume, requested *metapb.Load) error {
+	if !v.Loading() {
 		return nil
-	case r.Problem == "":
-		return restoringError(fmt.Sprintf("restoring %s: %d%% done", from, r.Percent))
-	case !r.Failed:
-		return restoringError(fmt.Sprintf("restoring %s: waiting at %d%%: %s", from, r.Percent, r.Problem))
 	}
-	if err := c.volumes.DeleteVolume(ctx, v.ID); err != nil {
-		return restoringError(fmt.Sprintf("restoring %s failed: %s; the incomplete volume is not deleted yet: %v", from, r.Problem, err))
+	from, percent := describeLoad(requested), 100*v.Loaded()/max(v.GetSize(), 1)
+	problem, failed := v.GetLoad().GetFailure(), v.GetLoad().GetPermanent()
+	if v.GetLoad().GetSuspended() { // the volume may hold newer data, so only an operator may delete it
+		problem, failed = fmt.Sprintf("a quorum recovery suspended the restore: see `gabion volume show %s`", v.GetId()), false
 	}
-	return fmt.Errorf("%w: restoring %s failed, and the incomplete volume was deleted: %s", block.ErrPrecondition, from, r.Problem)
+	switch {
+	case problem == "":
+		return restoringError(fmt.Sprintf("restoring %s: %d%% done", from, percent))
+	case !failed:
+		return restoringError(fmt.Sprintf("restoring %s: waiting at %d%%: %s", from, percent, problem))
+	}
+	if err := c.delete(ctx, v); err != nil {
+		return restoringError(fmt.Sprintf("restoring %s failed: %s; the incomplete volume is not deleted yet: %v", from, problem, err))
+	}
+	return fmt.Errorf("%w: restoring %s failed, and the incomplete volume was deleted: %s", block.ErrPrecondition, from, problem)
 }

@@ -5,101 +5,119 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
+	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/backup/succession"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// byClaim replaces the backup "latest" in a request with the one that the selection finds.
-func (c *Controller) byClaim(ctx context.Context, w Wish, sizes span, s selection) (Wish, error) {
-	if err := c.needBackups(restoreBackupKey + ": " + latest); err != nil {
-		return w, err
-	}
-	target := w.Restore.Target
-	if repeated, err := c.repeated(ctx, w, target, s.OrEmpty); !errors.Is(err, block.ErrNotFound) {
-		return repeated, err
-	}
-	records, err := c.ofClaim(ctx, w.Name, target, s)
-	if err != nil {
-		return w, err
-	}
-	r, err := s.choose(records)
-	if err != nil || r.ID == "" {
-		w.Restore = Backup{}
-		return w, err
-	}
-	w.Size = max(w.Size, r.Size) // the claim may have been expanded since its manifest was written
-	return w.filled(target, r, sizes)
+// selection is what a class asks of a restore by the claim's name.
+type selection struct {
+	succession.Selection
+	repository string // empty: any
 }
 
-// ofClaim lists the backups from which the selection chooses for a volume.
-func (c *Controller) ofClaim(ctx context.Context, name, target string, s selection) ([]BackupRecord, error) {
+// choose returns the backup to restore, or zero if the claim starts empty.
+func (s selection) choose(history []succession.Backup) (succession.Backup, error) {
+	chosen, err := s.Choose(history)
+	if err != nil {
+		return succession.Backup{}, fmt.Errorf("%w: %v", block.ErrPrecondition, err)
+	}
+	return chosen, nil
+}
+
+// chooseByClaim replaces the backup "latest" in an order with the one that its selection finds.
+func (c *Controller) chooseByClaim(ctx context.Context, o *order) error {
+	target := o.Load.Target
+	if err := c.repeatChoice(ctx, o, target, o.byName.OrEmpty); !errors.Is(err, block.ErrNotFound) {
+		return err
+	}
+	list, err := c.candidates(ctx, o, target)
+	if err != nil {
+		return err
+	}
+	chosen, err := o.byName.choose(backup.History(list, o.Claim.Text()))
+	i := slices.IndexFunc(list, func(b backup.Backup) bool { return b.ID == chosen.ID })
+	if err != nil || i < 0 {
+		o.Load = nil
+		return err
+	}
+	o.Size = max(o.Size, restoredSize(list[i])) // the claim may have been expanded since its manifest was written
+	return o.restore(target, list[i])
+}
+
+// candidates lists the backups from which an order's selection chooses.
+func (c *Controller) candidates(ctx context.Context, o *order, target string) ([]backup.Backup, error) {
+	claim, repository := o.Claim.Text(), o.byName.repository
 	// A schedule starts a new repository in a mistyped location, so only its id shows that the
 	// absence of a backup means something.
-	if s.OrEmpty && s.repository == "" {
-		_, mismatch := c.Backups.OfClaim(ctx, target, "none", s.claim()) // the error names the repository
+	if o.byName.OrEmpty && repository == "" {
+		_, mismatch := c.targets.search(ctx, target, "none", claim) // the error names the repository
 		return nil, fmt.Errorf("%w: %s: empty needs the parameter %q, the id of the repository with the backups (%v)",
 			block.ErrPrecondition, restoreMissingKey, restoreRepositoryKey, mismatch)
 	}
-	key := fmt.Sprintf("listing the backups of target %q (repository: %s) for volume %q", target, cmp.Or(s.repository, "any"), name)
-	return c.tasks.await(ctx, key, func(ctx context.Context) ([]BackupRecord, error) {
-		records, err := c.Backups.OfClaim(ctx, target, s.repository, s.claim())
+	key := fmt.Sprintf("listing the backups of target %q (repository: %s) for volume %q", target, cmp.Or(repository, "any"), o.Name)
+	return c.tasks.await(ctx, key, func(ctx context.Context) ([]backup.Backup, error) {
+		list, err := c.targets.search(ctx, target, repository, claim)
 		if err != nil {
 			return nil, targetError(target, err)
 		}
-		return records, nil
+		return list, nil
 	})
 }
 
-// byHandle adds the backup of a VolumeSnapshot to a request.
-func (c *Controller) byHandle(ctx context.Context, w Wish, sizes span, id string) (Wish, error) {
-	h, err := c.parseHandle(id)
+// chooseByHandle adds the backup of a VolumeSnapshot to an order.
+func (c *Controller) chooseByHandle(ctx context.Context, o *order, id string) error {
+	h, err := parseHandle(id)
 	if err != nil {
-		return w, err
+		return err
 	}
-	if _, ok := c.volumes.(Restorer); !ok {
-		return w, fmt.Errorf("%w: this volume service does not restore backups", block.ErrInvalid)
+	if err := c.repeatChoice(ctx, o, h.target, false); !errors.Is(err, block.ErrNotFound) {
+		return err
 	}
-	if repeated, err := c.repeated(ctx, w, h.target, false); !errors.Is(err, block.ErrNotFound) {
-		return repeated, err
-	}
-	r, err := c.lookUp(ctx, h, fmt.Sprintf("volume %q", w.Name))
+	b, err := c.lookUp(ctx, h, fmt.Sprintf("volume %q", o.Name))
 	if err != nil {
-		return w, err
+		return err
 	}
-	if !r.Finished {
-		return w, fmt.Errorf("%w: backup %s is unfinished or incomplete: see `gabion backup list --target %s`", block.ErrPrecondition, r.ID, h.target)
+	if !isFinished(b) {
+		return fmt.Errorf("%w: backup %s is unfinished or incomplete: see `gabion backup list --target %s`", block.ErrPrecondition, b.ID, h.target)
 	}
-	if sizes.required == 0 {
-		w.Size = r.Size
+	if o.sizes.required == 0 {
+		o.Size = restoredSize(b)
 	}
-	return w.filled(h.target, r, sizes)
+	return o.restore(h.target, b)
 }
 
-// repeated completes a request from the volume that an earlier call created, or returns ErrNotFound.
-// The choice of the backup therefore stands, whatever has happened to the target since.
-func (c *Controller) repeated(ctx context.Context, w Wish, target string, orEmpty bool) (Wish, error) {
-	v, err := c.volumes.VolumeByName(ctx, w.Name)
+// repeatChoice completes an order from the volume that an earlier call created, or returns
+// ErrNotFound. The choice of the backup therefore stands, whatever has happened to the target since.
+func (c *Controller) repeatChoice(ctx context.Context, o *order, target string, orEmpty bool) error {
+	v, err := c.named(ctx, o.Name)
 	if err != nil {
-		return w, err
+		return err
 	}
-	if w.Restore, err = c.Backups.Origin(ctx, v.ID); err != nil {
-		return w, err
+	switch load := v.GetLoad(); {
+	case load.GetTarget() == target:
+		o.Load = &metapb.Load{Target: target, Backup: load.GetBackup()}
+	case orEmpty && load.GetTarget() == "" && load.GetBackup() == "":
+		o.Load = nil
+	default:
+		return fmt.Errorf("%w: volume %q exists, and is not restored from target %q", block.ErrExists, v.GetName(), target)
 	}
-	if w.Restore.Target != target && (w.Restore != Backup{} || !orEmpty) {
-		return w, fmt.Errorf("%w: volume %q exists, and is not restored from target %q", block.ErrExists, v.Name, target)
-	}
-	w.Policy.BlockSize = cmp.Or(w.Policy.BlockSize, v.Policy.BlockSize)
-	return w, nil
+	o.Policy.BlockSize = cmp.Or(o.Policy.BlockSize, v.GetPolicy().GetBlockSize())
+	return nil
 }
 
-// filled adds a backup to a request, and checks that it fits.
-func (w Wish) filled(target string, r BackupRecord, sizes span) (Wish, error) {
-	w.Restore, w.Policy.BlockSize = Backup{Target: target, ID: r.ID}, cmp.Or(w.Policy.BlockSize, r.BlockSize)
+// restore makes a backup the content of an order, and checks that it fits.
+func (o *order) restore(target string, b backup.Backup) error {
+	size, blockSize := restoredSize(b), uint32(b.BlockSize)
+	o.Load, o.Policy.BlockSize = &metapb.Load{Target: target, Backup: b.ID}, cmp.Or(o.Policy.BlockSize, blockSize)
 	switch {
-	case w.Size < r.Size || !sizes.has(w.Size):
-		return w, outOfRange("%s has %s, and its volume cannot be smaller: request at least that size", w.Restore, block.FormatSize(r.Size))
-	case w.Policy.Encrypted != r.Encrypted || w.Policy.BlockSize != r.BlockSize:
-		return w, fmt.Errorf(`%w: %s needs a StorageClass with encrypted: "%t" and blockSize: "%d"`, block.ErrInvalid, w.Restore, r.Encrypted, r.BlockSize)
+	case o.Size < size || !o.sizes.has(o.Size):
+		return outOfRange("%s has %s, and its volume cannot be smaller: request at least that size", describeLoad(o.Load), block.FormatSize(size))
+	case o.Policy.Encrypted != b.Encrypted || o.Policy.BlockSize != blockSize:
+		return fmt.Errorf(`%w: %s needs a StorageClass with encrypted: "%t" and blockSize: "%d"`, block.ErrInvalid, describeLoad(o.Load), b.Encrypted, blockSize)
 	}
-	return w, nil
+	return nil
 }

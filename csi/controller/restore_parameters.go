@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/backup/succession"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/units"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // The StorageClass parameters of a restore. They are not part of the volume's policy.
@@ -62,32 +63,32 @@ func restoreValues(given map[string]string) (map[string]string, error) {
 	return values, nil
 }
 
-// backupOf returns the backup that a StorageClass names for a claim. If its id is latest, the
+// backupOf returns the backup that a StorageClass names for a claim, or nil. If its id is latest, the
 // selection finds the real one.
-func backupOf(given map[string]string, claim Claim) (Backup, selection, error) {
+func backupOf(given map[string]string, claim *metapb.Claim) (*metapb.Load, selection, error) {
 	values, err := restoreValues(given)
 	if err != nil || len(values) == 0 {
-		return Backup{}, selection{}, err
+		return nil, selection{}, err
 	}
-	b := Backup{Target: values[restoreTargetKey], ID: values[restoreBackupKey]}
-	if b.Target == "" || b.ID == "" {
-		return Backup{}, selection{}, fmt.Errorf("%w: a restore needs the parameters %q, a backup target of the servers, and %q, either %q or an id from `gabion backup list --target TARGET`",
+	b := &metapb.Load{Target: values[restoreTargetKey], Backup: values[restoreBackupKey]}
+	if b.Target == "" || b.Backup == "" {
+		return nil, selection{}, fmt.Errorf("%w: a restore needs the parameters %q, a backup target of the servers, and %q, either %q or an id from `gabion backup list --target TARGET`",
 			block.ErrInvalid, restoreTargetKey, restoreBackupKey, latest)
 	}
-	if strings.EqualFold(b.ID, latest) {
+	if strings.EqualFold(b.Backup, latest) {
 		s, err := selectionOf(values, claim)
-		return Backup{Target: b.Target, ID: latest}, s, err
+		return &metapb.Load{Target: b.Target, Backup: latest}, s, err
 	}
 	for _, key := range selectionKeys() {
 		if _, set := values[key]; set {
-			return Backup{}, selection{}, fmt.Errorf("%w: parameter %q needs %s: %s; remove it to restore a backup by its id", block.ErrInvalid, key, restoreBackupKey, latest)
+			return nil, selection{}, fmt.Errorf("%w: parameter %q needs %s: %s; remove it to restore a backup by its id", block.ErrInvalid, key, restoreBackupKey, latest)
 		}
 	}
 	return b, selection{}, checkNamespace(values[restoreNamespaceKey], claim)
 }
 
 // checkNamespace confines a class to one namespace, since every namespace can use every class.
-func checkNamespace(namespace string, claim Claim) error {
+func checkNamespace(namespace string, claim *metapb.Claim) error {
 	switch {
 	case namespace == "" && claim.Namespace != "":
 		return fmt.Errorf("%w: a restore needs the parameter %q, the only namespace whose claims may read the backup", block.ErrInvalid, restoreNamespaceKey)
@@ -102,7 +103,7 @@ func checkNamespace(namespace string, claim Claim) error {
 
 // selectionOf parses the parameters of a restore by name. The namespace is optional, because a claim
 // gets only backups of its own.
-func selectionOf(values map[string]string, claim Claim) (s selection, err error) {
+func selectionOf(values map[string]string, claim *metapb.Claim) (s selection, err error) {
 	if claim.Namespace == "" || claim.Name == "" {
 		return s, fmt.Errorf("%w: %s: %s needs the claim's name: run external-provisioner with --extra-create-metadata", block.ErrInvalid, restoreBackupKey, latest)
 	}

@@ -9,32 +9,34 @@ import (
 	"testing"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// restoringCluster is a cell whose restores are all in one state.
+// restoringCluster is a cluster whose restores are all in one state.
 type restoringCluster struct {
 	*cluster
-	state       Restore
-	asked       Backup
-	deleteError error
+	state, asked *metapb.Load
+	deleteError  error
 }
 
-func (*restoringCluster) RestoresBackups() {}
-
-func (c *restoringCluster) CreateVolume(ctx context.Context, w Wish) (Volume, error) {
-	v, err := c.cluster.CreateVolume(ctx, w)
-	c.asked, v.Restore = w.Restore, c.state
+func (c *restoringCluster) CreateVolume(ctx context.Context, in *metapb.CreateVolumeRequest, _ ...grpc.CallOption) (*metapb.Volume, error) {
+	v, err := c.cluster.CreateVolume(ctx, in)
+	if c.asked = in.Load; err == nil {
+		v.Load = c.state
+	}
 	return v, err
 }
 
-func (c *restoringCluster) DeleteVolume(ctx context.Context, id block.VolumeID) error {
+func (c *restoringCluster) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeRequest, _ ...grpc.CallOption) (*metapb.DeleteVolumeResponse, error) {
 	if c.deleteError != nil {
-		return c.deleteError
+		return nil, c.deleteError
 	}
-	return c.cluster.DeleteVolume(ctx, id)
+	return c.cluster.DeleteVolume(ctx, in)
 }
 
 // restoreRequest applies changes to the parameters of a valid request. "-" removes one.
@@ -50,19 +52,19 @@ func restoreRequest(changes map[string]string) *csispec.CreateVolumeRequest {
 func TestRestoreIsOfferedOnlyWhenFinished(t *testing.T) {
 	service := &restoringCluster{cluster: newCluster()}
 	c := New(service)
-	failed := Restore{Running: true, Problem: "object x is corrupt", Failed: true}
+	failed := &metapb.Load{Failure: "object x is corrupt", Permanent: true}
 	for _, step := range []struct {
-		state       Restore
+		state       *metapb.Load
 		deleteError error
 		want        error
 		says        string
 		volumes     int
 	}{
-		{Restore{Running: true, Percent: 40}, nil, driver.ErrPending, `restoring backup "b1" of target "Vault": 40% done`, 1},
-		{Restore{Running: true, Percent: 40, Problem: "no answer"}, nil, driver.ErrPending, "waiting at 40%: no answer", 1},
+		{&metapb.Load{Offset: 4 * gib}, nil, driver.ErrPending, `restoring backup "b1" of target "Vault": 40% done`, 1},
+		{&metapb.Load{Offset: 4 * gib, Failure: "no answer"}, nil, driver.ErrPending, "waiting at 40%: no answer", 1},
 		{failed, block.ErrInUse, driver.ErrPending, "not deleted yet", 1},
 		{failed, nil, block.ErrPrecondition, "was deleted: object x is corrupt", 0},
-		{Restore{}, nil, nil, "", 1},
+		{&metapb.Load{Finished: true}, nil, nil, "", 1},
 	} {
 		service.state, service.deleteError = step.state, step.deleteError
 		r, err := c.CreateVolume(t.Context(), restoreRequest(nil))
@@ -70,7 +72,7 @@ func TestRestoreIsOfferedOnlyWhenFinished(t *testing.T) {
 			t.Errorf("%+v: got %v, %v and %d volumes", step, r, err, len(service.volumes))
 		}
 	}
-	if want := (Backup{Target: "Vault", ID: "b1"}); service.asked != want {
+	if want := (&metapb.Load{Target: "Vault", Backup: "b1"}); !proto.Equal(service.asked, want) {
 		t.Errorf("the service was asked for %v, want %v", service.asked, want)
 	}
 }
@@ -81,24 +83,22 @@ func TestRefusedRestoresCreateNothing(t *testing.T) {
 	mutable.MutableParameters = map[string]string{"restoreBackup": "b2"}
 	service := &restoringCluster{cluster: newCluster()}
 	for _, c := range []struct {
-		service VolumeService
-		in      *csispec.CreateVolumeRequest
-		want    error
-		says    string
+		in   *csispec.CreateVolumeRequest
+		want error
+		says string
 	}{
-		{service, restoreRequest(map[string]string{"restoreTarget": "-"}), block.ErrInvalid, `needs the parameters "restoreTarget"`},
-		{service, restoreRequest(map[string]string{"restore-backup": " "}), block.ErrInvalid, "gabion backup list"},
-		{service, restoreRequest(map[string]string{"restoreTarget": "-", "restore-backup": "-"}), block.ErrInvalid, "needs the parameters"},
-		{service, restoreRequest(map[string]string{"restoreBackup": "b2"}), block.ErrInvalid, "given twice"},
-		{service, restoreRequest(map[string]string{"restoreNamespace": "-"}), block.ErrInvalid, `needs the parameter "restoreNamespace"`},
-		{service, restoreRequest(map[string]string{claimNamespaceKey: "-"}), block.ErrInvalid, "--extra-create-metadata"},
-		{service, restoreRequest(map[string]string{claimNamespaceKey: "other"}), block.ErrPermission, `only for namespace "shop", not "other"`},
-		{service, restoreRequest(map[string]string{"fromBackup": "b1"}), block.ErrInvalid, `did you mean "restoreBackup"?`},
-		{service, cloned, block.ErrInvalid, "cannot also have a data source"},
-		{service, mutable, block.ErrInvalid, "cannot change on an existing volume"},
-		{service.cluster, restoreRequest(nil), block.ErrInvalid, "not supported"},
+		{restoreRequest(map[string]string{"restoreTarget": "-"}), block.ErrInvalid, `needs the parameters "restoreTarget"`},
+		{restoreRequest(map[string]string{"restore-backup": " "}), block.ErrInvalid, "gabion backup list"},
+		{restoreRequest(map[string]string{"restoreTarget": "-", "restore-backup": "-"}), block.ErrInvalid, "needs the parameters"},
+		{restoreRequest(map[string]string{"restoreBackup": "b2"}), block.ErrInvalid, "given twice"},
+		{restoreRequest(map[string]string{"restoreNamespace": "-"}), block.ErrInvalid, `needs the parameter "restoreNamespace"`},
+		{restoreRequest(map[string]string{claimNamespaceKey: "-"}), block.ErrInvalid, "--extra-create-metadata"},
+		{restoreRequest(map[string]string{claimNamespaceKey: "other"}), block.ErrPermission, `only for namespace "shop", not "other"`},
+		{restoreRequest(map[string]string{"fromBackup": "b1"}), block.ErrInvalid, `did you mean "restoreBackup"?`},
+		{cloned, block.ErrInvalid, "cannot also have a data source"},
+		{mutable, block.ErrInvalid, "cannot change on an existing volume"},
 	} {
-		_, err := New(c.service).CreateVolume(t.Context(), c.in)
+		_, err := New(service).CreateVolume(t.Context(), c.in)
 		if calls := service.made(); !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.says) || calls != "" {
 			t.Errorf("%v: got %v after the calls %q; want %q", c.in, err, calls, c.says)
 		}

@@ -38,7 +38,7 @@ type claimHistory struct {
 	holder   *modelVolume   // it has the current data
 	backedUp bool           // the holder has made a backup since it got the claim, or its content
 	mixed    bool           // below level 12, some backups are of a release that records no origin
-	records  []BackupRecord
+	records  []succession.Backup
 	steps    []string
 }
 
@@ -105,7 +105,7 @@ func (h *claimHistory) give(to *modelVolume, retain bool) {
 }
 
 func (h *claimHistory) backUp(v *modelVolume) {
-	r := BackupRecord{Finished: true, Cluster: v.cluster, Volume: v.id, Origin: v.origin}
+	r := succession.Backup{Finished: true, Cluster: v.cluster, Moment: succession.Moment{Volume: v.id}, Origin: v.origin}
 	r.TakenAt, r.Place.Position = h.tick(v.cluster)
 	r.ID = fmt.Sprint(v.id, "-", h.now.Unix())
 	for _, old := range h.records {
@@ -149,7 +149,7 @@ func (h *claimHistory) purge() {
 	i := h.IntN(len(h.deleted))
 	v := h.deleted[i]
 	h.deleted, v.last = slices.Delete(h.deleted, i, i+1), ""
-	h.records = slices.DeleteFunc(h.records, func(r BackupRecord) bool { return r.Volume == v.id })
+	h.records = slices.DeleteFunc(h.records, func(r succession.Backup) bool { return r.Volume == v.id })
 	h.note("%s is purged, and its backups expire", v.id)
 }
 
@@ -274,11 +274,11 @@ func (h *claimHistory) routineStep() {
 	}
 }
 
-func (h *claimHistory) choose(clusters string, ignored ...string) (BackupRecord, error) {
+func (h *claimHistory) choose(clusters string, ignored ...string) (succession.Backup, error) {
 	return selection{Selection: succession.Selection{Clusters: strings.Fields(clusters), Ignored: ignored}}.choose(h.records)
 }
 
-func (h *claimHistory) fail(t *testing.T, seed uint64, got BackupRecord, err error) {
+func (h *claimHistory) fail(t *testing.T, seed uint64, got succession.Backup, err error) {
 	t.Helper()
 	t.Fatalf("seed %d: got %q, %v; want %s, after:\n%s", seed, got.ID, err, h.holder.last, strings.Join(h.steps, "\n"))
 }

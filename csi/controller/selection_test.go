@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/backup/succession"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/units"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 func day(n int) time.Time { return time.Date(2026, 1, n, 0, 0, 0, 0, time.UTC) }
@@ -17,11 +18,11 @@ func day(n int) time.Time { return time.Date(2026, 1, n, 0, 0, 0, 0, time.UTC) }
 // recordsOf parses words such as "a3", a finished backup of cluster a on day 3. The suffix "~" makes
 // it unfinished, "!" incomplete, "?" unreadable, and "/" unreadable and unrelated. With "+" it is of a
 // whole group, with "-" of a partial one, and with "*" of one that omits a volume.
-func recordsOf(words string) (records []BackupRecord) {
+func recordsOf(words string) (records []succession.Backup) {
 	for _, w := range strings.Fields(words) {
 		state := w[2:]
-		records = append(records, BackupRecord{
-			ID: w[:2], Cluster: w[:1], TakenAt: day(int(w[1] - '0')),
+		records = append(records, succession.Backup{
+			ID: w[:2], Cluster: w[:1], Moment: succession.Moment{TakenAt: day(int(w[1] - '0'))},
 			Grouped: strings.ContainsAny(state, "+-*"), PartialGroup: strings.ContainsAny(state, "-*"), GroupOmits: state == "*",
 			Finished: strings.Trim(state, "+-*") == "", Incomplete: state == "!", Unreadable: state == "?" || state == "/", Unrelated: state == "/",
 		})
@@ -84,7 +85,6 @@ func TestRefusedSelections(t *testing.T) {
 		"needs the claim's name":      {claimNameKey: "-"},
 		`only for namespace "shop"`:   {claimNamespaceKey: "other"},
 		"needs restoreBackup: latest": {"restore-backup": "b1", "restoreMissing": "empty"},
-		"not supported":               {},
 	} {
 		if changes["restore-backup"] == "" {
 			changes["restore-backup"] = " Latest"
@@ -100,11 +100,11 @@ func TestRefusedSelections(t *testing.T) {
 func TestRestoreBeforeTakesThePrintedTime(t *testing.T) {
 	for _, zone := range []*time.Location{time.UTC, time.FixedZone("CST", -6*3600), time.FixedZone("IST", 19800)} {
 		printed := units.FormatTime(day(2).In(zone))
-		if s, err := selectionOf(map[string]string{restoreBeforeKey: printed}, Claim{Namespace: "a", Name: "b"}); err != nil || !s.Before.Equal(day(2)) {
+		if s, err := selectionOf(map[string]string{restoreBeforeKey: printed}, &metapb.Claim{Namespace: "a", Name: "b"}); err != nil || !s.Before.Equal(day(2)) {
 			t.Errorf("%q gives %v, %v", printed, s.Before, err)
 		}
 	}
-	if _, err := selectionOf(map[string]string{restoreBeforeKey: "2026-01-02 00:00:00 CST"}, Claim{Namespace: "a", Name: "b"}); err == nil {
+	if _, err := selectionOf(map[string]string{restoreBeforeKey: "2026-01-02 00:00:00 CST"}, &metapb.Claim{Namespace: "a", Name: "b"}); err == nil {
 		t.Error("the ambiguous name of a zone was accepted")
 	}
 }

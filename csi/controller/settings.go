@@ -1,12 +1,14 @@
 package controller
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"regexp"
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/internal/kms"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -148,4 +150,16 @@ func (s settings) policy() *metapb.Policy {
 		policy.DiskType = ""
 	}
 	return policy
+}
+
+// unmetBy describes the given parameters that a policy does not have, or returns "". It ignores the
+// file system, which a volume capability may also name.
+func (s settings) unmetBy(actual *metapb.Policy) string {
+	var list []string
+	for _, d := range actual.Differences(s.policy()) {
+		if s[d.Key] != "" && d.Requested != "" && d.Key != driver.FSTypeKey {
+			list = append(list, fmt.Sprintf("%s is %s, not %s", d.Key, cmp.Or(d.Actual, "any"), d.Requested))
+		}
+	}
+	return strings.Join(list, ", ")
 }

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -24,7 +25,7 @@ var snapshotMetadataKeys = []string{
 const backupTargetKey = "backupTarget"
 
 // snapshotTarget returns the backup target that a VolumeSnapshotClass names, or "".
-func (c *Controller) snapshotTarget(given map[string]string) (target string, err error) {
+func snapshotTarget(given map[string]string) (target string, err error) {
 	for _, key := range slices.Sorted(maps.Keys(given)) {
 		switch value := strings.ToLower(strings.TrimSpace(given[key])); {
 		case slices.Contains(snapshotMetadataKeys, key):
@@ -35,10 +36,10 @@ func (c *Controller) snapshotTarget(given map[string]string) (target string, err
 		case metapb.ValidateBackupTarget(value) != nil:
 			return "", fmt.Errorf("%w: parameter %.80q is %.80q; it must be the name of one of the servers' backup targets", block.ErrInvalid, key, given[key])
 		default:
-			target, err = value, c.needBackups(fmt.Sprintf("parameter %q", backupTargetKey))
+			target = value
 		}
 	}
-	return target, err
+	return target, nil
 }
 
 // CreateSnapshot implements the Controller service. It returns once the snapshot is ready, unless
@@ -47,7 +48,7 @@ func (c *Controller) CreateSnapshot(ctx context.Context, in *csispec.CreateSnaps
 	if in.GetName() == "" {
 		return nil, fmt.Errorf("%w: the request names no snapshot: name is empty", block.ErrInvalid)
 	}
-	target, err := c.snapshotTarget(in.GetParameters())
+	target, err := snapshotTarget(in.GetParameters())
 	if err != nil {
 		return nil, err
 	}
@@ -55,40 +56,44 @@ func (c *Controller) CreateSnapshot(ctx context.Context, in *csispec.CreateSnaps
 	if err != nil {
 		return nil, err
 	}
+	var s *csispec.Snapshot
 	if target != "" {
-		s, err := c.createBackup(ctx, in.GetName(), target, id)
-		if err != nil {
-			return nil, err
-		}
-		return &csispec.CreateSnapshotResponse{Snapshot: s}, nil
+		s, err = c.createBackup(ctx, in.GetName(), target, id)
+	} else {
+		s, err = c.createSnapshot(ctx, in.GetName(), id)
 	}
-	_, err = c.volumes.VolumeByName(ctx, in.GetName())
+	if err != nil {
+		return nil, err
+	}
+	return &csispec.CreateSnapshotResponse{Snapshot: s}, nil
+}
+
+func (c *Controller) createSnapshot(ctx context.Context, name, sourceID string) (*csispec.Snapshot, error) {
+	_, err := c.named(ctx, name)
 	if errors.Is(err, block.ErrNotFound) {
-		_, err = c.find(ctx, volume, in.GetSourceVolumeId())
+		_, err = c.find(ctx, volume, sourceID)
 	}
 	if err != nil {
 		return nil, err
 	}
-	v, err := c.volumes.CreateVolume(ctx, Wish{Name: in.GetName(), Source: id, Snapshot: true})
-	if err != nil {
-		return nil, err
-	}
-	return &csispec.CreateSnapshotResponse{Snapshot: describeSnapshot(v)}, nil
+	v, err := c.takeSnapshot(ctx, name, sourceID)
+	return describeSnapshot(v), err
+}
+
+// takeSnapshot returns a snapshot once it is ready. A repeated call waits for the same one.
+func (c *Controller) takeSnapshot(ctx context.Context, name, sourceID string) (*metapb.Volume, error) {
+	return c.api.CutVolume(ctx, &metapb.CutVolumeRequest{Source: byID(sourceID), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true})
 }
 
 // DeleteSnapshot implements the Controller service. It succeeds if the snapshot does not exist.
 func (c *Controller) DeleteSnapshot(ctx context.Context, in *csispec.DeleteSnapshotRequest) (*csispec.DeleteSnapshotResponse, error) {
-	if isHandle(in.GetSnapshotId()) {
-		if err := c.deleteBackup(ctx, in.GetSnapshotId()); err != nil {
-			return nil, err
-		}
-		return &csispec.DeleteSnapshotResponse{}, nil
+	var err error
+	if id := in.GetSnapshotId(); isHandle(id) {
+		err = c.deleteBackup(ctx, id)
+	} else {
+		err = c.deleteIfFound(ctx, snapshot, id)
 	}
-	v, err := c.find(ctx, snapshot, in.GetSnapshotId())
-	if err == nil {
-		err = c.volumes.DeleteVolume(ctx, v.ID)
-	}
-	if err != nil && !errors.Is(err, block.ErrNotFound) {
+	if err != nil {
 		return nil, err
 	}
 	return &csispec.DeleteSnapshotResponse{}, nil
@@ -107,12 +112,12 @@ func (c *Controller) ListSnapshots(ctx context.Context, in *csispec.ListSnapshot
 		return &csispec.ListSnapshotsResponse{Entries: []*csispec.ListSnapshotsResponse_Entry{{Snapshot: s}}}, nil
 	}
 	page, err := c.snapshots(ctx, in)
-	if err != nil && !errors.Is(err, block.ErrNotFound) {
+	if unlessMissing(err) != nil {
 		return nil, err
 	}
-	out := &csispec.ListSnapshotsResponse{NextToken: page.Next}
-	for _, v := range page.Volumes {
-		if !v.Source.Pending && targetOf(v) == "" {
+	out := &csispec.ListSnapshotsResponse{NextToken: page.GetNextToken()}
+	for _, v := range page.GetVolumes() {
+		if !v.GetSource().GetPending() && targetOf(v) == "" {
 			out.Entries = append(out.Entries, &csispec.ListSnapshotsResponse_Entry{Snapshot: describeSnapshot(v)})
 		}
 	}
@@ -120,29 +125,29 @@ func (c *Controller) ListSnapshots(ctx context.Context, in *csispec.ListSnapshot
 }
 
 // snapshots returns the page that a request selects, or ErrNotFound if it names an unknown id.
-func (c *Controller) snapshots(ctx context.Context, in *csispec.ListSnapshotsRequest) (Page, error) {
-	q := Query{Token: in.GetStartingToken(), Snapshots: true}
+func (c *Controller) snapshots(ctx context.Context, in *csispec.ListSnapshotsRequest) (_ *metapb.ListVolumesResponse, err error) {
+	query := &metapb.ListVolumesRequest{MaxEntries: in.GetMaxEntries(), StartingToken: in.GetStartingToken(), Snapshots: true}
 	if in.GetSourceVolumeId() != "" {
-		var err error
-		if q.Source, err = parseID(volume, in.GetSourceVolumeId()); err != nil {
-			return Page{}, err
+		if query.SourceId, err = parseID(volume, in.GetSourceVolumeId()); err != nil {
+			return nil, err
 		}
 	}
 	if in.GetSnapshotId() == "" {
-		return c.page(ctx, in.GetMaxEntries(), q)
+		return c.page(ctx, query)
 	}
 	v, err := c.find(ctx, snapshot, in.GetSnapshotId())
-	if err != nil || !q.Source.IsZero() && q.Source != v.Source.Volume {
-		return Page{}, err
+	if err != nil || query.SourceId != "" && query.SourceId != v.GetSource().GetVolumeId() {
+		return nil, err
 	}
-	return Page{Volumes: []Volume{v}}, nil
+	return &metapb.ListVolumesResponse{Volumes: []*metapb.Volume{v}}, nil
 }
 
 // describeSnapshot omits a member's group. Given one, Kubernetes would neither import the snapshot
 // without a VolumeGroupSnapshotContent nor ever call DeleteSnapshot for it.
-func describeSnapshot(v Volume) *csispec.Snapshot {
+func describeSnapshot(v *metapb.Volume) *csispec.Snapshot {
+	source := v.GetSource()
 	return &csispec.Snapshot{
-		SnapshotId: v.ID.String(), SourceVolumeId: v.Source.Volume.String(), SizeBytes: v.Size,
-		CreationTime: timestamppb.New(v.Source.TakenAt), ReadyToUse: !v.Source.Pending,
+		SnapshotId: v.GetId(), SourceVolumeId: source.GetVolumeId(), SizeBytes: sizeOf(v),
+		CreationTime: timestamppb.New(time.Unix(0, source.GetTakenAt())), ReadyToUse: !source.GetPending(),
 	}
 }

@@ -10,52 +10,51 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // createBackup is CreateSnapshot for a class with a backup target. It takes a local snapshot, and
 // answers that it is not ready until its backup is finished.
-func (c *Controller) createBackup(ctx context.Context, name, target string, source block.VolumeID) (*csispec.Snapshot, error) {
+func (c *Controller) createBackup(ctx context.Context, name, target, sourceID string) (*csispec.Snapshot, error) {
 	name = localName(target, name)
-	_, err := c.volumes.VolumeByName(ctx, name)
+	_, err := c.named(ctx, name)
 	if errors.Is(err, block.ErrNotFound) {
-		var r BackupRecord
-		if r, err = c.finishedEarlier(ctx, name, target, source); r.Finished {
-			return describeBackup(handle{target, source, r.Snapshot}, r), nil
+		var b backup.Backup
+		if b, err = c.finishedEarlier(ctx, name, target, sourceID); isFinished(b) {
+			return describeBackup(handle{target, sourceID, snapshotOf(b)}, b), nil
 		} else if err == nil {
-			_, err = c.find(ctx, volume, source.String())
+			_, err = c.find(ctx, volume, sourceID)
 		}
 	}
 	if err != nil {
 		return nil, err
 	}
-	v, err := c.volumes.CreateVolume(ctx, Wish{Name: name, Source: source, Snapshot: true})
+	v, err := c.takeSnapshot(ctx, name, sourceID)
 	if err != nil {
 		return nil, err
 	}
-	h := handle{target, source, v.ID}
+	h := handle{target, sourceID, v.GetId()}
 	finished, err := c.backUp(ctx, h)
-	if err != nil {
-		return nil, err
-	}
-	return describeBackup(h, BackupRecord{Finished: finished, Size: v.Size, TakenAt: v.Source.TakenAt}), nil
+	return describeLocal(h, v, finished), err
 }
 
 // finishedEarlier returns the backup of a local snapshot that has since been pruned, or zero. It
 // also keeps a class with an unusable target from leaving snapshots behind.
-func (c *Controller) finishedEarlier(ctx context.Context, name, target string, source block.VolumeID) (BackupRecord, error) {
-	records, err := c.tasks.await(ctx, fmt.Sprintf("looking for an earlier backup of %q", name), func(ctx context.Context) ([]BackupRecord, error) {
-		records, err := c.Backups.OfVolume(ctx, target, source)
-		if err != nil && !errors.Is(err, block.ErrNotFound) { // the first backup starts the repository
+func (c *Controller) finishedEarlier(ctx context.Context, name, target, sourceID string) (backup.Backup, error) {
+	records, err := c.tasks.await(ctx, fmt.Sprintf("looking for an earlier backup of %q", name), func(ctx context.Context) ([]backup.Backup, error) {
+		records, err := c.targets.ofVolume(ctx, target, sourceID)
+		if unlessMissing(err) != nil { // the first backup starts the repository
 			return nil, targetError(target, err)
 		}
 		return records, nil
 	})
-	if i := slices.IndexFunc(records, func(r BackupRecord) bool { return r.Finished && r.SnapshotName == name }); i >= 0 {
+	if i := slices.IndexFunc(records, func(r backup.Backup) bool { return isFinished(r) && r.SnapshotName == name }); i >= 0 {
 		return records[i], nil
 	}
-	return BackupRecord{}, err
+	return backup.Backup{}, err
 }
 
 // backUp starts or joins a backup, and reports whether it is finished.
@@ -64,12 +63,12 @@ func (c *Controller) finishedEarlier(ctx context.Context, name, target string, s
 // the call that starts an attempt never fails. The next one reports the failure, as ABORTED, which
 // keeps Kubernetes from giving up before it has the handle.
 func (c *Controller) backUp(ctx context.Context, h handle) (finished bool, err error) {
-	t, started := c.tasks.start(ctx, h.String(), func(ctx context.Context) ([]BackupRecord, error) {
-		err := c.turns.run(ctx, h.target, func() error { return c.Backups.BackUp(ctx, h.target, h.snapshot) })
+	t, started := c.tasks.start(ctx, h.String(), func(ctx context.Context) ([]backup.Backup, error) {
+		err := c.turns.run(ctx, h.target, func() error { return c.targets.backUp(ctx, h.target, h.snapshotID) })
 		if err != nil {
 			return nil, err
 		}
-		c.prune(ctx, h.volume)
+		c.prune(ctx, h.volumeID)
 		return nil, nil
 	})
 	if !t.ended(ctx) || started && t.err != nil {
@@ -85,21 +84,19 @@ func (c *Controller) backUp(ctx context.Context, h handle) (finished bool, err e
 // deleteBackup is DeleteSnapshot for a backup. The local snapshot goes first, so that the backup
 // cannot resume, and so that a target's minimum age pins no space in the cluster.
 func (c *Controller) deleteBackup(ctx context.Context, id string) error {
-	h, err := c.parseHandle(id)
-	if errors.Is(err, block.ErrNotFound) {
-		return nil
-	} else if err != nil {
-		return err
+	h, err := parseHandle(id)
+	if err != nil {
+		return nil // a malformed handle names no backup
 	}
 	c.tasks.stop(h.String())
-	v, err := c.local(ctx, h)
+	local, err := c.local(ctx, h)
 	if err == nil {
-		err = c.deleteLocal(ctx, v)
+		err = c.deleteLocal(ctx, local.GetVolume(), local.GetAttachments())
 	}
-	if err != nil && !errors.Is(err, block.ErrNotFound) {
+	if unlessMissing(err) != nil {
 		return err
 	}
-	_, err = c.tasks.await(ctx, "deleting "+h.String(), func(ctx context.Context) ([]BackupRecord, error) {
+	_, err = c.tasks.await(ctx, "deleting "+h.String(), func(ctx context.Context) ([]backup.Backup, error) {
 		return nil, c.deleteRecords(ctx, h)
 	})
 	return err
@@ -111,17 +108,16 @@ func (c *Controller) deleteRecords(ctx context.Context, h handle) error {
 		return err
 	}
 	for _, r := range records {
-		if r.Unreadable {
+		if r.State == backup.Unreadable {
 			continue
 		}
-		b := Backup{Target: h.target, ID: r.ID}
-		if err := c.Backups.Delete(ctx, b); errors.Is(err, block.ErrNotFound) { // the target has vanished
+		if err := c.targets.delete(ctx, h.target, r.ID); errors.Is(err, block.ErrNotFound) { // the target has vanished
 			return targetError(h.target, err)
 		} else if err != nil {
-			return fmt.Errorf("deleting %s: %w", b, err)
+			return fmt.Errorf("deleting backup %q of target %q: %w", r.ID, h.target, err)
 		}
 	}
-	if slices.ContainsFunc(records, func(r BackupRecord) bool { return r.Finished }) {
+	if slices.ContainsFunc(records, isFinished) {
 		return nil
 	}
 	return firstUnreadable(h.target, records)
@@ -129,25 +125,31 @@ func (c *Controller) deleteRecords(ctx context.Context, h handle) error {
 
 // listBackup is ListSnapshots for the handle of a backup.
 func (c *Controller) listBackup(ctx context.Context, in *csispec.ListSnapshotsRequest) (*csispec.Snapshot, error) {
-	h, err := c.parseHandle(in.GetSnapshotId())
+	h, err := parseHandle(in.GetSnapshotId())
 	if err != nil {
 		return nil, err
 	}
-	if source := in.GetSourceVolumeId(); source != "" && source != h.volume.String() {
+	if source := in.GetSourceVolumeId(); source != "" && source != h.volumeID {
 		return nil, block.ErrNotFound
 	}
 	r, err := c.lookUp(ctx, h, "its status")
 	if errors.Is(err, block.ErrNotFound) { // the backup may not have begun
-		var v Volume
-		v, err = c.local(ctx, h)
-		r = BackupRecord{Size: v.Size, TakenAt: v.Source.TakenAt}
+		local, err := c.local(ctx, h)
+		return describeLocal(h, local.GetVolume(), false), err
 	}
 	return describeBackup(h, r), err
 }
 
-func describeBackup(h handle, r BackupRecord) *csispec.Snapshot {
+func describeBackup(h handle, b backup.Backup) *csispec.Snapshot {
 	return &csispec.Snapshot{
-		SnapshotId: h.String(), SourceVolumeId: h.volume.String(), SizeBytes: r.Size,
-		CreationTime: timestamppb.New(r.TakenAt), ReadyToUse: r.Finished,
+		SnapshotId: h.String(), SourceVolumeId: h.volumeID, SizeBytes: restoredSize(b),
+		CreationTime: timestamppb.New(b.TakenAt), ReadyToUse: isFinished(b),
 	}
+}
+
+// describeLocal describes a backup by its local snapshot.
+func describeLocal(h handle, local *metapb.Volume, finished bool) *csispec.Snapshot {
+	s := describeSnapshot(local)
+	s.SnapshotId, s.ReadyToUse = h.String(), finished
+	return s
 }

@@ -169,8 +169,8 @@ func TestB100CopySizes(t *testing.T) {
 	}
 }
 
-// A clone is placed on its source's disks.
-func TestCopyKeepsPolicy(t *testing.T) {
+// A clone keeps what its content depends on, and is placed as a new volume would be.
+func TestCloneKeepsOnlyItsFormat(t *testing.T) {
 	c := New(newCluster())
 	r, err := c.CreateVolume(t.Context(), &csispec.CreateVolumeRequest{
 		Name: "v", VolumeCapabilities: caps(mounted("xfs", writer)), Parameters: map[string]string{"replicas": "2", "access": "rack"},
@@ -182,17 +182,18 @@ func TestCopyKeepsPolicy(t *testing.T) {
 		parameters map[string]string
 		says       string
 	}{
-		{map[string]string{"replicas": "3"}, "replicas is 2, not 3"},
-		{map[string]string{"spread": "node"}, "spread is rack, not node"},
-		{map[string]string{"access": "cluster"}, "access is rack, not cluster"},
+		{map[string]string{"replicas": "3"}, ""},
+		{map[string]string{"spread": "node"}, ""},
+		{map[string]string{"access": "cluster"}, ""},
+		{map[string]string{"encrypted": "true"}, `encrypted: "false"`},
 		{map[string]string{"blockSize": "512"}, "blockSize is 4096, not 512"},
 		{map[string]string{"replicas": "2", "spread": "rack", "access": "rack", "blockSize": "4096", "durability": "flush", "on-full": "wait"}, ""},
 	} {
-		got, err := clone(t.Context(), c, "c"+x.says, of, 0, x.parameters)
+		got, err := clone(t.Context(), c, fmt.Sprint(x.parameters), of, 0, x.parameters)
 		if x.says != "" && (!errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), x.says)) {
 			t.Errorf("%v: %v", x.parameters, err)
 		}
-		if x.says == "" && (err != nil || got.GetAccessibleTopology()[0].GetSegments()[driver.TopologyRack] != "r2") {
+		if x.says == "" && err != nil {
 			t.Errorf("%v: %v, %v", x.parameters, got, err)
 		}
 	}
@@ -201,8 +202,9 @@ func TestCopyKeepsPolicy(t *testing.T) {
 		t.Errorf("another file system: %v", err)
 	}
 	in.VolumeCapabilities, in.AccessibilityRequirements = caps(mounted("", writer)), topology([]string{"r1"}, nil)
-	if _, err := c.CreateVolume(t.Context(), in); !errors.Is(err, block.ErrNoSpace) || !strings.Contains(err.Error(), "rack r2") {
-		t.Errorf("another rack: %v", err)
+	in.Parameters = map[string]string{"access": "rack"}
+	if r, err := c.CreateVolume(t.Context(), in); err != nil || r.GetVolume().GetAccessibleTopology()[0].GetSegments()[driver.TopologyRack] != "r1" {
+		t.Errorf("another rack: %v, %v", r, err)
 	}
 }
 

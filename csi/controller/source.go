@@ -4,48 +4,48 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// copied validates the content source of a request. If a volume with the name exists, the
-// source may have been deleted, so the comparison is left to the service.
-func (c *Controller) copied(ctx context.Context, w Wish, s span, source *csispec.VolumeContentSource) (Wish, error) {
-	k, id, err := sourceOf(source)
+// checkSource checks that a clone can have its source's content. If a volume with the name exists,
+// the source may have been deleted, so the comparison is left to the metadata service.
+func (c *Controller) checkSource(ctx context.Context, o *order) error {
+	k, id, err := sourceOf(o.contentSource)
 	if err != nil {
-		return w, err
+		return err
 	}
-	if _, err = c.volumes.VolumeByName(ctx, w.Name); !errors.Is(err, block.ErrNotFound) {
-		return w, err
+	if _, err = c.named(ctx, o.Name); !errors.Is(err, block.ErrNotFound) {
+		return err
 	}
 	from, err := c.find(ctx, k, id)
 	if err != nil {
-		return w, err
+		return err
 	}
-	if s.required == 0 {
-		w.Size = from.Size
+	if o.sizes.required == 0 {
+		o.Size = sizeOf(from)
 	}
-	if w.Size < from.Size || !s.has(w.Size) {
-		return w, outOfRange("%s %q has %s, and a clone cannot be smaller: request at least that size", k, from.Name, block.FormatSize(from.Size))
+	switch name, has, wants := from.GetName(), from.Wanted(), o.Policy; {
+	case o.Size < sizeOf(from) || !o.sizes.has(o.Size):
+		return outOfRange("%s %q has %s, and a clone cannot be smaller: request at least that size", k, name, block.FormatSize(sizeOf(from)))
+	case wants.Encrypted != has.GetEncrypted():
+		return fmt.Errorf(`%w: a clone keeps the encryption of %s %q: use a StorageClass with encrypted: "%t"`, block.ErrInvalid, k, name, has.GetEncrypted())
+	case wants.BlockSize != 0 && wants.BlockSize != has.GetBlockSize():
+		return fmt.Errorf("%w: a clone must match %s %q, where blockSize is %d, not %d: use a StorageClass that sets the same values or omits them",
+			block.ErrInvalid, k, name, has.GetBlockSize(), wants.BlockSize)
+	case wants.FsType != "" && has.GetFsType() != "" && wants.FsType != has.GetFsType():
+		return fmt.Errorf("%w: %s %q has the file system %s, not %s, and a clone keeps it: request the same file system", block.ErrInvalid, k, name, has.GetFsType(), wants.FsType)
 	}
-	if w.Policy.Encrypted != from.Policy.Encrypted {
-		return w, fmt.Errorf(`%w: a clone keeps the encryption of %s %q: use a StorageClass with encrypted: "%t"`, block.ErrInvalid, k, from.Name, from.Policy.Encrypted)
-	}
-	fixed := w
-	if _, ok := c.volumes.(CloneMover); ok { // only what the content depends on
-		fixed = Wish{Policy: Policy{BlockSize: w.Policy.BlockSize, FSType: w.Policy.FSType, Encrypted: w.Policy.Encrypted}}
-	}
-	return w, fixed.fits(k, from)
+	return nil
 }
 
 // sourceID returns the volume or snapshot that a content source names.
-func sourceID(s *csispec.VolumeContentSource) (block.VolumeID, error) {
+func sourceID(s *csispec.VolumeContentSource) (string, error) {
 	k, id, err := sourceOf(s)
 	if err != nil {
-		return block.VolumeID{}, err
+		return "", err
 	}
 	return parseID(k, id)
 }
@@ -59,18 +59,4 @@ func sourceOf(s *csispec.VolumeContentSource) (k kind, id string, err error) {
 		return volume, t.Volume.GetVolumeId(), nil
 	}
 	return "", "", fmt.Errorf("%w: volume_content_source names neither a snapshot nor a volume", block.ErrInvalid)
-}
-
-// fits checks that the requested clone can share its source's blocks, which are on the same disks.
-func (w Wish) fits(k kind, from Volume) error {
-	if d := describeUnmet(from.Policy.Proto().CloneConflicts(w.Policy.Proto())); d != "" {
-		return fmt.Errorf("%w: a clone must match %s %q, where %s: use a StorageClass that sets the same values or omits them", block.ErrInvalid, k, from.Name, d)
-	}
-	if fs := from.Policy.FSType; fs != "" && w.Policy.FSType != "" && fs != w.Policy.FSType {
-		return fmt.Errorf("%w: %s %q has the file system %s, not %s, and a clone keeps it: request the same file system", block.ErrInvalid, k, from.Name, fs, w.Policy.FSType)
-	}
-	if from.Policy.Access == AccessRack && len(w.Racks) > 0 && !slices.Contains(w.Racks, from.Rack) {
-		return fmt.Errorf("%w: %s %q and its clones are confined to rack %s (access: rack) and cannot be used in %q: schedule the pod in the source's rack", block.ErrNoSpace, k, from.Name, from.Rack, w.Racks)
-	}
-	return nil
 }

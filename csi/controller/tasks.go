@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/text"
 )
 
@@ -26,11 +27,11 @@ type tasks struct {
 type task struct {
 	cancel  context.CancelFunc
 	done    chan struct{}
-	records []BackupRecord
+	records []backup.Backup
 	err     error
 }
 
-type taskFunc func(context.Context) ([]BackupRecord, error)
+type taskFunc func(context.Context) ([]backup.Backup, error)
 
 // start returns the task of a key, and whether this call has started it.
 func (ts *tasks) start(ctx context.Context, key string, work taskFunc) (t *task, started bool) {
@@ -74,7 +75,7 @@ func (ts *tasks) forget(key string, t *task) {
 }
 
 // await starts or joins a task, and returns its result or ErrPending. The key describes the work.
-func (ts *tasks) await(ctx context.Context, key string, work taskFunc) ([]BackupRecord, error) {
+func (ts *tasks) await(ctx context.Context, key string, work taskFunc) ([]backup.Backup, error) {
 	t, _ := ts.start(ctx, key, work)
 	if !t.ended(ctx) {
 		return nil, text.Error(driver.ErrPending, "still "+key)

@@ -15,7 +15,7 @@ type countingTarget struct {
 	begun atomic.Int32
 }
 
-func (s *countingTarget) BackUp(ctx context.Context, _ string, _ block.VolumeID) error {
+func (s *countingTarget) backUp(ctx context.Context, _, _ string) error {
 	s.begun.Add(1)
 	return s.wait(ctx)
 }
@@ -23,10 +23,10 @@ func (s *countingTarget) BackUp(ctx context.Context, _ string, _ block.VolumeID)
 func TestBackupsTakeTurnsForEachTarget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, service := New(newCluster()), &countingTarget{slowTarget: slowTarget{outcome: make(chan error)}}
-		c.Backups = service
+		c.targets = service
 		defer close(service.outcome)
 		start := func(target string) string {
-			h := handle{target: target, snapshot: block.VolumeID{UUID: block.NewUUID()}}
+			h := handle{target: target, snapshotID: block.NewUUID().String()}
 			c.backUp(t.Context(), h)
 			return h.String()
 		}

@@ -45,15 +45,18 @@ const (
 	maxCalls = 1024
 )
 
+// Controller is the set of services that a controller serves.
+type Controller interface {
+	csispec.ControllerServer
+	csispec.GroupControllerServer
+	csispec.SnapshotMetadataServer
+}
+
 // Config configures an endpoint. Log is required. Calls to a nil service return UNIMPLEMENTED.
 type Config struct {
 	Version    string
-	Controller csispec.ControllerServer
+	Controller Controller
 	Node       csispec.NodeServer
-	// The next two services are advertised if they are set. CSI requires the same capabilities of
-	// all instances, so one that does not serve them sets csispec's Unimplemented servers.
-	GroupController  csispec.GroupControllerServer
-	SnapshotMetadata csispec.SnapshotMetadataServer
 	// Ready is called by every Probe. It returns nil if the services are ready, and otherwise the
 	// reason. A nil Ready means always ready.
 	Ready func(ctx context.Context) error
@@ -79,15 +82,11 @@ func New(c Config) *Server {
 	csispec.RegisterIdentityServer(s.grpc, &identity{config: c})
 	if c.Controller != nil {
 		csispec.RegisterControllerServer(s.grpc, c.Controller)
+		csispec.RegisterGroupControllerServer(s.grpc, c.Controller)
+		csispec.RegisterSnapshotMetadataServer(s.grpc, snapshotMetadata{c.Controller, calls})
 	}
 	if c.Node != nil {
 		csispec.RegisterNodeServer(s.grpc, c.Node)
-	}
-	if c.GroupController != nil {
-		csispec.RegisterGroupControllerServer(s.grpc, c.GroupController)
-	}
-	if c.SnapshotMetadata != nil {
-		csispec.RegisterSnapshotMetadataServer(s.grpc, snapshotMetadata{c.SnapshotMetadata, calls})
 	}
 	return s
 }

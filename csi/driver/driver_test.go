@@ -29,6 +29,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // stub is a service that does what do says.
 type stub struct {
 	csispec.UnimplementedControllerServer
+	csispec.UnimplementedGroupControllerServer
+	csispec.UnimplementedSnapshotMetadataServer
 	csispec.UnimplementedNodeServer
 	do func(ctx context.Context, req any) error
 }
@@ -120,18 +122,11 @@ func TestIdentity(t *testing.T) {
 	s := &stub{do: func(context.Context, any) error { return nil }}
 	var missing error
 	ready := func(context.Context) error { return missing }
-	for name, c := range map[string]struct {
-		config Config
-		want   string
-	}{
-		"controller": {Config{Controller: s}, "VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE CONTROLLER_SERVICE"},
-		"node":       {Config{Node: s}, "VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE CONTROLLER_SERVICE"},
-		"all":        {Config{Controller: s, Node: s}, "VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE CONTROLLER_SERVICE"},
-		"metadata":   {Config{Controller: s, Node: s, SnapshotMetadata: lister{}}, "VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE CONTROLLER_SERVICE SNAPSHOT_METADATA_SERVICE"},
-	} {
+	const want = "VOLUME_ACCESSIBILITY_CONSTRAINTS ONLINE CONTROLLER_SERVICE GROUP_CONTROLLER_SERVICE SNAPSHOT_METADATA_SERVICE"
+	for name, config := range map[string]Config{"controller": {Controller: s}, "node": {Node: s}, "all": {Controller: s, Node: s}} {
 		t.Run(name, func(t *testing.T) {
-			c.config.Version, c.config.Ready = "v1.2.3", ready
-			e := serve(t, slog.LevelInfo, c.config)
+			config.Version, config.Ready = "v1.2.3", ready
+			e := serve(t, slog.LevelInfo, config)
 			identity := csispec.NewIdentityClient(e)
 			info, err := identity.GetPluginInfo(t.Context(), &csispec.GetPluginInfoRequest{})
 			if err != nil || info.GetName() != Name || info.GetVendorVersion() != "v1.2.3" {
@@ -146,15 +141,15 @@ func TestIdentity(t *testing.T) {
 					got = append(got, p.GetService().GetType().String())
 				}
 			}
-			if err != nil || strings.Join(got, " ") != c.want {
+			if err != nil || strings.Join(got, " ") != want {
 				t.Errorf("%v, %v", got, err)
 			}
 			// A service that is not served is not there.
 			_, nodeErr := csispec.NewNodeClient(e).NodeStageVolume(t.Context(), &csispec.NodeStageVolumeRequest{})
-			if wantNode := c.config.Node != nil; (status.Code(nodeErr) == codes.Unimplemented) == wantNode {
+			if wantNode := config.Node != nil; (status.Code(nodeErr) == codes.Unimplemented) == wantNode {
 				t.Errorf("node: %v", nodeErr)
 			}
-			if err := e.create(t.Context(), &csispec.CreateVolumeRequest{}); (status.Code(err) == codes.Unimplemented) == (c.config.Controller != nil) {
+			if err := e.create(t.Context(), &csispec.CreateVolumeRequest{}); (status.Code(err) == codes.Unimplemented) == (config.Controller != nil) {
 				t.Errorf("controller: %v", err)
 			}
 		})

@@ -29,12 +29,8 @@ func (i *identity) GetPluginCapabilities(context.Context, *csispec.GetPluginCapa
 			Type: csispec.PluginCapability_VolumeExpansion_ONLINE,
 		}}},
 		service(csispec.PluginCapability_Service_CONTROLLER_SERVICE),
-	}
-	if i.config.GroupController != nil {
-		list = append(list, service(csispec.PluginCapability_Service_GROUP_CONTROLLER_SERVICE))
-	}
-	if i.config.SnapshotMetadata != nil {
-		list = append(list, service(csispec.PluginCapability_Service_SNAPSHOT_METADATA_SERVICE))
+		service(csispec.PluginCapability_Service_GROUP_CONTROLLER_SERVICE),
+		service(csispec.PluginCapability_Service_SNAPSHOT_METADATA_SERVICE),
 	}
 	return &csispec.GetPluginCapabilitiesResponse{Capabilities: list}, nil
 }

@@ -22,7 +22,7 @@ type deltaStream = csispec.SnapshotMetadata_GetMetadataDeltaServer
 
 // lister is a SnapshotMetadata service that runs a function.
 type lister struct {
-	csispec.UnimplementedSnapshotMetadataServer
+	Controller
 	do func(*csispec.GetMetadataDeltaRequest, deltaStream) error
 }
 
@@ -35,7 +35,7 @@ func TestStreamsPassTheInterceptors(t *testing.T) {
 	observed := make(chan string, 2)
 	e := serve(t, slog.LevelDebug, Config{
 		Observe: func(method string, code codes.Code, _ time.Duration) { observed <- method + " " + code.String() },
-		SnapshotMetadata: lister{do: func(in *csispec.GetMetadataDeltaRequest, _ deltaStream) error {
+		Controller: lister{do: func(in *csispec.GetMetadataDeltaRequest, _ deltaStream) error {
 			if len(in.GetSecrets()) > 0 {
 				t.Error("the service received the secrets")
 			}

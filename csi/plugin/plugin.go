@@ -13,18 +13,15 @@ import (
 	"sync/atomic"
 	"time"
 
-	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/gabion-storage/gabion/csi/controller"
-	"github.com/gabion-storage/gabion/csi/controller/claims"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/fence"
 	"github.com/gabion-storage/gabion/csi/kube/scaler"
 	"github.com/gabion-storage/gabion/csi/kubelet"
 	"github.com/gabion-storage/gabion/csi/node"
-	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/csi/plugin/systemd"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/daemon"
@@ -289,21 +286,15 @@ func (p *Plugin) serversDown(ctx context.Context) (int64, error) {
 }
 
 func (p *Plugin) fencer() *fence.Fencer {
-	return fence.New(fence.Config{API: p.kubeAPI, Storage: adapt.Fence{API: p.client}, Grace: p.FenceGrace, Log: p.log})
+	return fence.New(fence.Config{API: p.kubeAPI, Cluster: p.client, Grace: p.FenceGrace, Log: p.log})
 }
 
 func (p *Plugin) startCSI(context.Context) error {
 	config := driver.Config{Version: p.version.Version, Ready: p.Probe, Observe: p.calls.observe, Log: p.log}
-	config.GroupController, config.SnapshotMetadata = csispec.UnimplementedGroupControllerServer{}, csispec.UnimplementedSnapshotMetadataServer{}
 	if Mode(p.Mode).controller() {
-		volumes := adapt.Volumes{API: p.client}
-		config.GroupController, config.SnapshotMetadata = controller.NewGroupController(volumes), controller.NewSnapshotMetadata(volumes)
-		c := controller.New(volumes)
-		c.Backups = claims.Backups{API: p.client}
-		if p.NFS {
-			c.Sharer = volumes
-		}
-		c.LenientCapacity, config.Controller = p.LenientCapacity, c
+		c := controller.New(p.client)
+		c.LenientCapacity, c.NFS = p.LenientCapacity, p.NFS
+		config.Controller = c
 	}
 	if Mode(p.Mode).node() {
 		config.Node = p.stager

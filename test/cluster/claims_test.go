@@ -8,7 +8,6 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/controller"
-	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	nbd "github.com/gabion-storage/gabion/nbd/client"
@@ -27,7 +26,7 @@ type provisioner struct {
 func newProvisioner(t *testing.T, s *cluster.Server) provisioner {
 	api := testkit.Must(client.Dial([]string{s.MetadataAddress()}))
 	t.Cleanup(func() { _ = api.Close() })
-	return provisioner{t, api, controller.New(adapt.Volumes{API: api})}
+	return provisioner{t, api, controller.New(api)}
 }
 
 func claimRequest(name, namespace, claim string, size int64) *csispec.CreateVolumeRequest {

@@ -10,7 +10,6 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/controller"
-	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	apiclient "github.com/gabion-storage/gabion/raft/client"
@@ -55,7 +54,7 @@ func newMovedDatabase(t *testing.T, size int64, fs string, preallocated bool) *m
 		testkit.Must(d.conn.WriteAt(d.live.content(off, mib), off))
 	}
 	d.rewrite(t)
-	return &movedDatabase{d, controller.New(adapt.Volumes{API: d.api}), u.VolumeID(), "", fs == "xfs", preallocated}
+	return &movedDatabase{d, controller.New(d.api), u.VolumeID(), "", fs == "xfs", preallocated}
 }
 
 func (d *movedDatabase) leavesNoTrace(t *testing.T) {

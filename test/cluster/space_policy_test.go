@@ -14,7 +14,6 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
-	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -146,7 +145,7 @@ func TestRestoreConvergesToItsClass(t *testing.T) {
 	metadata, err := client.Dial([]string{s.MetadataAddress()})
 	testkit.Check(t, err)
 	defer metadata.Close()
-	csi := controller.New(adapt.Volumes{API: metadata})
+	csi := controller.New(metadata)
 	snapshot, err := csi.CreateSnapshot(ctx, &csispec.CreateSnapshotRequest{Name: "backup", SourceVolumeId: u.VolumeID()})
 	testkit.Check(t, err)
 	restore := func(name string, class map[string]string) *csispec.Volume {

@@ -16,7 +16,6 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 
 	"github.com/gabion-storage/gabion/csi/controller"
-	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	nbdclient "github.com/gabion-storage/gabion/nbd/client"
@@ -171,7 +170,7 @@ func TestPreallocationOfCopies(t *testing.T) {
 func TestPreallocationWithoutSpace(t *testing.T) {
 	t.Parallel()
 	s := rig.Start(t, siteSpec(1, 512*mib)).Servers[0]
-	csi := controller.New(adapt.Volumes{API: api(t, s)})
+	csi := controller.New(api(t, s))
 	class := map[string]string{"preallocate": "true", "replicas": "1", "on-full": "error"}
 	room := testkit.Must(csi.GetCapacity(t.Context(), &csispec.GetCapacityRequest{Parameters: class})).AvailableCapacity
 	d := testkit.Must(api(t, s).ListDisks(t.Context(), &metapb.ListDisksRequest{})).Disks[0]
@@ -244,7 +243,7 @@ func TestThinClonesOfAPreallocatedVolume(t *testing.T) {
 			s := rig.Start(t, rig.Spec{Servers: 1, Disks: []rig.Disk{{FS: fs, Size: 512 * mib}}}).Servers[0]
 			metadata := testkit.Must(apiclient.Dial([]string{s.MetadataAddress()}))
 			defer metadata.Close()
-			csi := controller.New(adapt.Volumes{API: metadata})
+			csi := controller.New(metadata)
 			u := volume(t, s, "db", fmt.Sprint(size), "--replicas", "1", "--preallocate")
 			conn := rig.Dial(t, s, u)
 			testkit.Check(t, conn.WriteDurable(page(1), 0))

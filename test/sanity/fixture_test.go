@@ -16,7 +16,6 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/gabion-storage/gabion/csi/controller"
-	"github.com/gabion-storage/gabion/csi/controller/claims"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/csi/node"
@@ -87,12 +86,7 @@ func (r *fixture) serve() {
 	stager := node.New(node.Config{
 		Name: "n1", Rack: "r1", Attacher: here, Volumes: here, Mounter: here, StateDir: filepath.Join(r.dir, "state"), Log: log,
 	})
-	c := controller.New(adapt.Volumes{API: r.api})
-	c.Backups = claims.Backups{API: r.api}
-	d := driver.New(driver.Config{
-		Version: "test", Controller: c, Node: stager, SnapshotMetadata: controller.NewSnapshotMetadata(adapt.Volumes{API: r.api}), Log: log,
-		GroupController: controller.NewGroupController(adapt.Volumes{API: r.api}),
-	})
+	d := driver.New(driver.Config{Version: "test", Controller: controller.New(r.api), Node: stager, Log: log})
 	l, err := net.Listen("unix", r.socket)
 	testkit.Check(r.t, err)
 	served := make(chan error, 1)

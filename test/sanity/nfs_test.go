@@ -12,7 +12,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
-	"github.com/gabion-storage/gabion/csi/plugin/adapt"
+	"github.com/gabion-storage/gabion/csi/kube/fence"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -22,9 +22,8 @@ import (
 func TestSharedFileSystem(t *testing.T) {
 	t.Parallel()
 	r, ctx := newFixture(t), t.Context()
-	volumes := adapt.Volumes{API: r.api}
-	c := controller.New(volumes)
-	c.Sharer = volumes
+	c := controller.New(r.api)
+	c.NFS = true
 	id := testkit.Must(c.CreateVolume(ctx, wish("v", gib, as(mounted("", rwx))))).GetVolume().GetVolumeId()
 	publish := func(node string) string {
 		in := &csispec.ControllerPublishVolumeRequest{VolumeId: id, NodeId: node, VolumeCapability: mounted("", rwx)}
@@ -44,7 +43,7 @@ func TestSharedFileSystem(t *testing.T) {
 	}
 	_, err := r.publish(ctx, id, "n3", raw(rwx), false)
 	want(t, "a raw device beside them", err, codes.FailedPrecondition, "mounted with NFS", `"n1", "n2"`)
-	if fenced := testkit.Must(adapt.Fence{API: r.api}.Attachments(ctx, "n2")); len(fenced) != 1 {
+	if fenced := testkit.Must(fence.Attachments(ctx, r.api, "n2")); len(fenced) != 1 {
 		t.Errorf("fencing n2 would revoke %v", fenced)
 	}
 

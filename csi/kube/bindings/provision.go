@@ -8,10 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
-	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/apiclient"
-	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // volumeName is the name that external-provisioner gives to a claim's volume.
@@ -23,28 +21,10 @@ func needsVolume(c kube.PersistentVolumeClaim) bool {
 		(c.Spec.VolumeName == "" || c.Spec.VolumeName == volumeName(c))
 }
 
-// errNoneWaits replaces ErrNotFound, after which the controller would create a volume.
-var errNoneWaits = errors.New("no volume waits for the claim")
-
-// rebindOnly is the metadata API for a claim with a populator.
-type rebindOnly struct {
-	metapb.MetadataClient
-	populator string
-}
-
-func (c rebindOnly) RebindVolume(ctx context.Context, in *metapb.RebindVolumeRequest, options ...grpc.CallOption) (*metapb.Volume, error) {
-	in.Source = &metapb.RebindVolumeRequest_Populator{Populator: c.populator}
-	v, err := c.MetadataClient.RebindVolume(ctx, in, options...)
-	if errors.Is(err, block.ErrNotFound) {
-		err = errNoneWaits
-	}
-	return v, err
-}
-
 func (t *tracker) provisionAll(ctx context.Context) error {
 	return each(ctx, t.work.populated, func(ctx context.Context, _ string, claim kube.Reference) error {
 		switch err := t.provision(ctx, claim); {
-		case err == nil, errors.Is(err, errNoneWaits), errors.Is(err, block.ErrNotFound):
+		case err == nil, errors.Is(err, block.ErrNotFound):
 			return nil
 		case apiclient.Transient(err), errors.Is(err, block.ErrPermission), ctx.Err() != nil:
 			return err
@@ -77,19 +57,16 @@ func (t *tracker) provision(ctx context.Context, ref kube.Reference) error {
 	if err != nil {
 		return err
 	}
-	volumes := adapt.Volumes{API: rebindOnly{t.Cluster, populator(claim)}}
-	service := controller.New(volumes)
-	if t.NFS {
-		service.Sharer = volumes
-	}
-	answer, err := service.CreateVolume(ctx, request)
+	service := controller.New(t.Cluster)
+	service.NFS = t.NFS
+	volume, err := service.RebindPopulated(ctx, request, populator(claim))
 	if err != nil {
 		return err
 	}
 	if err := t.API.SetVolumeName(ctx, claim.Reference(), request.Name); err != nil {
-		return fmt.Errorf("volume %s waited for the claim, but cannot be bound to it: %w", answer.Volume.VolumeId, err)
+		return fmt.Errorf("volume %s waited for the claim, but cannot be bound to it: %w", volume.VolumeId, err)
 	}
-	if err := t.API.CreateVolume(ctx, withVolume(manifest, answer.Volume)); !errors.Is(err, block.ErrExists) {
+	if err := t.API.CreateVolume(ctx, withVolume(manifest, volume)); !errors.Is(err, block.ErrExists) {
 		return err
 	}
 	return nil

@@ -15,32 +15,13 @@ import (
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
-
-// Storage is a Fencer's interface to the metadata service. It must be safe for concurrent use.
-type Storage interface {
-	// Attachments returns a node's attachments, including those being revoked.
-	Attachments(ctx context.Context, node string) ([]Attachment, error)
-	// Revoke returns once no I/O of the attachment can reach the volume, or with an error that
-	// wraps ErrStranded. A missing attachment counts as revoked.
-	Revoke(ctx context.Context, a Attachment) error
-}
-
-// ErrStranded means that a revocation is committed but cannot be confirmed, because no server can
-// serve the volume now. No other node can attach the volume meanwhile.
-var ErrStranded = errors.New("no server can serve the volume now")
-
-// Attachment is a node's right to a volume.
-type Attachment struct {
-	ID     block.AttachmentID
-	Volume block.VolumeID
-	Ending bool // being revoked: it opens no new session, but I/O may still be in flight
-}
 
 // Config configures a Fencer.
 type Config struct {
 	API     *kube.Client
-	Storage Storage
+	Cluster metapb.MetadataClient
 	Grace   time.Duration // how long a node must be unreachable before it is fenced
 	Log     *slog.Logger
 	Clock   func() time.Time // nil: time.Now
@@ -81,7 +62,7 @@ const (
 	// apiOutage is how long lists must fail to restart the grace period. It is longer than two
 	// consecutive timeouts, which the death of a single API server can cause.
 	apiOutage = 40 * time.Second
-	// storageLimit is the timeout of one Storage call. If the volume's primary is dead too, the
+	// storageLimit is the timeout of one listing or revocation. If the volume's primary is dead too, the
 	// revocation completes only after a failover of 4 s.
 	storageLimit = 10 * time.Second
 	// Concurrency limits for nodes, and for each node's revocations.
@@ -182,8 +163,8 @@ func (f *Fencer) see(ctx context.Context, s sight) error {
 			return err
 		}
 		for _, a := range list {
-			if !a.Ending {
-				s.attached = append(s.attached, a.Volume.String())
+			if !a.GetRevoking() {
+				s.attached = append(s.attached, a.GetVolumeId())
 			}
 		}
 	}
@@ -244,10 +225,10 @@ func (f *Fencer) shutOut(ctx context.Context, n kube.Node) error {
 	return nil
 }
 
-func (f *Fencer) attachments(ctx context.Context, n kube.Node) ([]Attachment, error) {
+func (f *Fencer) attachments(ctx context.Context, n kube.Node) ([]*metapb.Attachment, error) {
 	ctx, cancel := context.WithTimeout(ctx, storageLimit)
 	defer cancel()
-	list, err := f.Storage.Attachments(ctx, n.Metadata.Name)
+	list, err := Attachments(ctx, f.Cluster, n.Metadata.Name)
 	if err != nil {
 		return nil, fmt.Errorf("listing the volumes of node %q: %w", n.Metadata.Name, err)
 	}
@@ -255,7 +236,7 @@ func (f *Fencer) attachments(ctx context.Context, n kube.Node) ([]Attachment, er
 }
 
 // revoke revokes attachments, and returns the volumes that no server can serve.
-func (f *Fencer) revoke(ctx context.Context, list []Attachment) (stranded []string, err error) {
+func (f *Fencer) revoke(ctx context.Context, list []*metapb.Attachment) (stranded []string, err error) {
 	results := make([]error, len(list))
 	var all errgroup.Group
 	all.SetLimit(attachmentsAtOnce)
@@ -263,7 +244,7 @@ func (f *Fencer) revoke(ctx context.Context, list []Attachment) (stranded []stri
 		all.Go(func() error {
 			ctx, cancel := context.WithTimeout(ctx, storageLimit)
 			defer cancel()
-			results[i] = f.Storage.Revoke(ctx, a)
+			results[i] = detach(ctx, f.Cluster, a)
 			return nil
 		})
 	}
@@ -271,8 +252,8 @@ func (f *Fencer) revoke(ctx context.Context, list []Attachment) (stranded []stri
 	var failed []string
 	for i, err := range results {
 		switch {
-		case errors.Is(err, ErrStranded):
-			stranded = append(stranded, "volume "+list[i].Volume.String())
+		case errors.Is(err, errStranded):
+			stranded = append(stranded, "volume "+list[i].GetVolumeId())
 		case err != nil:
 			failed = append(failed, err.Error())
 		}

@@ -11,39 +11,58 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/kubetest"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // storage is a metadata service in memory.
 type storage struct {
+	metapb.MetadataClient
 	mu       sync.Mutex
-	attached map[string][]Attachment // by node
-	refusal  error                   // of Revoke
-	down     error                   // of Attachments
-	listed   func()                  // runs once, after a list was read
-	revokes  func()                  // runs before each revocation
+	attached map[string][]*metapb.Attachment // by node
+	refusal  error                           // of Detach
+	down     error                           // of ListVolumes
+	listed   func()                          // runs once, after a list was read
+	revokes  func()                          // runs before each revocation
 }
 
-func (s *storage) attach(node string) Attachment {
+func (s *storage) attach(node string) *metapb.Attachment {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	a := Attachment{ID: block.AttachmentID{UUID: block.NewUUID()}, Volume: block.VolumeID{UUID: block.NewUUID()}}
+	a := &metapb.Attachment{Id: block.NewUUID().String(), VolumeId: block.NewUUID().String(), Node: node}
 	s.attached[node] = append(s.attached[node], a)
 	return a
 }
 
-func (s *storage) of(node string) []Attachment {
+func (s *storage) of(node string) []*metapb.Attachment {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.attached[node])
 }
 
-func (s *storage) Attachments(_ context.Context, node string) ([]Attachment, error) {
-	list := s.of(node)
+func (s *storage) GetConsumer(context.Context, *metapb.GetConsumerRequest, ...grpc.CallOption) (*metapb.Consumer, error) {
+	return &metapb.Consumer{}, nil
+}
+
+func (s *storage) GetVolume(context.Context, *metapb.GetVolumeRequest, ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
+	return &metapb.GetVolumeResponse{}, nil
+}
+
+func (s *storage) ListVolumes(_ context.Context, in *metapb.ListVolumesRequest, _ ...grpc.CallOption) (*metapb.ListVolumesResponse, error) {
+	page := &metapb.ListVolumesResponse{}
+	if in.Snapshots {
+		return page, nil
+	}
 	s.mu.Lock()
+	for _, list := range s.attached {
+		page.Attachments = append(page.Attachments, list...)
+	}
 	hook, down := s.listed, s.down
 	s.listed = nil
 	s.mu.Unlock()
@@ -53,10 +72,10 @@ func (s *storage) Attachments(_ context.Context, node string) ([]Attachment, err
 	if hook != nil {
 		hook()
 	}
-	return list, nil
+	return proto.CloneOf(page), nil
 }
 
-func (s *storage) Revoke(_ context.Context, a Attachment) error {
+func (s *storage) Detach(_ context.Context, in *metapb.DetachRequest, _ ...grpc.CallOption) (*metapb.DetachResponse, error) {
 	if s.revokes != nil {
 		s.revokes()
 	}
@@ -64,18 +83,18 @@ func (s *storage) Revoke(_ context.Context, a Attachment) error {
 	defer s.mu.Unlock()
 	for node, list := range s.attached {
 		for i := range list {
-			if list[i].ID != a.ID {
+			if list[i].Id != in.AttachmentId {
 				continue
 			}
 			if s.refusal != nil {
-				list[i].Ending = true
-				return s.refusal
+				list[i].Revoking = true
+				return nil, metapb.FromStatus(metapb.ToStatus(s.refusal))
 			}
 			s.attached[node] = slices.Delete(slices.Clone(list), i, i+1)
-			return nil
+			return nil, nil
 		}
 	}
-	return nil
+	return nil, nil
 }
 
 // cluster is a Kubernetes cluster with a storage service and a clock.
@@ -87,7 +106,7 @@ type cluster struct {
 }
 
 func newCluster(t *testing.T) *cluster {
-	c := &cluster{t: t, api: kubetest.New(t), storage: storage{attached: map[string][]Attachment{}}, now: time.Unix(1e9, 0)}
+	c := &cluster{t: t, api: kubetest.New(t), storage: storage{attached: map[string][]*metapb.Attachment{}}, now: time.Unix(1e9, 0)}
 	for _, name := range []string{"n2", "n3"} {
 		c.put(name, kube.True)
 	}
@@ -96,7 +115,7 @@ func newCluster(t *testing.T) *cluster {
 
 func (c *cluster) controller() *Fencer {
 	return New(Config{
-		API: c.api.Client(c.t), Storage: &c.storage, Grace: 15 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: func() time.Time { return c.now },
+		API: c.api.Client(c.t), Cluster: &c.storage, Grace: 15 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: func() time.Time { return c.now },
 	})
 }
 
@@ -164,7 +183,7 @@ func TestFence(t *testing.T) {
 	}
 	c.look(c.controller()) // a new one asks for no new grace time
 	c.want(outOfService, true)
-	if len(c.of("n1")) != 0 || !slices.Equal(c.of("n2"), []Attachment{other}) {
+	if len(c.of("n1")) != 0 || !slices.Equal(c.of("n2"), []*metapb.Attachment{other}) {
 		t.Errorf("attached: %v", c.attached)
 	}
 	c.look(a, b)
@@ -218,7 +237,7 @@ func TestStorageIsDown(t *testing.T) {
 	c.down = nil
 	c.look(f, f)
 	c.want("", false)
-	if got := c.of("n1"); !slices.Equal(got, []Attachment{a}) {
+	if got := c.of("n1"); !slices.Equal(got, []*metapb.Attachment{a}) {
 		t.Errorf("attached are %v", got)
 	}
 }
@@ -228,12 +247,12 @@ func TestStorageIsDown(t *testing.T) {
 func TestStrandedVolume(t *testing.T) {
 	c := newCluster(t)
 	a := c.attach("n1")
-	c.refusal = fmt.Errorf("%w: node \"s1\" is down", ErrStranded)
+	c.refusal = metapb.WithDetail(fmt.Errorf("%w: node \"s1\" is down", block.ErrUnavailable), metapb.DetailStranded, "s1")
 	f := c.controller()
 	c.die(f)
 	c.look(f)
 	c.want(outOfService, true)
-	if !strings.Contains(c.events(), "No server can serve volume "+a.Volume.String()) {
+	if !strings.Contains(c.events(), "No server can serve volume "+a.VolumeId) {
 		t.Errorf("not said:\n%s", c.events())
 	}
 	c.put("n1", kube.True)
@@ -248,7 +267,7 @@ func TestLateStep(t *testing.T) {
 	old := c.attach("n1")
 	a, b := c.controller(), c.controller()
 	c.die(a, b)
-	var newer Attachment
+	var newer *metapb.Attachment
 	c.listed = func() {
 		c.look(b, b)
 		c.want(outOfService, true)
@@ -259,7 +278,7 @@ func TestLateStep(t *testing.T) {
 	}
 	c.look(a)
 	c.want("", false)
-	if got := c.of("n1"); !slices.Equal(got, []Attachment{newer}) {
+	if got := c.of("n1"); !slices.Equal(got, []*metapb.Attachment{newer}) {
 		t.Errorf("attached are %v, not %v; %v is of before", got, newer, old)
 	}
 	if strings.Contains(c.events(), "FencingFails") {

@@ -16,7 +16,7 @@ func TestStepRules(t *testing.T) {
 	nothing := func(*cluster) {}
 	noList := func(c *cluster) { c.down = block.ErrUnavailable }
 	noAPI := func(c *cluster) { c.api.Down(true) }
-	ending := func(c *cluster) { c.attached["n1"][0].Ending = true }
+	ending := func(c *cluster) { c.attached["n1"][0].Revoking = true }
 	for name, row := range map[string]struct {
 		node       kube.Node
 		change     func(*cluster)

@@ -1,3 +1,3 @@
-// Package adapt implements the interfaces of the CSI services and the kernel device manager, mostly
-// on top of the metadata API.
+// Package adapt implements the interfaces of the Node service and the kernel device manager, on
+// top of the metadata API and the kernel's devices.
 package adapt

@@ -104,8 +104,18 @@ func (n Node) Attachment(ctx context.Context, id block.VolumeID) (kernel.Attachm
 	return out, err
 }
 
-// clusterID returns zero if an older server sent no id.
+// clusterID returns zero for an answer without an id, such as a transport error.
 func clusterID(text string) block.ClusterID {
 	id, _ := block.ParseUUID(text)
 	return block.ClusterID{UUID: id}
+}
+
+func byID(id block.VolumeID) *metapb.VolumeRef { return &metapb.VolumeRef{Id: id.String()} }
+
+func attachmentID(a *metapb.Attachment) (block.AttachmentID, error) {
+	id, err := block.ParseUUID(a.GetId())
+	if err != nil {
+		return block.AttachmentID{}, fmt.Errorf("%w: invalid response from the metadata service: attachment: %w", block.ErrCorrupt, err)
+	}
+	return block.AttachmentID{UUID: id}, nil
 }

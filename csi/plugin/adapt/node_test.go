@@ -79,7 +79,7 @@ func TestAttachments(t *testing.T) {
 	}
 }
 
-// Every response that can end a device names its cluster, unless it comes from an older server.
+// Every response that can end a device names its cluster. One that names none gives the zero id.
 func TestAttachmentsAreOfACluster(t *testing.T) {
 	id := block.VolumeID{UUID: block.NewUUID()}
 	for _, want := range []block.ClusterID{{UUID: block.NewUUID()}, {}} {

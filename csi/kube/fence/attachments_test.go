@@ -1,4 +1,4 @@
-package adapt
+package fence
 
 import (
 	"context"
@@ -9,7 +9,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/gabion-storage/gabion/csi/kube/fence"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -46,20 +45,18 @@ func (p pages) GetVolume(context.Context, *metapb.GetVolumeRequest, ...grpc.Call
 	return &metapb.GetVolumeResponse{Attachments: p.list[:2]}, nil
 }
 
-func TestFence(t *testing.T) {
+func TestAttachmentsAndTheirRevocation(t *testing.T) {
 	var p pages
-	var want []fence.Attachment
+	var want []*metapb.Attachment
 	for i := range 2 {
-		a := fence.Attachment{ID: block.AttachmentID{UUID: block.NewUUID()}, Volume: block.VolumeID{UUID: block.NewUUID()}, Ending: i == 1}
+		a := &metapb.Attachment{Id: block.NewUUID().String(), VolumeId: block.NewUUID().String(), Node: "n1", Revoking: i == 1}
 		want = append(want, a)
-		p.list = append(p.list,
-			&metapb.Attachment{Id: a.ID.String(), VolumeId: a.Volume.String(), Node: "n1", Revoking: a.Ending},
-			&metapb.Attachment{Id: block.NewUUID().String(), VolumeId: a.Volume.String(), Node: "n2"})
+		p.list = append(p.list, a, &metapb.Attachment{Id: block.NewUUID().String(), VolumeId: a.VolumeId, Node: "n2"})
 	}
-	if got, err := (Fence{p}).Attachments(t.Context(), "n1"); err != nil || !slices.Equal(got, want) {
+	if got, err := Attachments(t.Context(), p, "n1"); err != nil || !slices.Equal(got, want) {
 		t.Errorf("%v, %v", got, err)
 	}
-	if _, err := (Fence{p}).Attachments(t.Context(), "n9"); !errors.Is(err, block.ErrNotFound) {
+	if _, err := Attachments(t.Context(), p, "n9"); !errors.Is(err, block.ErrNotFound) {
 		t.Errorf("a node that is unknown: %v", err)
 	}
 	for _, c := range []struct {
@@ -71,12 +68,12 @@ func TestFence(t *testing.T) {
 		{metapb.WithDetail(fmt.Errorf("%w: nobody can confirm", block.ErrUnavailable), metapb.DetailStranded, "s1"), true},
 	} {
 		p.refusal = c.refusal
-		if err := (Fence{p}).Revoke(t.Context(), want[0]); (err == nil) != (c.refusal == nil) || errors.Is(err, fence.ErrStranded) != c.stranded {
+		if err := detach(t.Context(), p, want[0]); (err == nil) != (c.refusal == nil) || errors.Is(err, errStranded) != c.stranded {
 			t.Errorf("%v becomes %v", c.refusal, err)
 		}
 	}
 	p.list[0].Shared, p.list[1].Shared = true, true
-	if err := (Fence{p}).Revoke(t.Context(), want[0]); err == nil || errors.Is(err, fence.ErrStranded) {
+	if err := detach(t.Context(), p, want[0]); err == nil || errors.Is(err, errStranded) {
 		t.Errorf("an unconfirmed revocation beside another writer counts as fenced: %v", err)
 	}
 }
