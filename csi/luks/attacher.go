@@ -42,7 +42,7 @@ type Attacher struct {
 	logins transit.Logins
 }
 
-var _ node.KMSUnlocker = (*Attacher)(nil)
+var _ node.Unlocker = (*Attacher)(nil)
 
 // New returns an Attacher without accessing the host.
 func New(cfg Config) *Attacher {

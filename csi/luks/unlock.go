@@ -14,12 +14,7 @@ import (
 
 // Unlock implements node.Unlocker. It checks and rotates the passphrase even if the volume is
 // unlocked already.
-func (a *Attacher) Unlock(ctx context.Context, attached node.Device, secret map[string]string) (node.Device, error) {
-	return a.UnlockWithKMS(ctx, attached, secret, "")
-}
-
-// UnlockWithKMS implements node.KMSUnlocker.
-func (a *Attacher) UnlockWithKMS(ctx context.Context, attached node.Device, secret map[string]string, keyID string) (node.Device, error) {
+func (a *Attacher) Unlock(ctx context.Context, attached node.Device, secret map[string]string, keyID string) (node.Device, error) {
 	s, err := a.secretsOf(secret, keyID)
 	if err != nil {
 		return node.Device{}, err

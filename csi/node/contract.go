@@ -33,6 +33,18 @@ type Attacher interface {
 	Resize(ctx context.Context, volume block.VolumeID, size int64) (Device, error)
 }
 
+// Unlocker is an Attacher of encrypted volumes too.
+type Unlocker interface {
+	Attacher
+	// Unlock returns the decrypted device over an attached one. From then on, the other methods
+	// report, grow and remove that device in place of the attached one. Unlock encrypts a blank
+	// volume and leaves it FormatStarted. secret is the request's CSI secret, and may be empty.
+	//
+	// With a kmsKeyID, the volume has a random key that this transit key wraps, and secret says how to
+	// reach the key service. ErrPermission: the passphrase is wrong, and the volume is unchanged.
+	Unlock(ctx context.Context, attached Device, secret map[string]string, kmsKeyID string) (Device, error)
+}
+
 // Device is the current kernel state of a volume's block device.
 type Device struct {
 	Volume     block.VolumeID     // from the kernel's backend identifier
@@ -128,13 +140,26 @@ type Mounter interface {
 
 	// Try mounts and unmounts a file system without making it visible at any path.
 	Try(f mount.FileSystem) error
-	// Mount mounts a file system at a directory.
+	// Mount mounts a file system at a directory. It replays the journal of a read-only device on a
+	// temporary layer, which claims the device and can outlive an interrupted Mount.
 	Mount(f mount.FileSystem, point string) error
 	// BindFS bind-mounts the file system at source on the directory target. ErrPrecondition: source
 	// is not on device n.
 	BindFS(source, target string, n mount.Number, readOnly bool) error
 	// BindNode bind-mounts a device node on the file target. ErrPrecondition: it is not device n.
 	BindNode(source, target string, n mount.Number, readOnly bool) error
+	// BindView creates a view, a read-only block device over the volume's writable device n, and binds
+	// it at the file target. The mount table reports it as a read-only mount of n's node. An error may
+	// leave an unbound view.
+	BindView(volume block.VolumeID, n mount.Number, target string) error
+	// GrowViews makes the volume's views as large as its device.
+	GrowViews(volume block.VolumeID) error
+	// ReleaseViews removes the volume's unbound views. ErrInUse: a process still has one open, and
+	// it disappears when the process closes it.
+	ReleaseViews(volume block.VolumeID) error
+	// ReleaseLayers removes the volume's replay layers that are not mounted. ErrInUse: one is still
+	// open, and disappears at the last close.
+	ReleaseLayers(volume block.VolumeID) error
 	// Unmount removes the topmost mount at point, if any. It returns ErrInUse if the mount is busy.
 	Unmount(point string) error
 
@@ -144,51 +169,4 @@ type Mounter interface {
 	MakeFile(path string) (made bool, err error)
 	// Remove removes a mount point, if it exists and is empty.
 	Remove(path string) error
-}
-
-// LayerMounter is an optional interface of a Mounter whose Mount replays the journal of a read-only
-// device on a temporary layer. The layer claims the device, and can outlive an interrupted Mount.
-type LayerMounter interface {
-	// ReleaseLayers removes the volume's layers that are not mounted. ErrInUse: one is still open,
-	// and disappears at the last close.
-	ReleaseLayers(volume block.VolumeID) error
-}
-
-var _ LayerMounter = (*mount.Linux)(nil)
-
-func (s *Service) releaseLayers(id block.VolumeID) error {
-	if layers, ok := s.cfg.Mounter.(LayerMounter); ok {
-		return layers.ReleaseLayers(id)
-	}
-	return nil
-}
-
-// ViewMounter is an optional interface of a Mounter. A view is a read-only block device over a
-// volume's writable device. With a Mounter that has no views, a raw volume that is published
-// read-only gets only a read-only mount of its node, which does not stop writes on Linux.
-type ViewMounter interface {
-	// BindView creates a view of the volume's device n and binds it at the file target. The mount
-	// table reports it as a read-only mount of n's node. An error may leave an unbound view.
-	BindView(volume block.VolumeID, n mount.Number, target string) error
-	// GrowViews makes the volume's views as large as its device.
-	GrowViews(volume block.VolumeID) error
-	// ReleaseViews removes the volume's unbound views. ErrInUse: a process still has one open, and
-	// it disappears when the process closes it.
-	ReleaseViews(volume block.VolumeID) error
-}
-
-var _ ViewMounter = (*mount.Linux)(nil)
-
-func (s *Service) growViews(id block.VolumeID) error {
-	if views, ok := s.cfg.Mounter.(ViewMounter); ok {
-		return views.GrowViews(id)
-	}
-	return nil
-}
-
-func (s *Service) releaseViews(id block.VolumeID) error {
-	if views, ok := s.cfg.Mounter.(ViewMounter); ok {
-		return views.ReleaseViews(id)
-	}
-	return nil
 }

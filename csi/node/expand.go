@@ -101,7 +101,7 @@ func (s *Service) expand(f *flight, r expandRequest) error {
 	case r.limit > 0 && b.Size > r.limit:
 		return fmt.Errorf("%w: volume %s has %d bytes already, more than the limit of %d", block.ErrTooLarge, r.id, b.Size, r.limit)
 	case isNode:
-		return s.growViews(r.id) // the content of a raw volume is the user's
+		return s.cfg.Mounter.GrowViews(r.id) // the content of a raw volume is the user's
 	case dev.ReadOnly:
 		return nil // the file system grows when it is next staged for writing
 	}

@@ -287,8 +287,8 @@ func TestB081ReadOnlyVolumes(t *testing.T) {
 	}
 }
 
-// B081: readers are warned that a dead node's last writes may be missing, until the volume is used
-// for writing.
+// B081: readers of a mount that skipped the journal, which the fake host makes as an earlier release
+// did, are warned that a dead node's last writes may be missing.
 func TestB081UnreplayedJournalIsTold(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
@@ -304,9 +304,6 @@ func TestB081UnreplayedJournalIsTold(t *testing.T) {
 			t.Errorf("%v: %t, %s", c.mode, abnormal, message)
 		}
 		r.must(r.unstage(s))
-	}
-	if !strings.Contains(r.log.String(), "not replayed") {
-		t.Error("it is not in the log")
 	}
 }
 

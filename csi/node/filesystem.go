@@ -46,9 +46,6 @@ func (s *Service) stageFilesystem(f *flight, dev Device, v Volume, r stageReques
 	if e.Number != dev.Number || e.Root != "/" {
 		return fmt.Errorf("%w: the mount table does not show the device at %s", block.ErrIO, r.point)
 	}
-	if e.Unreplayed { // only another Mounter skips a journal
-		s.cfg.Log.Warn(unreplayed, "volume_id", r.id, "device", dev.Path)
-	}
 	if e.Layer != (mount.Number{}) {
 		s.cfg.Log.Info("replayed the journal in memory, because the volume is read-only", "volume_id", r.id, "device", dev.Path, "layer", e.Source)
 	}

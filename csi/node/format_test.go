@@ -192,18 +192,18 @@ func TestB074AnotherDeviceIsNotTouched(t *testing.T) {
 
 // liar is an attacher whose devices are not what they are said to be.
 type liar struct {
-	node.Attacher
+	node.Unlocker
 	change func(*node.Device)
 }
 
 func (l liar) Attach(ctx ctx, id block.VolumeID, readOnly bool) (node.Device, error) {
-	d, err := l.Attacher.Attach(ctx, id, readOnly)
+	d, err := l.Unlocker.Attach(ctx, id, readOnly)
 	l.change(&d)
 	return d, err
 }
 
 func (l liar) Find(ctx ctx, id block.VolumeID) (node.Device, error) {
-	d, err := l.Attacher.Find(ctx, id)
+	d, err := l.Unlocker.Find(ctx, id)
 	l.change(&d)
 	return d, err
 }

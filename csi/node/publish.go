@@ -53,13 +53,12 @@ func (s *Service) bind(source string, d Device, r publishRequest) error {
 	if !r.raw {
 		return s.cfg.Mounter.BindFS(source, r.target, d.Number, r.readOnly)
 	}
-	views, ok := s.cfg.Mounter.(ViewMounter)
-	if !ok || !r.readOnly || d.ReadOnly {
+	if !r.readOnly || d.ReadOnly {
 		return s.cfg.Mounter.BindNode(source, r.target, d.Number, r.readOnly)
 	}
-	err := views.BindView(r.id, d.Number, r.target)
+	err := s.cfg.Mounter.BindView(r.id, d.Number, r.target)
 	// This attempt or an interrupted one may have left an unbound view.
-	if err := views.ReleaseViews(r.id); err != nil {
+	if err := s.cfg.Mounter.ReleaseViews(r.id); err != nil {
 		s.cfg.Log.Warn("an unused read-only loop device remains", "volume_id", r.id, "err", err)
 	}
 	return err
@@ -153,7 +152,7 @@ func (s *Service) unpublish(f *flight, r pathRequest) error {
 	if err := s.clear(f, r.path); err != nil {
 		return err
 	}
-	if err := s.releaseViews(r.id); err != nil && !errors.Is(err, block.ErrInUse) {
+	if err := s.cfg.Mounter.ReleaseViews(r.id); err != nil && !errors.Is(err, block.ErrInUse) {
 		return fmt.Errorf("volume %s: %w", r.id, err)
 	}
 	return s.cfg.Mounter.Remove(r.path)

@@ -177,7 +177,7 @@ func newRealRig(t *testing.T, tools ...string) (*rig, *loops) {
 func (r *rig) startReal(h *loops, fault nodetest.Fault) {
 	s := &stepped{Mounter: h.l, volumes: h, attacher: h, fault: fault}
 	r.svc = node.New(node.Config{
-		Name: "n1", Rack: "r1", Attacher: s, Volumes: s, Mounter: s, StateDir: r.state,
+		Name: "n1", Rack: "r1", Attacher: transparent{s}, Volumes: s, Mounter: s, StateDir: r.state,
 		Log: slog.New(slog.NewTextHandler(r.log, &slog.HandlerOptions{Level: slog.LevelDebug})),
 	})
 }

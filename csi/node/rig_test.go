@@ -92,7 +92,7 @@ func (r *rig) start(fault nodetest.Fault) {
 
 func (r *rig) service() *node.Service { return r.serviceWith(r.plugin) }
 
-func (r *rig) serviceWith(a node.Attacher) *node.Service {
+func (r *rig) serviceWith(a node.Unlocker) *node.Service {
 	return node.New(node.Config{
 		Name: "n1", Rack: "r1", Attacher: a, Volumes: r.plugin, Mounter: r.plugin, StateDir: r.state,
 		Log: slog.New(slog.NewTextHandler(r.log, &slog.HandlerOptions{Level: slog.LevelDebug})),

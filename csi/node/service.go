@@ -31,7 +31,7 @@ const (
 type Config struct {
 	Name     string // the node id that volumes are published to
 	Rack     string
-	Attacher Attacher
+	Attacher Unlocker
 	Volumes  Volumes
 	Mounter  Mounter
 	// StateDir stores the options that volumes were staged with, to detect a repeated call with

@@ -66,7 +66,7 @@ func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *un
 	if r.readOnly {
 		// An interrupted call may have left a layer. If one that is still open claims this device,
 		// the probe reports it.
-		if err := s.releaseLayers(r.id); err != nil && !errors.Is(err, block.ErrInUse) {
+		if err := s.cfg.Mounter.ReleaseLayers(r.id); err != nil && !errors.Is(err, block.ErrInUse) {
 			return err
 		}
 	}
@@ -74,6 +74,17 @@ func (s *Service) show(f *flight, dev Device, v Volume, r stageRequest, undo *un
 		return s.stageBlock(f, dev, v, r, undo)
 	}
 	return s.stageFilesystem(f, dev, v, r, undo)
+}
+
+// unlock returns an encrypted volume's decrypted device and its new format state.
+func (s *Service) unlock(ctx context.Context, attached Device, r stageRequest) (Device, Volume, error) {
+	dev, err := s.cfg.Attacher.Unlock(ctx, attached, r.secret, r.kmsKeyID)
+	if err != nil {
+		return Device{}, Volume{}, err
+	}
+	r.attachment = attached.Attachment
+	v, err := s.describe(ctx, r)
+	return dev, v, err
 }
 
 // restage is the remedy for problems that only unstaging resolves.
@@ -226,14 +237,14 @@ func (s *Service) attach(f *flight, now facts, r stageRequest, v Volume) (Device
 func (s *Service) detach(ctx context.Context, id block.VolumeID) error {
 	ctx, cancel := context.WithTimeout(ctx, detachTimeout)
 	defer cancel()
-	if err := s.releaseViews(id); err != nil {
+	if err := s.cfg.Mounter.ReleaseViews(id); err != nil {
 		// A failed device reaches no server, so an open view of it need not block the detach.
 		if d, findErr := s.cfg.Attacher.Find(ctx, id); findErr != nil || d.Condition.State != Failed {
 			return err
 		}
 	}
 	// An open layer of a failed device does not block the detach, so the Attacher decides.
-	layerErr := s.releaseLayers(id)
+	layerErr := s.cfg.Mounter.ReleaseLayers(id)
 	if layerErr != nil && !errors.Is(layerErr, block.ErrInUse) {
 		return layerErr
 	}

@@ -13,11 +13,11 @@ import (
 // transparent unlocks a device by returning it as it is.
 type transparent struct{ node.Attacher }
 
-func (transparent) Unlock(_ ctx, d node.Device, _ map[string]string) (node.Device, error) {
+func (transparent) Unlock(_ ctx, d node.Device, _ map[string]string, _ string) (node.Device, error) {
 	return d, nil
 }
 
-func TestEncryptedVolumeNeedsAnUnlocker(t *testing.T) {
+func TestFailedUnlockLeavesNothingStaged(t *testing.T) {
 	r := newRig(t)
 	s := r.use(r.vols.Add(GiB))
 	r.vols.Set(s.id, func(v *node.Volume) { v.Encrypted = true })
@@ -38,10 +38,10 @@ func TestServerCannotTurnEncryptionOff(t *testing.T) {
 	}
 }
 
-// keyless supports kmsKeyId, but cannot reach the key service.
-type keyless struct{ transparent }
+// keyless cannot reach the key service.
+type keyless struct{ node.Attacher }
 
-func (keyless) UnlockWithKMS(_ ctx, _ node.Device, _ map[string]string, keyID string) (node.Device, error) {
+func (keyless) Unlock(_ ctx, _ node.Device, _ map[string]string, keyID string) (node.Device, error) {
 	return node.Device{}, fmt.Errorf("%w: no service for %s", block.ErrUnavailable, keyID)
 }
 
@@ -51,10 +51,7 @@ func TestKMSKeyNeverFallsBackToAPassphrase(t *testing.T) {
 	r.vols.Set(s.id, func(v *node.Volume) { v.Encrypted = true })
 	s.volume = map[string]string{"kmsKeyId": "volumes"}
 	s.context = map[string]string{driver.AttachmentKey: "kms:" + r.vols.Get(s.id).Attachment.String()}
-	r.svc = r.serviceWith(transparent{r.plugin})
-	r.refused(r.stage(s), block.ErrPrecondition, "cannot unlock")
-	r.clean(s)
-	r.svc = r.serviceWith(keyless{transparent{r.plugin}})
+	r.svc = r.serviceWith(keyless{r.plugin})
 	r.refused(r.stage(s), block.ErrUnavailable, "no service for volumes")
 	r.clean(s)
 }

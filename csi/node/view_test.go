@@ -11,17 +11,12 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
-	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/internal/block"
 )
-
-var _ node.ViewMounter = (*stepped)(nil)
 
 func (s *stepped) BindView(id block.VolumeID, n mount.Number, target string) error {
 	return s.step("bind view", func() error { return mount.NewLinux().BindView(id, n, target) })
 }
-
-func (s *stepped) GrowViews(id block.VolumeID) error { return mount.NewLinux().GrowViews(id) }
 
 func (s *stepped) ReleaseViews(id block.VolumeID) error {
 	return s.step("release views", func() error { return mount.NewLinux().ReleaseViews(id) })

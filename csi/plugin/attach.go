@@ -19,7 +19,7 @@ func (d *Devices) Attach(ctx context.Context, id block.VolumeID, readOnly bool, 
 	if err != nil || secret == nil {
 		return device, err
 	}
-	if device, err = d.Attacher.Unlock(ctx, device, secret); err != nil {
+	if device, err = d.Attacher.Unlock(ctx, device, secret, ""); err != nil {
 		if absent != nil {
 			cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), apiclient.CallTimeout)
 			defer cancel()

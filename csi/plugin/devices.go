@@ -38,8 +38,8 @@ type Machine struct {
 type Devices struct {
 	State       string
 	Node        string
-	OutageLimit time.Duration     // for new devices; 0: the default
-	TLS         socket.DialPolicy // of NBD connections; nil: plain
+	OutageLimit time.Duration         // for new devices; 0: the default
+	TLS         socket.PlainNBDPolicy // of NBD connections; nil: plain
 	Log         *slog.Logger
 	faults      *fault.Set // may be nil
 	Machine                // the zero value is the real machine

@@ -34,7 +34,7 @@ type Plugin struct {
 }
 
 var (
-	_ node.Attacher = (*Plugin)(nil)
+	_ node.Unlocker = (*Plugin)(nil)
 	_ node.Mounter  = (*Plugin)(nil)
 	_ node.Volumes  = (*Plugin)(nil)
 )
@@ -167,6 +167,11 @@ func (h *Host) end(id block.VolumeID, first func(*device)) error {
 	}
 	h.remove(id)
 	return nil
+}
+
+// Unlock implements node.Unlocker. The host has no encryption.
+func (p *Plugin) Unlock(context.Context, node.Device, map[string]string, string) (node.Device, error) {
+	return node.Device{}, fmt.Errorf("%w: it is encrypted, and this host cannot unlock volumes", block.ErrPrecondition)
 }
 
 // Resize implements node.Attacher.
