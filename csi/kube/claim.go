@@ -1,9 +1,6 @@
 package kube
 
-import (
-	"context"
-	"net/http"
-)
+import "context"
 
 // PersistentVolumeClaim is a Kubernetes claim.
 type PersistentVolumeClaim struct {
@@ -39,14 +36,9 @@ func (c PersistentVolumeClaim) Reference() Reference {
 	return Reference{Kind: "PersistentVolumeClaim", APIVersion: "v1", Namespace: c.Metadata.Namespace, Name: c.Metadata.Name, UID: c.Metadata.UID}
 }
 
-func claimPath(namespace, name string) []string {
-	return []string{"api", "v1", "namespaces", namespace, "persistentvolumeclaims", name}
-}
-
 // PersistentVolumeClaim returns the current version of a claim.
-func (c *Client) PersistentVolumeClaim(ctx context.Context, namespace, name string) (claim PersistentVolumeClaim, err error) {
-	err = c.do(ctx, request{method: http.MethodGet, path: claimPath(namespace, name)}, &claim)
-	return claim, err
+func (c *Client) PersistentVolumeClaim(ctx context.Context, namespace, name string) (PersistentVolumeClaim, error) {
+	return get[PersistentVolumeClaim](ctx, c, namespaced(namespace, "persistentvolumeclaims", name)...)
 }
 
 // WatchClaims calls visit with the claims of all namespaces, and then with each change or deletion.
@@ -57,6 +49,6 @@ func (c *Client) WatchClaims(ctx context.Context, visit func(PersistentVolumeCla
 
 // SetVolumeName restricts a claim to one PersistentVolume. Kubernetes refuses if it has another.
 func (c *Client) SetVolumeName(ctx context.Context, claim Reference, name string) error {
-	patch := map[string]map[string]string{"metadata": {"uid": claim.UID}, "spec": {"volumeName": name}}
-	return c.do(ctx, request{method: http.MethodPatch, path: claimPath(claim.Namespace, claim.Name), media: "application/merge-patch+json", body: patch}, nil)
+	changes := fields{"metadata": fields{"uid": claim.UID}, "spec": fields{"volumeName": name}}
+	return c.patch(ctx, changes, namespaced(claim.Namespace, "persistentvolumeclaims", claim.Name)...)
 }

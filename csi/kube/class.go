@@ -1,9 +1,6 @@
 package kube
 
-import (
-	"context"
-	"net/http"
-)
+import "context"
 
 // Class is a StorageClass, or the parameters of a VolumeAttributesClass.
 type Class struct {
@@ -14,13 +11,11 @@ type Class struct {
 }
 
 // StorageClass returns a StorageClass.
-func (c *Client) StorageClass(ctx context.Context, name string) (class Class, err error) {
-	err = c.do(ctx, request{method: http.MethodGet, path: []string{"apis", "storage.k8s.io", "v1", "storageclasses", name}}, &class)
-	return class, err
+func (c *Client) StorageClass(ctx context.Context, name string) (Class, error) {
+	return get[Class](ctx, c, "apis", "storage.k8s.io", "v1", "storageclasses", name)
 }
 
 // AttributesClass returns a VolumeAttributesClass.
-func (c *Client) AttributesClass(ctx context.Context, name string) (class Class, err error) {
-	err = c.do(ctx, request{method: http.MethodGet, path: []string{"apis", "storage.k8s.io", "v1", "volumeattributesclasses", name}}, &class)
-	return class, err
+func (c *Client) AttributesClass(ctx context.Context, name string) (Class, error) {
+	return get[Class](ctx, c, "apis", "storage.k8s.io", "v1", "volumeattributesclasses", name)
 }

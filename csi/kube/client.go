@@ -42,8 +42,7 @@ type request struct {
 	method string
 	path   []string // segments, escaped when the URL is built
 	query  url.Values
-	media  string // content type of body
-	body   any    // nil: none
+	body   any // nil: none
 }
 
 // do makes a call and decodes its answer into out, if that is not nil.
@@ -62,6 +61,24 @@ func (c *Client) do(ctx context.Context, r request, out any) error {
 		return fmt.Errorf("%w: the Kubernetes API at %s did not return the expected JSON: %w", block.ErrCorrupt, c.base.Host, err)
 	}
 	return nil
+}
+
+// get returns the current version of an object.
+func get[T any](ctx context.Context, c *Client, path ...string) (object T, err error) {
+	err = c.do(ctx, request{method: http.MethodGet, path: path}, &object)
+	return object, err
+}
+
+// fields is a JSON object in a request.
+type fields = map[string]any
+
+// patch merges fields into an object. A nil value removes its field.
+func (c *Client) patch(ctx context.Context, changes fields, path ...string) error {
+	return c.do(ctx, request{method: http.MethodPatch, path: path, body: changes}, nil)
+}
+
+func namespaced(namespace string, path ...string) []string {
+	return append([]string{"api", "v1", "namespaces", namespace}, path...)
 }
 
 // open makes a call, and returns the body of a successful answer.
@@ -131,8 +148,10 @@ func (c *Client) build(ctx context.Context, r request) (*http.Request, error) {
 	}
 	in.Header.Set("Accept", "application/json")
 	in.Header.Set("User-Agent", "gabion")
-	if body != nil {
-		in.Header.Set("Content-Type", r.media)
+	if r.method == http.MethodPatch {
+		in.Header.Set("Content-Type", "application/merge-patch+json")
+	} else if body != nil {
+		in.Header.Set("Content-Type", "application/json")
 	}
 	return in, nil
 }

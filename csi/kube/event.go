@@ -54,21 +54,15 @@ const (
 	Warning = "Warning"
 )
 
-// Tell creates a node event, which `kubectl describe node` shows. Processes that report the same
-// reason and message for the same occasion create only one event.
-func (c *Client) Tell(ctx context.Context, n Node, component, kind, reason, occasion, message string) error {
-	node := Reference{Kind: "Node", APIVersion: "v1", Name: n.Metadata.Name, UID: n.Metadata.UID}
-	return c.TellAbout(ctx, node, component, kind, reason, occasion, message)
-}
-
-// TellAbout is Tell for any object. `kubectl describe` shows the event only if the UID matches.
-func (c *Client) TellAbout(ctx context.Context, object Reference, component, kind, reason, occasion, message string) error {
+// Tell creates an event, which `kubectl describe` shows if the object's UID matches. Processes that
+// report the same reason and message for the same occasion create only one event.
+func (c *Client) Tell(ctx context.Context, object Reference, component, kind, reason, occasion, message string) error {
 	h := fnv.New64a()
 	fmt.Fprint(h, object.UID, reason, occasion, message)
 	now := time.Now().UTC().Format(time.RFC3339)
 	namespace := cmp.Or(object.Namespace, "default") // events of cluster-scoped objects belong there
 	err := c.do(ctx, request{
-		method: http.MethodPost, path: []string{"api", "v1", "namespaces", namespace, "events"}, media: "application/json",
+		method: http.MethodPost, path: namespaced(namespace, "events"),
 		body: Event{
 			Kind: "Event", APIVersion: "v1", Metadata: EventName{Name: fmt.Sprintf("%s.%x", object.Name, h.Sum64()), Namespace: namespace},
 			InvolvedObject: object, Reason: reason, Message: message, Type: kind, Source: Source{Component: component},

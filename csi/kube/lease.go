@@ -16,15 +16,14 @@ type Lease struct {
 }
 
 // Lease returns the current version of a lease.
-func (c *Client) Lease(ctx context.Context, namespace, name string) (l Lease, err error) {
-	err = c.do(ctx, request{method: http.MethodGet, path: append(leasesPath(namespace), name)}, &l)
-	return l, err
+func (c *Client) Lease(ctx context.Context, namespace, name string) (Lease, error) {
+	return get[Lease](ctx, c, append(leasesPath(namespace), name)...)
 }
 
 // StoreLease creates a lease that has no version, or else replaces it. It returns ErrExists or
 // ErrStale if another process was first.
 func (c *Client) StoreLease(ctx context.Context, namespace string, l Lease) error {
-	r := request{method: http.MethodPost, path: leasesPath(namespace), media: "application/json", body: l}
+	r := request{method: http.MethodPost, path: leasesPath(namespace), body: l}
 	if l.Metadata.ResourceVersion != "" {
 		r.method, r.path = http.MethodPut, append(r.path, l.Metadata.Name)
 	}

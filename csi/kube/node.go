@@ -17,6 +17,11 @@ type Node struct {
 	Status   NodeStatus `json:"status"`
 }
 
+// Reference returns the node's identity.
+func (n Node) Reference() Reference {
+	return Reference{Kind: "Node", APIVersion: "v1", Name: n.Metadata.Name, UID: n.Metadata.UID}
+}
+
 // Metadata identifies one version of an object.
 type Metadata struct {
 	Name            string            `json:"name"`
@@ -85,9 +90,8 @@ type AttachedVolume struct {
 }
 
 // Node returns the Node object of that name.
-func (c *Client) Node(ctx context.Context, name string) (n Node, err error) {
-	err = c.do(ctx, request{method: http.MethodGet, path: []string{"api", "v1", "nodes", name}}, &n)
-	return n, err
+func (c *Client) Node(ctx context.Context, name string) (Node, error) {
+	return get[Node](ctx, c, "api", "v1", "nodes", name)
 }
 
 // Nodes returns all Node objects. They may be a little old: the API server answers from its cache.
@@ -100,18 +104,11 @@ func (c *Client) Nodes(ctx context.Context) ([]Node, error) {
 // Amend replaces a node's taints and sets one annotation, or removes it if value is empty. It
 // returns ErrStale if the node has changed since it was read.
 func (c *Client) Amend(ctx context.Context, n Node, taints []Taint, annotation, value string) error {
-	set := map[string]any{annotation: value}
-	if value == "" {
-		set[annotation] = nil
+	changes := fields{
+		"metadata": fields{"resourceVersion": n.Metadata.ResourceVersion, "annotations": nullIfEmpty(map[string]string{annotation: value})},
+		"spec":     fields{"taints": taints},
 	}
-	err := c.do(ctx, request{
-		method: http.MethodPatch, path: []string{"api", "v1", "nodes", n.Metadata.Name}, media: "application/merge-patch+json",
-		body: map[string]any{
-			"metadata": map[string]any{"resourceVersion": n.Metadata.ResourceVersion, "annotations": set},
-			"spec":     map[string]any{"taints": taints},
-		},
-	}, nil)
-	if err != nil {
+	if err := c.patch(ctx, changes, "api", "v1", "nodes", n.Metadata.Name); err != nil {
 		return fmt.Errorf("node %q: %w", n.Metadata.Name, err)
 	}
 	return nil

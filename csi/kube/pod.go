@@ -5,25 +5,66 @@ import (
 	"net/http"
 )
 
+// Pod holds the fields of a Kubernetes Pod that say where and whether it runs.
+type Pod struct {
+	Metadata struct {
+		Metadata
+		DeletionTimestamp string `json:"deletionTimestamp,omitempty"`
+	} `json:"metadata"`
+	Spec struct {
+		NodeName string `json:"nodeName"`
+	} `json:"spec"`
+	Status struct {
+		Conditions []podCondition `json:"conditions"`
+	} `json:"status"`
+}
+
+type podCondition struct {
+	Condition
+	Reason string `json:"reason"`
+}
+
+func (p Pod) condition(kind string) podCondition {
+	for _, c := range p.Status.Conditions {
+		if c.Type == kind {
+			return c
+		}
+	}
+	return podCondition{}
+}
+
+// Ending reports whether the pod is being deleted.
+func (p Pod) Ending() bool { return p.Metadata.DeletionTimestamp != "" }
+
+// Ready reports whether the pod is ready and is not being deleted.
+func (p Pod) Ready() bool { return !p.Ending() && p.condition("Ready").Status == True }
+
+// Unschedulable reports whether the scheduler has found no node for the pod.
+func (p Pod) Unschedulable() bool {
+	return !p.Ending() && p.Spec.NodeName == "" && p.condition("PodScheduled").Reason == "Unschedulable"
+}
+
+// Pod returns the current version of a pod.
+func (c *Client) Pod(ctx context.Context, namespace, name string) (Pod, error) {
+	return get[Pod](ctx, c, namespaced(namespace, "pods", name)...)
+}
+
+// Pods returns all current pods of a namespace that have the labels.
+func (c *Client) Pods(ctx context.Context, namespace string, labels map[string]string) ([]Pod, error) {
+	return listAll[Pod](ctx, c, "Pod", labels, namespaced(namespace, "pods")...)
+}
+
 // MarkPod sets labels and annotations of a pod, and removes those whose value is empty. It needs
 // permission only for the pod's status. It returns ErrStale if p has changed since it was read.
-func (c *Client) MarkPod(ctx context.Context, namespace string, p PodState, labels, annotations map[string]string) error {
-	type marks struct {
-		ResourceVersion string             `json:"resourceVersion"`
-		Labels          map[string]*string `json:"labels"`
-		Annotations     map[string]*string `json:"annotations"`
-	}
-	return c.do(ctx, request{
-		method: http.MethodPatch, path: []string{"api", "v1", "namespaces", namespace, "pods", p.Metadata.Name, "status"},
-		media: "application/merge-patch+json",
-		body:  map[string]marks{"metadata": {p.Metadata.ResourceVersion, nullIfEmpty(labels), nullIfEmpty(annotations)}},
-	}, nil)
+func (c *Client) MarkPod(ctx context.Context, namespace string, p Pod, labels, annotations map[string]string) error {
+	metadata := fields{"resourceVersion": p.Metadata.ResourceVersion, "labels": nullIfEmpty(labels), "annotations": nullIfEmpty(annotations)}
+	return c.patch(ctx, fields{"metadata": metadata}, namespaced(namespace, "pods", p.Metadata.Name, "status")...)
 }
 
 // DeletePod deletes a pod gracefully. It returns ErrStale if p has changed since it was read.
-func (c *Client) DeletePod(ctx context.Context, namespace string, p PodState) error {
+func (c *Client) DeletePod(ctx context.Context, namespace string, p Pod) error {
 	return c.do(ctx, request{
-		method: http.MethodDelete, path: []string{"api", "v1", "namespaces", namespace, "pods", p.Metadata.Name}, media: "application/json",
+		method: http.MethodDelete, path: namespaced(namespace, "pods", p.Metadata.Name),
 		body: map[string]map[string]string{"preconditions": {"resourceVersion": p.Metadata.ResourceVersion}},
 	}, nil)
 }

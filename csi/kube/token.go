@@ -26,20 +26,8 @@ func (c *Client) ReviewToken(ctx context.Context, token, audience string) (Token
 	}
 	var review struct{ Status TokenStatus }
 	err := c.do(ctx, request{
-		method: http.MethodPost, path: []string{"apis", "authentication.k8s.io", "v1", "tokenreviews"}, media: "application/json",
+		method: http.MethodPost, path: []string{"apis", "authentication.k8s.io", "v1", "tokenreviews"},
 		body: map[string]spec{"spec": {token, []string{audience}}},
 	}, &review)
 	return review.Status, err
-}
-
-// Pod holds the fields of a Kubernetes Pod that identify it and its node.
-type Pod struct {
-	Metadata Metadata
-	Spec     struct{ NodeName string }
-}
-
-// Pod returns the current version of a pod.
-func (c *Client) Pod(ctx context.Context, namespace, name string) (p Pod, err error) {
-	err = c.do(ctx, request{method: http.MethodGet, path: namespaced(namespace, "pods", name)}, &p)
-	return p, err
 }

@@ -61,7 +61,7 @@ func (v *PersistentVolume) AllowNodes(labels map[string]string) {
 
 // CreateVolume creates a PersistentVolume.
 func (c *Client) CreateVolume(ctx context.Context, v PersistentVolume) error {
-	return c.do(ctx, request{method: http.MethodPost, path: []string{"api", "v1", "persistentvolumes"}, media: "application/json", body: v}, nil)
+	return c.do(ctx, request{method: http.MethodPost, path: []string{"api", "v1", "persistentvolumes"}, body: v}, nil)
 }
 
 // WatchVolumes is like WatchClaims, for the PersistentVolumes of all drivers.
@@ -74,18 +74,15 @@ func (v PersistentVolume) bound() bool {
 	return v.Spec.ClaimRef.UID != "" && v.Status.Phase != "Released" && v.Status.Phase != "Failed"
 }
 
-func (c *Client) boundVolumes(ctx context.Context, driver string) ([]PersistentVolume, error) {
-	volumes, err := listAll[PersistentVolume](ctx, c, "PersistentVolume", nil, "api", "v1", "persistentvolumes")
-	return slices.DeleteFunc(volumes, func(v PersistentVolume) bool { return v.Spec.CSI.Driver != driver || !v.bound() }), err
-}
-
 // BoundClaims returns, as sorted NAMESPACE/NAME, the claims that a CSI driver's PersistentVolumes
 // are bound to or are being bound to.
 func (c *Client) BoundClaims(ctx context.Context, driver string) ([]string, error) {
-	volumes, err := c.boundVolumes(ctx, driver)
+	volumes, err := listAll[PersistentVolume](ctx, c, "PersistentVolume", nil, "api", "v1", "persistentvolumes")
 	var claims []string
 	for _, v := range volumes {
-		claims = append(claims, v.Spec.ClaimRef.Namespace+"/"+v.Spec.ClaimRef.Name)
+		if v.Spec.CSI.Driver == driver && v.bound() {
+			claims = append(claims, v.Spec.ClaimRef.Namespace+"/"+v.Spec.ClaimRef.Name)
+		}
 	}
 	slices.Sort(claims)
 	return claims, err
@@ -94,8 +91,8 @@ func (c *Client) BoundClaims(ctx context.Context, driver string) ([]string, erro
 // Claim returns the claim that a PersistentVolume is bound to. ErrNotFound: the PersistentVolume
 // does not exist, has another CSI volume id, or is not bound.
 func (c *Client) Claim(ctx context.Context, persistentVolume, volumeID string) (Reference, error) {
-	var v PersistentVolume
-	if err := c.do(ctx, request{method: http.MethodGet, path: []string{"api", "v1", "persistentvolumes", persistentVolume}}, &v); err != nil {
+	v, err := get[PersistentVolume](ctx, c, "api", "v1", "persistentvolumes", persistentVolume)
+	if err != nil {
 		return Reference{}, err
 	}
 	claim := v.Spec.ClaimRef
@@ -104,14 +101,4 @@ func (c *Client) Claim(ctx context.Context, persistentVolume, volumeID string) (
 	}
 	claim.Kind, claim.APIVersion = "PersistentVolumeClaim", "v1" // optional in a claimRef
 	return claim, nil
-}
-
-// PersistentVolumes returns the names of a CSI driver's bound PersistentVolumes, by volume id.
-func (c *Client) PersistentVolumes(ctx context.Context, driver string) (map[string]string, error) {
-	volumes, err := c.boundVolumes(ctx, driver)
-	names := map[string]string{}
-	for _, v := range volumes {
-		names[v.Spec.CSI.VolumeHandle] = v.Metadata.Name
-	}
-	return names, err
 }

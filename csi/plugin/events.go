@@ -144,7 +144,7 @@ func (r *reporter) send(ctx context.Context, s node.Status, now time.Time) error
 		kind, s.Reason, s.Message = kube.Normal, "VolumeRecovered", "it works again"
 	}
 	message := fmt.Sprintf("Volume %s on node %s: %s.", s.Volume, r.node, s.Message)
-	return r.api.TellAbout(ctx, object, driver.Name, kind, s.Reason, now.Format(time.RFC3339), message)
+	return r.api.Tell(ctx, object, driver.Name, kind, s.Reason, now.Format(time.RFC3339), message)
 }
 
 // kubeletTarget matches the kubelet's target paths, and captures the PersistentVolume's name.

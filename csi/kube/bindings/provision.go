@@ -29,7 +29,7 @@ func (t *tracker) provisionAll(ctx context.Context) error {
 		case apiclient.Transient(err), errors.Is(err, block.ErrPermission), ctx.Err() != nil:
 			return err
 		default:
-			return unlessGone(t.API.TellAbout(ctx, claim, driver.Name, kube.Warning, "ProvisioningFailed", "", err.Error()))
+			return unlessGone(t.API.Tell(ctx, claim, driver.Name, kube.Warning, "ProvisioningFailed", "", err.Error()))
 		}
 	})
 }

@@ -38,7 +38,7 @@ type API interface {
 	AttributesClass(ctx context.Context, name string) (kube.Class, error)
 	SetVolumeName(ctx context.Context, claim kube.Reference, name string) error
 	CreateVolume(ctx context.Context, v kube.PersistentVolume) error
-	TellAbout(ctx context.Context, object kube.Reference, component, kind, reason, occasion, message string) error
+	Tell(ctx context.Context, object kube.Reference, component, kind, reason, occasion, message string) error
 }
 
 // Config describes one controller's tracker.

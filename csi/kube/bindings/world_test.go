@@ -261,6 +261,6 @@ func (a api) CreateVolume(_ context.Context, v kube.PersistentVolume) error {
 	})
 }
 
-func (a api) TellAbout(_ context.Context, _ kube.Reference, _, _, _, _, message string) error {
-	return a.call("TellAbout", func() error { a.events = append(a.events, message); return nil })
+func (a api) Tell(_ context.Context, _ kube.Reference, _, _, _, _, message string) error {
+	return a.call("Tell", func() error { a.events = append(a.events, message); return nil })
 }

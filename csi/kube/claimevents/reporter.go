@@ -43,7 +43,7 @@ type API interface {
 	StoreLease(ctx context.Context, namespace string, l kube.Lease) error
 	Events(ctx context.Context, component string) ([]kube.Event, error)
 	PersistentVolumeClaim(ctx context.Context, namespace, name string) (kube.PersistentVolumeClaim, error)
-	TellAbout(ctx context.Context, object kube.Reference, component, kind, reason, occasion, message string) error
+	Tell(ctx context.Context, object kube.Reference, component, kind, reason, occasion, message string) error
 }
 
 // Config describes one controller's reporter.
@@ -139,7 +139,7 @@ func (r *reporter) tell(ctx context.Context, e *entry) error {
 	if e.found.warning {
 		kind = kube.Warning
 	}
-	return r.API.TellAbout(ctx, claim, driver.Name, kind, e.found.reason, e.toldAt.Format(time.RFC3339), e.found.text(e.volumeID))
+	return r.API.Tell(ctx, claim, driver.Name, kind, e.found.reason, e.toldAt.Format(time.RFC3339), e.found.text(e.volumeID))
 }
 
 // claimOf returns the claim that a volume records, or ErrNotFound if that is deleted or has another

@@ -115,7 +115,7 @@ func (w *world) PersistentVolumeClaim(_ context.Context, _, name string) (claim 
 	return claim, w.failLookup
 }
 
-func (w *world) TellAbout(_ context.Context, object kube.Reference, _, kind, reason, occasion, message string) error {
+func (w *world) Tell(_ context.Context, object kube.Reference, _, kind, reason, occasion, message string) error {
 	defer w.call()()
 	name := kube.EventName{Name: occasion + message}
 	if slices.ContainsFunc(w.events, func(e kube.Event) bool { return e.Metadata == name }) {

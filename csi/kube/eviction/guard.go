@@ -29,12 +29,12 @@ const (
 // Kubernetes is the part of a *kube.Client that a Guard uses.
 type Kubernetes interface {
 	StatefulSet(ctx context.Context, namespace, name string) (kube.StatefulSet, error)
-	Pods(ctx context.Context, namespace string, labels map[string]string) ([]kube.PodState, error)
+	Pods(ctx context.Context, namespace string, labels map[string]string) ([]kube.Pod, error)
 	SelectedNodes(context.Context, kube.Placement) ([]kube.Node, error)
 	Node(ctx context.Context, name string) (kube.Node, error)
-	MarkPod(ctx context.Context, namespace string, p kube.PodState, labels, annotations map[string]string) error
-	DeletePod(ctx context.Context, namespace string, p kube.PodState) error
-	Tell(ctx context.Context, n kube.Node, component, kind, reason, occasion, message string) error
+	MarkPod(ctx context.Context, namespace string, p kube.Pod, labels, annotations map[string]string) error
+	DeletePod(ctx context.Context, namespace string, p kube.Pod) error
+	Tell(ctx context.Context, object kube.Reference, component, kind, reason, occasion, message string) error
 }
 
 // Guard guards the pods of one StatefulSet. Several instances may run concurrently.
@@ -89,7 +89,7 @@ func (g *Guard) round(ctx context.Context, now time.Time) error {
 }
 
 // judge decides whether a pod could stop, apart from the turns.
-func (g *Guard) judge(ctx context.Context, s *survey, p kube.PodState, now time.Time) *verdict {
+func (g *Guard) judge(ctx context.Context, s *survey, p kube.Pod, now time.Time) *verdict {
 	name := p.Spec.NodeName
 	n, v := s.nodes[name], &verdict{pod: p, goal: allowed}
 	if s.replaces(p) {
@@ -166,7 +166,7 @@ func (g *Guard) publish(ctx context.Context, s *survey, v *verdict) error {
 		return err
 	}
 	g.Log.Info(message, "node", n.Metadata.Name)
-	if err := g.API.Tell(ctx, n, driver.Name, kind, reason, pod.UID, message); err != nil {
+	if err := g.API.Tell(ctx, n.Reference(), driver.Name, kind, reason, pod.UID, message); err != nil {
 		g.Log.Debug("cannot create an event", "node", n.Metadata.Name, "err", err)
 	}
 	return nil

@@ -31,7 +31,7 @@ type world struct {
 	guard     *Guard
 	now       time.Time
 	nodes     map[string]*kube.Node
-	pods      map[string]*kube.PodState
+	pods      map[string]*kube.Pod
 	servers   map[string]*metapb.Node
 	obstacles map[string]string
 	events    []string
@@ -45,7 +45,7 @@ type world struct {
 }
 
 func newWorld(t *testing.T) *world {
-	w := &world{t: t, now: time.Unix(1e9, 0), nodes: map[string]*kube.Node{}, pods: map[string]*kube.PodState{},
+	w := &world{t: t, now: time.Unix(1e9, 0), nodes: map[string]*kube.Node{}, pods: map[string]*kube.Pod{},
 		servers: map[string]*metapb.Node{}, obstacles: map[string]string{}, fails: map[string]error{}, beforeMark: func() {},
 		beforePermit: func(*metapb.PermitStopRequest) {}}
 	w.guard, w.set.Spec.Replicas = w.newGuard(), 3
@@ -63,10 +63,10 @@ func (w *world) newGuard() *Guard {
 }
 
 func (w *world) startPod(node, ready string) {
-	w.pods[node] = new(kube.PodState)
+	w.pods[node] = new(kube.Pod)
 	testkit.Check(w.t, json.Unmarshal(fmt.Appendf(nil, `{"metadata": {"name": "pod-%d", "uid": %q, "labels": {}}, "spec": {"nodeName": %q},
 		"status": {"conditions": [{"type": "Ready", "status": %q}]}}`, strings.Index("abcd", cmp.Or(node, "d")), block.NewUUID(), node, ready), w.pods[node]))
-	w.pods[node].Metadata.Labels[revisionLabel] = w.set.UpdateRevision
+	w.pods[node].Metadata.Labels[revisionLabel] = w.set.Status.UpdateRevision
 }
 
 func (w *world) taint(node string, keys ...string) {
@@ -105,7 +105,7 @@ func (w *world) StatefulSet(context.Context, string, string) (kube.StatefulSet, 
 	return w.set, w.fails["StatefulSet"]
 }
 
-func (w *world) Pods(context.Context, string, map[string]string) (all []kube.PodState, _ error) {
+func (w *world) Pods(context.Context, string, map[string]string) (all []kube.Pod, _ error) {
 	for _, p := range w.pods {
 		all = append(all, *p)
 	}
@@ -131,7 +131,7 @@ func (w *world) Node(_ context.Context, name string) (kube.Node, error) {
 	return *w.nodes[name], nil
 }
 
-func (w *world) MarkPod(_ context.Context, _ string, p kube.PodState, labels, annotations map[string]string) error {
+func (w *world) MarkPod(_ context.Context, _ string, p kube.Pod, labels, annotations map[string]string) error {
 	w.beforeMark()
 	if err := w.fails["MarkPod "+p.Spec.NodeName]; err != nil {
 		return err
@@ -145,7 +145,7 @@ func (w *world) MarkPod(_ context.Context, _ string, p kube.PodState, labels, an
 	return nil
 }
 
-func (w *world) DeletePod(_ context.Context, _ string, p kube.PodState) error {
+func (w *world) DeletePod(_ context.Context, _ string, p kube.Pod) error {
 	if err := w.fails["DeletePod"]; err != nil {
 		return err
 	}
@@ -153,7 +153,7 @@ func (w *world) DeletePod(_ context.Context, _ string, p kube.PodState) error {
 	return nil
 }
 
-func (w *world) Tell(_ context.Context, _ kube.Node, _, _, reason, _, message string) error {
+func (w *world) Tell(_ context.Context, _ kube.Reference, _, _, reason, _, message string) error {
 	w.events = append(w.events, reason+": "+message)
 	return w.fails["Tell"]
 }

@@ -11,22 +11,22 @@ import (
 
 const revisionLabel = "controller-revision-hash"
 
-func ordinal(p kube.PodState) int {
+func ordinal(p kube.Pod) int {
 	n, _ := strconv.Atoi(p.Metadata.Name[strings.LastIndexByte(p.Metadata.Name, '-')+1:])
 	return n
 }
 
 // surplus reports whether a scale-down removes a pod.
-func (s *survey) surplus(p kube.PodState) bool { return ordinal(p) >= s.set.Spec.Replicas }
+func (s *survey) surplus(p kube.Pod) bool { return ordinal(p) >= s.set.Spec.Replicas }
 
 // outdated reports whether an update replaces a pod.
-func (s *survey) outdated(p kube.PodState) bool {
-	return p.Metadata.Labels[revisionLabel] != s.set.UpdateRevision
+func (s *survey) outdated(p kube.Pod) bool {
+	return p.Metadata.Labels[revisionLabel] != s.set.Status.UpdateRevision
 }
 
 // due reports whether the StatefulSet's controller is trying to delete a pod. It takes the highest
 // one that is surplus or outdated, when all higher ones are gone or ready. A shutdown does not count.
-func (s *survey) due(p kube.PodState) bool {
+func (s *survey) due(p kube.Pod) bool {
 	if s.set.Spec.Replicas == 0 || s.set.Status.ObservedGeneration != s.set.Metadata.Generation {
 		return false
 	}
@@ -45,14 +45,14 @@ func (s *survey) due(p kube.PodState) bool {
 
 // replaces reports whether a pod should be deleted now. An update does not stop a server whose node
 // should get a new pod but cannot.
-func (s *survey) replaces(p kube.PodState) bool {
+func (s *survey) replaces(p kube.Pod) bool {
 	n := s.nodes[p.Spec.NodeName]
 	return s.due(p) && (s.surplus(p) || !n.selected || !s.closed(n.Node))
 }
 
 // returns reports whether another pod takes over the node of a deleted one.
-func (s *survey) returns(p kube.PodState) bool {
-	waits := func(other kube.PodState) bool { return other.Unschedulable() && !s.surplus(other) }
+func (s *survey) returns(p kube.Pod) bool {
+	waits := func(other kube.Pod) bool { return other.Unschedulable() && !s.surplus(other) }
 	return !s.surplus(p) || slices.ContainsFunc(s.pods, waits) && !s.closed(s.nodes[p.Spec.NodeName].Node)
 }
 

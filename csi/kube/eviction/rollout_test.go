@@ -17,7 +17,7 @@ import (
 
 type changes = []func(*world)
 
-func update(w *world) { w.set.UpdateRevision = "new" }
+func update(w *world) { w.set.Status.UpdateRevision = "new" }
 
 func noQuorum(w *world) { w.outage = block.ErrUnavailable }
 
@@ -109,8 +109,8 @@ func TestStopsOfEveryKind(t *testing.T) {
 		"the next pod of an update":      {changes{update, started("c", kube.True)}, "B", "b stopping returns permitted", "-"},
 		"the updated pod is not ready":   {changes{update, started("c", "False")}, "", "", "-"},
 		"the updated pod is missing":     {changes{update, func(w *world) { delete(w.pods, "c") }}, "", "", ""},
-		"the old pod terminates":         {changes{update, wait, ending("c"), func(w *world) { w.set.UpdateRevision = "" }}, "C", restarts, ""},
-		"a rollback before the deletion": {changes{update, wait, func(w *world) { w.set.UpdateRevision = "" }}, "", "", "-"},
+		"the old pod terminates":         {changes{update, wait, ending("c"), func(w *world) { w.set.Status.UpdateRevision = "" }}, "C", restarts, ""},
+		"a rollback before the deletion": {changes{update, wait, func(w *world) { w.set.Status.UpdateRevision = "" }}, "", "", "-"},
 		"an update of a cordoned node":   {changes{update, tainted("c", cordonTaint)}, "c", "c stopping permitted", "`kubectl uncordon c`. To stop it anyway"},
 		"a cordon after the permit":      {changes{update, blocked("c", oneReplica), wait, tainted("c", cordonTaint)}, "", "c stopping", oneReplica},
 		"an update of a tainted node":    {changes{update, tainted("c", "foreign")}, "", "", "has a taint"},

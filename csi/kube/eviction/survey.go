@@ -27,7 +27,7 @@ const (
 // survey is one reading of Kubernetes and of the cluster.
 type survey struct {
 	set      kube.StatefulSet
-	pods     []kube.PodState         // by ordinal
+	pods     []kube.Pod              // by ordinal
 	selected []kube.Node             // by the pod template
 	nodes    map[string]node         // those that have one of the pods, or had one
 	servers  map[string]*metapb.Node // registered
@@ -53,7 +53,7 @@ func (g *Guard) survey(ctx context.Context) (s *survey, err error) {
 	if s.selected, err = g.API.SelectedNodes(ctx, s.set.Spec.Template.Spec); err != nil {
 		return s, err
 	}
-	slices.SortFunc(s.pods, func(a, b kube.PodState) int { return ordinal(a) - ordinal(b) })
+	slices.SortFunc(s.pods, func(a, b kube.Pod) int { return ordinal(a) - ordinal(b) })
 	for name := range s.nodeNames() {
 		if s.nodes[name], err = g.node(ctx, name, s.selected); err != nil {
 			return s, err
@@ -99,11 +99,11 @@ func (s *survey) nodeNames() map[string]bool {
 }
 
 // podOn returns the pod of a node, or the zero value.
-func (s *survey) podOn(node string) kube.PodState {
-	if i := slices.IndexFunc(s.pods, func(p kube.PodState) bool { return p.Spec.NodeName == node }); i >= 0 {
+func (s *survey) podOn(node string) kube.Pod {
+	if i := slices.IndexFunc(s.pods, func(p kube.Pod) bool { return p.Spec.NodeName == node }); i >= 0 {
 		return s.pods[i]
 	}
-	return kube.PodState{}
+	return kube.Pod{}
 }
 
 // stopped returns the storage nodes without a ready pod, except one.
@@ -125,7 +125,7 @@ func (s *survey) mayHaveLostPod(n kube.Node) bool {
 	if s.closed(n) {
 		return !s.closed(n, cordonTaint)
 	}
-	return len(s.pods) < s.set.Spec.Replicas || slices.ContainsFunc(s.pods, func(p kube.PodState) bool { return p.Spec.NodeName == "" })
+	return len(s.pods) < s.set.Spec.Replicas || slices.ContainsFunc(s.pods, func(p kube.Pod) bool { return p.Spec.NodeName == "" })
 }
 
 // closed reports whether a node's taints keep new server pods away, apart from some.

@@ -29,7 +29,7 @@ const (
 
 // verdict is the decision about one pod.
 type verdict struct {
-	pod       kube.PodState
+	pod       kube.Pod
 	obstacle  string
 	candidate bool   // it needs only its turn
 	goal      permit // what a candidate gets in its turn

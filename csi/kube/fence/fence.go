@@ -274,7 +274,7 @@ func (f *Fencer) say(ctx context.Context, n kube.Node, kind, reason, message str
 		return
 	}
 	f.Log.Info(message, "node", n.Metadata.Name, "reason", reason)
-	if err := f.API.Tell(ctx, n, driver.Name, kind, reason, n.Ready().LastTransitionTime, message); err != nil {
+	if err := f.API.Tell(ctx, n.Reference(), driver.Name, kind, reason, n.Ready().LastTransitionTime, message); err != nil {
 		f.Log.Warn("cannot create a Kubernetes event", "node", n.Metadata.Name, "reason", reason, "err", err)
 	}
 }

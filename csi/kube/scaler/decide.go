@@ -19,7 +19,7 @@ type sight struct {
 	set     kube.StatefulSet
 	minimum int
 	nodes   []kube.Node // those that the pod template selects
-	pods    []kube.PodState
+	pods    []kube.Pod
 }
 
 func minimumOf(set kube.StatefulSet) (int, error) {
@@ -32,12 +32,12 @@ func minimumOf(set kube.StatefulSet) (int, error) {
 }
 
 // pod returns the pod with an ordinal, or the zero value.
-func (s sight) pod(ordinal int) kube.PodState {
+func (s sight) pod(ordinal int) kube.Pod {
 	name := s.podName(ordinal)
-	if i := slices.IndexFunc(s.pods, func(p kube.PodState) bool { return p.Metadata.Name == name }); i >= 0 {
+	if i := slices.IndexFunc(s.pods, func(p kube.Pod) bool { return p.Metadata.Name == name }); i >= 0 {
 		return s.pods[i]
 	}
-	return kube.PodState{}
+	return kube.Pod{}
 }
 
 func (s sight) podName(ordinal int) string { return fmt.Sprint(s.set.Metadata.Name, "-", ordinal) }

@@ -171,7 +171,7 @@ func (s *Scaler) tell(ctx context.Context, set kube.StatefulSet, now time.Time, 
 		return
 	}
 	object := kube.Reference{Kind: "StatefulSet", APIVersion: "apps/v1", Namespace: s.Target.namespace, Name: s.Target.name, UID: set.Metadata.UID}
-	if err := s.API.TellAbout(ctx, object, driver.Name, r.kind, r.reason, occasion, r.message); err != nil {
+	if err := s.API.Tell(ctx, object, driver.Name, r.kind, r.reason, occasion, r.message); err != nil {
 		s.Log.Debug("cannot create an event", "statefulset", s.Target.String(), "err", err)
 		return
 	}
