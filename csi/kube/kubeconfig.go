@@ -15,6 +15,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // maxFile bounds a kubeconfig, a certificate file and a key file, in bytes.
@@ -79,11 +80,11 @@ func (f field) fault(sentinel error, cause string) error {
 
 // fromFile reads the current context of a kubeconfig.
 func fromFile(path string) (*Client, error) {
-	text, err := readFile(path)
+	file, err := readFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("%w: --kubeconfig: %w", block.ErrNotFound, err)
 	}
-	a, err := loader{dir: filepath.Dir(path), read: readFile}.load(text)
+	a, err := loader{dir: filepath.Dir(path), read: readFile}.load(file)
 	if err != nil {
 		return nil, fmt.Errorf("--kubeconfig %s: %w", path, err)
 	}
@@ -109,8 +110,8 @@ type loader struct {
 	read func(path string) ([]byte, error)
 }
 
-func (l loader) load(text []byte) (access, error) {
-	k, err := parseKubeconfig(text)
+func (l loader) load(file []byte) (access, error) {
+	k, err := parseKubeconfig(file)
 	if err != nil {
 		return access{}, err
 	}
@@ -202,7 +203,7 @@ func (l loader) material(data, file field) ([]byte, error) {
 	if err != nil {
 		return nil, file.fault(block.ErrNotFound, "cannot read the certificate or key file: "+withoutPath(err).Error())
 	}
-	return b, nil
+	return []byte(text.Normalize(b)), nil // a byte order mark would hide the first certificate
 }
 
 func (l loader) path(name string) string {

@@ -120,6 +120,16 @@ func TestKubeconfigSpellings(t *testing.T) {
 	}
 }
 
+func TestCertificateFileEncodings(t *testing.T) {
+	const pem = "-----BEGIN CERTIFICATE-----\n"
+	for name, file := range encodings(pem) {
+		l := loader{read: func(string) ([]byte, error) { return []byte(file), nil }}
+		if got, err := l.material(field{}, field{value: "ca.crt"}); string(got) != pem {
+			t.Errorf("%s: %q, %v", name, got, err)
+		}
+	}
+}
+
 func TestKubeconfigSize(t *testing.T) {
 	if _, err := load("\n"); !strings.Contains(fmt.Sprint(err), "is empty") {
 		t.Error(err)
