@@ -6,6 +6,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/csi/internal/turns"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -25,12 +26,12 @@ type Controller struct {
 	api     metapb.MetadataClient
 	targets targets
 	tasks   tasks
-	turns   turns
+	turns   turns.Set // of backups, by target
 }
 
 // New returns a controller of the cluster behind api.
 func New(api metapb.MetadataClient) *Controller {
-	return &Controller{api: api, targets: remoteTargets{api}}
+	return &Controller{api: api, targets: remoteTargets{api}, turns: turns.Set{Width: backupsPerTarget}}
 }
 
 // capabilities lists the advertised features, all of which are implemented.

@@ -16,6 +16,9 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// backupsPerTarget bounds the backups of VolumeSnapshots that run at once on one target.
+const backupsPerTarget = 4
+
 // createBackup is CreateSnapshot for a class with a backup target. It takes a local snapshot, and
 // answers that it is not ready until its backup is finished.
 func (c *Controller) createBackup(ctx context.Context, name, target, sourceID string) (*csispec.Snapshot, error) {
@@ -64,8 +67,12 @@ func (c *Controller) finishedEarlier(ctx context.Context, name, target, sourceID
 // keeps Kubernetes from giving up before it has the handle.
 func (c *Controller) backUp(ctx context.Context, h handle) (finished bool, err error) {
 	t, started := c.tasks.start(ctx, h.String(), func(ctx context.Context) ([]backup.Backup, error) {
-		err := c.turns.run(ctx, h.target, func() error { return c.targets.backUp(ctx, h.target, h.snapshotID) })
-		if err != nil {
+		done, ok := c.turns.Take(ctx, h.target)
+		if !ok {
+			return nil, ctx.Err()
+		}
+		err := c.targets.backUp(ctx, h.target, h.snapshotID)
+		if done(); err != nil {
 			return nil, err
 		}
 		c.prune(ctx, h.volumeID)

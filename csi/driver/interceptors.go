@@ -15,6 +15,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/gabion-storage/gabion/csi/internal/turns"
 )
 
 const (
@@ -29,7 +31,7 @@ const (
 type calls struct {
 	config  Config
 	repeats *repeats
-	turns   *turns
+	turns   *turns.Set
 }
 
 // errPanic is the error of a call that panicked. It wraps no sentinel, so it maps to INTERNAL.
@@ -136,7 +138,7 @@ func (c *calls) turn(ctx context.Context, req any, info *grpc.UnaryServerInfo, n
 	if key == "" {
 		return next(ctx, req)
 	}
-	done, err := c.turns.take(ctx, key)
+	done, err := takeTurn(ctx, c.turns, key)
 	if err != nil {
 		return nil, fmt.Errorf("%w for %s: retry later", err, object(req))
 	}

@@ -5,6 +5,8 @@ import (
 	"maps"
 	"sync"
 	"time"
+
+	"github.com/gabion-storage/gabion/csi/internal/turns"
 )
 
 const (
@@ -14,59 +16,17 @@ const (
 	maxInLine = 64
 )
 
-// turns gives each key to one call at a time.
-type turns struct {
-	mu    sync.Mutex
-	lines map[string]*line // for keys that a call holds or waits for
-}
+func newTurns() *turns.Set { return &turns.Set{MaxInLine: maxInLine} }
 
-type line struct {
-	taken  chan struct{} // full while a call holds the key
-	inLine int
-}
-
-func newTurns() *turns { return &turns{lines: map[string]*line{}} }
-
-// take acquires key, and done releases it. It returns ErrPending on a timeout or if the queue is
+// takeTurn acquires key, and done releases it. It returns ErrPending on a timeout or if the line is
 // full.
-func (t *turns) take(ctx context.Context, key string) (done func(), err error) {
-	l := t.join(key)
-	if l == nil {
-		return nil, ErrPending
+func takeTurn(ctx context.Context, set *turns.Set, key string) (done func(), err error) {
+	ctx, cancel := context.WithTimeout(ctx, turnTimeout)
+	defer cancel()
+	if done, ok := set.Take(ctx, key); ok {
+		return done, nil
 	}
-	timer := time.NewTimer(turnTimeout)
-	defer timer.Stop()
-	select {
-	case l.taken <- struct{}{}:
-		return func() { <-l.taken; t.leave(key, l) }, nil
-	case <-timer.C:
-	case <-ctx.Done():
-	}
-	t.leave(key, l)
 	return nil, ErrPending
-}
-
-func (t *turns) join(key string) *line {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	l := t.lines[key]
-	if l == nil {
-		l = &line{taken: make(chan struct{}, 1)}
-		t.lines[key] = l
-	}
-	if l.inLine == maxInLine {
-		return nil
-	}
-	l.inLine++
-	return l
-}
-
-func (t *turns) leave(key string, l *line) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if l.inLine--; l.inLine == 0 {
-		delete(t.lines, key)
-	}
 }
 
 const (

@@ -25,58 +25,52 @@ import (
 func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turns := newTurns()
-		done, err := turns.take(t.Context(), "v")
+		done, err := takeTurn(t.Context(), turns, "v")
 		testkit.Check(t, err)
-		other, err := turns.take(t.Context(), "w")
+		other, err := takeTurn(t.Context(), turns, "w")
 		if err != nil {
 			t.Fatalf("another key: %v", err)
 		}
 		other()
 		begin := time.Now()
-		if _, err := turns.take(t.Context(), "v"); !errors.Is(err, ErrPending) || time.Since(begin) != turnTimeout {
+		if _, err := takeTurn(t.Context(), turns, "v"); !errors.Is(err, ErrPending) || time.Since(begin) != turnTimeout {
 			t.Errorf("%v after %v", err, time.Since(begin))
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if _, err := turns.take(ctx, "v"); !errors.Is(err, ErrPending) {
+		if _, err := takeTurn(ctx, turns, "v"); !errors.Is(err, ErrPending) {
 			t.Errorf("the caller's time is up: %v", err)
 		}
 		begin = time.Now()
 		time.AfterFunc(time.Second, done)
-		again, err := turns.take(t.Context(), "v")
+		again, err := takeTurn(t.Context(), turns, "v")
 		if err != nil || time.Since(begin) != time.Second {
 			t.Errorf("%v after %v", err, time.Since(begin))
 		}
 		again()
-		if len(turns.lines) != 0 {
-			t.Errorf("%d lines are left", len(turns.lines))
-		}
 	})
 }
 
 func TestTurnsAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turns := newTurns()
-		done, err := turns.take(t.Context(), "v")
+		done, err := takeTurn(t.Context(), turns, "v")
 		testkit.Check(t, err)
 		var wait sync.WaitGroup
 		for range maxInLine - 1 {
 			wait.Go(func() {
-				if done, err := turns.take(t.Context(), "v"); err == nil {
+				if done, err := takeTurn(t.Context(), turns, "v"); err == nil {
 					done()
 				}
 			})
 		}
 		synctest.Wait()
 		begin := time.Now()
-		if _, err := turns.take(t.Context(), "v"); !errors.Is(err, ErrPending) || time.Since(begin) != 0 {
+		if _, err := takeTurn(t.Context(), turns, "v"); !errors.Is(err, ErrPending) || time.Since(begin) != 0 {
 			t.Errorf("%v after %v", err, time.Since(begin))
 		}
 		done()
 		wait.Wait()
-		if len(turns.lines) != 0 {
-			t.Errorf("%d lines are left", len(turns.lines))
-		}
 	})
 }
 

@@ -18,6 +18,7 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
+	"github.com/gabion-storage/gabion/csi/internal/turns"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/share/tunnel"
 	"github.com/gabion-storage/gabion/internal/block"
@@ -67,11 +68,11 @@ type Service struct {
 
 	reporting sync.Mutex // held for a report, so that answers are applied in order
 	starting  sync.Mutex // see nfsd.Config
+	staging   turns.Set  // held for a stage or an unstage, by volume id
 
 	mu      sync.Mutex
 	volumes map[block.VolumeID]*volume
-	staging map[block.VolumeID]bool // the volumes with a stage or an unstage in progress
-	silence error                   // why the last report failed
+	silence error // why the last report failed
 }
 
 // Open starts the relays of the volumes that an earlier process has staged. The caller must Run it.
@@ -83,7 +84,7 @@ func Open(cfg Config) (*Service, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Service{NodeServer: cfg.Block, cfg: cfg, key: key, wake: make(chan struct{}, 1), volumes: map[block.VolumeID]*volume{}, staging: map[block.VolumeID]bool{}}
+	s := &Service{NodeServer: cfg.Block, cfg: cfg, key: key, wake: make(chan struct{}, 1), volumes: map[block.VolumeID]*volume{}}
 	for _, path := range Records(cfg.StateDir) {
 		if err := s.adopt(path); err != nil {
 			cfg.Log.Error("cannot continue a shared volume; its I/O waits until the plugin restarts or the node reboots", "file", path, "err", err)

@@ -53,12 +53,13 @@ func resolve(path, what string) (string, error) {
 
 // exclusively runs one stage or unstage of a volume at a time. f continues if ctx ends.
 func (s *Service) exclusively(ctx context.Context, id block.VolumeID, f func() error) error {
-	if !wait.Until(ctx, poll, func() bool { return s.take(id) }) {
+	done, ok := s.staging.Take(ctx, id.String())
+	if !ok {
 		return fmt.Errorf("%w for volume %s: retry later", driver.ErrPending, id)
 	}
 	result := make(chan error, 1)
 	go func() {
-		defer s.give(id)
+		defer done()
 		result <- f()
 	}()
 	var err error
@@ -75,20 +76,6 @@ func (s *Service) exclusively(ctx context.Context, id block.VolumeID, f func() e
 		return fmt.Errorf("volume %s: %w", id, err)
 	}
 	return nil
-}
-
-func (s *Service) take(id block.VolumeID) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	taken := s.staging[id]
-	s.staging[id] = true
-	return !taken
-}
-
-func (s *Service) give(id block.VolumeID) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.staging, id)
 }
 
 // NodeStageVolume implements the Node service.
@@ -259,11 +246,15 @@ func (s *Service) unstageUnknown(ctx context.Context, in *csispec.NodeUnstageVol
 
 // dropIfUnused ends an abandoned volume that no pod uses, for which no unstage may come.
 func (s *Service) dropIfUnused(v *volume) {
-	if v.unused() != nil || !s.take(v.id) {
+	if v.unused() != nil {
+		return
+	}
+	done, ok := s.staging.Try(v.id.String())
+	if !ok {
 		return
 	}
 	go func() {
-		defer s.give(v.id)
+		defer done()
 		if s.find(v.id.String()) != v {
 			return
 		}
