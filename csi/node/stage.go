@@ -144,9 +144,8 @@ func unusedElsewhere(now facts, r stageRequest) error {
 // usable reports whether a staged file system works. An unused one is released to be mounted again
 // if it became read-only after an error, or was mounted without its journal.
 func (s *Service) usable(f *flight, now facts, r stageRequest, fs mount.Entry) (bool, error) {
-	if fs.Unreplayed && len(now.users(r.point)) == 0 {
-		s.cfg.Log.Info("remounting a staged file system to replay its journal", "volume_id", r.id, "device", now.device.Path)
-		return false, s.clear(f, r.point)
+	if released, err := s.releaseUnreplayed(f, now, r, fs); released {
+		return false, err
 	}
 	err := s.takesWrites(f.ctx, now.device, fs)
 	if !errors.Is(err, block.ErrPrecondition) {

@@ -109,14 +109,10 @@ func health(d Device, e mount.Entry) (list []trouble) {
 			"the file system became read-only after an error: delete the pods that use it, so that it is checked and remounted"})
 	}
 	if e.Unreplayed {
-		list = append(list, trouble{csispec.VolumeHealthErrorType_DEGRADED, "JournalNotReplayed", unreplayed})
+		list = append(list, journalNotReplayed())
 	}
 	return list
 }
-
-// unreplayed is the problem of a read-only mount that skipped the journal, as earlier releases did.
-const unreplayed = "the file system's journal was not replayed, so the latest writes may be missing: " +
-	"stop all pods on this node that use it at the same time (scale them to zero, or cordon the node and delete them), so that it is mounted again"
 
 // usage queries the file system, and reports a problem if it does not respond.
 func (s *Service) usage(ctx context.Context, d Device, e mount.Entry) ([]*csispec.VolumeUsage, []trouble) {
