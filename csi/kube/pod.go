@@ -54,8 +54,9 @@ func (c *Client) Pods(ctx context.Context, namespace string, labels map[string]s
 	return listAll[Pod](ctx, c, "Pod", labels, namespaced(namespace, "pods")...)
 }
 
-// MarkPod sets labels and annotations of a pod, and removes those whose value is empty. It needs
-// permission only for the pod's status. It returns ErrStale if p has changed since it was read.
+// MarkPod sets labels and annotations of a pod, and removes those whose value is empty. It returns
+// ErrStale if p has changed since it was read. It patches the pod's status, because permission to
+// patch pods would let the caller replace the image of the privileged node plugin.
 func (c *Client) MarkPod(ctx context.Context, namespace string, p Pod, labels, annotations map[string]string) error {
 	metadata := fields{"resourceVersion": p.Metadata.ResourceVersion, "labels": nullIfEmpty(labels), "annotations": nullIfEmpty(annotations)}
 	return c.patch(ctx, fields{"metadata": metadata}, namespaced(namespace, "pods", p.Metadata.Name, "status")...)

@@ -49,7 +49,8 @@ func (p *Plugin) unregisterFromKubelet(context.Context) error {
 	return nil
 }
 
-// announcer registers this node as a consumer that volumes can be attached to.
+// announcer registers this node as a consumer that volumes can be attached to. A publish can then
+// refuse a wrong node name, and enforce the node's volume limit.
 type announcer struct {
 	api      metapb.MetadataClient
 	consumer *metapb.Consumer

@@ -26,7 +26,10 @@ func bindingOf(c kube.PersistentVolumeClaim) binding {
 	return binding{c.Reference(), c.Spec.VolumeName, temporary(c), populator(c)}
 }
 
-// temporary reports whether a claim belongs to a pod or a data mover.
+// temporary reports whether a claim belongs to a pod or a data mover. A pod owns the claim of an
+// ephemeral volume, and that of a StatefulSet with whenScaled: Delete. A claim owns those of the
+// populators of CDI and VolSync. A StatefulSet sets the owner only seconds before the deletion, so the
+// tracker watches claims instead of polling them.
 func temporary(c kube.PersistentVolumeClaim) bool {
 	switch strings.ToLower(c.Metadata.Annotations[temporaryAnnotation]) {
 	case "true":

@@ -70,7 +70,8 @@ func (t *tracker) warn(ctx context.Context, err error) {
 	}
 }
 
-// follow does the work of one pair of watches, until either ends.
+// follow does the work of one pair of watches, until either ends. The tracker acts on no absence,
+// so a watch needs no list and no resource version.
 func (t *tracker) follow(ctx context.Context) error {
 	m := newMirror()
 	defer m.moveTo(t.work)

@@ -19,7 +19,8 @@ const (
 // subject is one topic of one volume.
 type subject struct{ volumeID, topic string }
 
-// finding is the state of a subject. Its message stays the same while the state does.
+// finding is the state of a subject. Its message stays the same while the state does. It holds no
+// error text, because a claim's owner may not be meant to see a target's address.
 type finding struct {
 	warning         bool
 	reason, message string

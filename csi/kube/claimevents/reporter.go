@@ -130,6 +130,8 @@ func (r *reporter) report(ctx context.Context, now time.Time) (failure error) {
 	return failure
 }
 
+// tell names an event after the time of its predecessor, so a retry after a lost answer creates no
+// second one.
 func (r *reporter) tell(ctx context.Context, e *entry) error {
 	claim, err := r.claimOf(ctx, e)
 	if err != nil {

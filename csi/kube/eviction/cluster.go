@@ -36,7 +36,8 @@ func (g *Guard) announce(ctx context.Context, s *survey) (failed error) {
 		switch {
 		case !ours, n.deleted && server.GetUp():
 		case now.Stage == metapb.Departure_STAGE_UNSPECIFIED && (p.Ending() || was.GetReturns() && !server.GetUp()):
-			// The announced stop is under way, and the server's next process will end it.
+			// The announced stop is under way, and the server's next process will end it. An uncordon must
+			// not start a rebuild just before the server is back.
 		case !was.GetKubernetes(), was.GetStage() != now.Stage, was.GetReturns() != now.Returns, was.GetAbsence() != now.Absence:
 			_, err = g.Cluster.SetDeparture(ctx, &metapb.SetDepartureRequest{Node: name, Departure: now})
 		case was.GetPermitted() && p.Spec.NodeName != "" && !p.Ending() && p.Metadata.Labels[Label] == "":

@@ -49,7 +49,7 @@ const (
 	release       // lift the fence from a recovered node
 )
 
-// decide implements the state table in DESIGN.md. With postpone, it also returns the reason.
+// decide implements the node states of DESIGN.md. With postpone, it also returns the reason.
 func decide(s sight) (step, string) {
 	tainted := slices.ContainsFunc(s.node.Spec.Taints, isTaint)
 	switch s.node.Metadata.Annotations[Annotation] {
@@ -70,6 +70,7 @@ func decide(s sight) (step, string) {
 	return s.died()
 }
 
+// died counts only Ready=Unknown. A kubelet that reports Ready=False is alive, and stops its own pods.
 func (s sight) died() (step, string) {
 	ours, others := split(s.node.Status.Attached())
 	switch {

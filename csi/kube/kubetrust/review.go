@@ -60,7 +60,8 @@ func (c *Client) authenticate(ctx context.Context, token string, id *metapb.Iden
 	return boundPod{names[0], uids[0]}, nil
 }
 
-// checkNode reads the pod, because tokens name its node only from Kubernetes 1.30 on.
+// checkNode reads the pod, because tokens name its node only from Kubernetes 1.30 on. It compares
+// the UID, because a StatefulSet reuses names and the API server caches reviews.
 func (c *Client) checkNode(ctx context.Context, bound boundPod, id *metapb.Identity) error {
 	pod, err := c.api.Pod(ctx, c.namespace, bound.name)
 	switch {

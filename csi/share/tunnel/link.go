@@ -15,6 +15,8 @@ import (
 const (
 	// localIOProgram is the handshake after which Linux would bypass the connection, and use the
 	// exported file system directly.
+	// A handshake is valid for one server (nfs_open_local_fh), and every plugin starts its own. A mount
+	// that an older plugin let through therefore loses LOCALIO when that plugin ends.
 	localIOProgram = 400122
 	// linger separates the last reply from the end of the connection. The kernel's client handles
 	// the two on different threads, and discards unread replies at the end.

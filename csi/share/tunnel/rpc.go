@@ -25,7 +25,8 @@ const (
 )
 
 const (
-	// bufferSize is what a socket.TLSConn transfers in one system call.
+	// bufferSize is what a socket.TLSConn transfers in one system call. Sizes from 32 to 512 KiB give
+	// the same throughput, because system calls and AES-GCM take most of the CPU time.
 	bufferSize = 128 << 10
 	// spliceSize is the size from which data moves between two TCP sockets within the kernel.
 	spliceSize = 16 << 10
