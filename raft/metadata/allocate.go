@@ -59,7 +59,7 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 	for i, id := range run.Disks {
 		m := d.memberForRun(v, id, r[i], named[id])
 		now := admittedNow(v, m)
-		if !now && (!isOut(m) || d.at < LevelCopies) { // an in-sync member must have every run of its disk
+		if !now && (!isOut(m) || !d.rules.marksReplicasOut()) { // an in-sync member must have every run of its disk
 			return fmt.Errorf("%w: disk %s of volume %q is not admitted in generation %d: place the extent group on another disk",
 				block.ErrPrecondition, id, v.Name, v.grant.Generation)
 		}
@@ -75,11 +75,11 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 	return nil
 }
 
-// checkWidth checks the number of a run's disks. From LevelPlanner on it need not match the policy,
-// which may have changed since the run was placed.
+// checkWidth checks the number of a run's disks. It need not match the policy, which may have
+// changed since the run was placed.
 func (d *draft) checkWidth(v *volume, run *metapb.Run) error {
 	n := len(run.GetDisks())
-	if n < 1 || n > placement.MaxReplicas || d.at < LevelPlanner && n != int(v.Policy.Replicas) {
+	if n < 1 || n > placement.MaxReplicas || !d.rules.plansMoves() && n != int(v.Policy.Replicas) {
 		return fmt.Errorf("%w: extent group %d of volume %q is on %d disks, but its policy requires %d",
 			block.ErrInvalid, run.GetIndex(), v.Name, n, v.Wanted().Replicas)
 	}

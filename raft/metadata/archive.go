@@ -61,8 +61,8 @@ func (v *View) History(q *metapb.ListEventsRequest) []*metapb.EventGroup {
 
 func checkArchive(v *View) error {
 	for _, list := range v.archive {
-		if len(list) > archivedPerTopic || len(list) > 0 && v.level < LevelHistory {
-			return broken("%d events of one topic are archived at level %d", len(list), v.level)
+		if len(list) > archivedPerTopic {
+			return broken("%d events of one topic are archived", len(list))
 		}
 		for i, g := range list {
 			e := g.First

@@ -127,7 +127,7 @@ func beingDetached(v *volume, a *metapb.Attachment) error {
 // mayTakeMore refuses an attachment to a node that has reached its limit.
 func (d *draft) mayTakeMore(node string) error {
 	most := maxVolumes(d.Consumer(node))
-	if d.at >= levelConsumers && int64(d.Load(node)) >= most {
+	if d.rules.knowsConsumers() && int64(d.Load(node)) >= most {
 		return fmt.Errorf("%w: node %q has reached its limit of %d attached volumes: detach one there first, or use another node",
 			block.ErrNoSpace, node, most)
 	}

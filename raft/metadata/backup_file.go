@@ -58,10 +58,9 @@ func withoutTokens(v *View) *View {
 	stripped := *v
 	for id, vol := range entries(v.volumes) {
 		if len(vol.users()) > 0 {
-			detached := *vol
-			detached.attachments = nil
-			detached.dropShare()
-			stripped.volumes = stripped.volumes.Set(id, &detached)
+			detached := vol.annotated()
+			detached.attachments, detached.Share = nil, nil
+			stripped.volumes = stripped.volumes.Set(id, detached)
 		}
 	}
 	if v.security != nil {

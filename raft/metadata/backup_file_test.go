@@ -21,7 +21,7 @@ func backupFile(t testing.TB, h BackupHeader, v *View) []byte {
 
 func TestBackupFileHasEverythingButTokens(t *testing.T) {
 	v := busy(t, 300).View()
-	before := Hash(v)
+	before := hashOf(v)
 	want := BackupHeader{
 		Epoch: block.MetadataEpoch{Number: 2, ID: block.UUID{7}}, Node: "n1", CreatedAt: time.Unix(1e9, 0).UTC(), Voters: []string{"n1"}, Confirmed: true,
 	}
@@ -35,9 +35,9 @@ func TestBackupFileHasEverythingButTokens(t *testing.T) {
 		t.Errorf("header %+v, want %+v", header, want)
 	case got.AttachmentCount() > 0 || len(got.Security().GetTokens()) > 0:
 		t.Error("the backup has tokens")
-	case got.VolumeCount() != v.VolumeCount() || Hash(got) != Hash(withoutTokens(v)):
+	case got.VolumeCount() != v.VolumeCount() || hashOf(got) != hashOf(withoutTokens(v)):
 		t.Error("the backup differs from the state")
-	case Hash(v) != before:
+	case hashOf(v) != before:
 		t.Error("the backup changed the state")
 	}
 }

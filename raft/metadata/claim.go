@@ -19,11 +19,6 @@ const claimChanged = "ClaimChanged"
 // maxUID is the limit for the uid of a claim, which is a UUID in Kubernetes.
 const maxUID = 128
 
-func changesClaims(c *metapb.Command) bool {
-	u := c.GetUndo()
-	return u.GetAssign() != nil || u.GetRecordClaim() != nil || u.GetRebind().GetSource() != nil
-}
-
 // claimant is a key in the index of claims.
 type claimant struct {
 	claim  string
@@ -89,7 +84,7 @@ func (v *volume) claimState() *metapb.ClaimState {
 // await makes a changed volume wait for a claim.
 func (d *draft) await(v *volume, claim *metapb.Claim) error {
 	if other := d.awaiting(claim); other != nil {
-		return fmt.Errorf("%w: volume %q already waits for the claim %s: %s", block.ErrInUse, other.Name, claim.Text(), d.endWait(other))
+		return fmt.Errorf("%w: volume %q already waits for the claim %s: %s", block.ErrInUse, other.Name, claim.Text(), remedy.EndWait(other.Id, true))
 	}
 	v.Claim, v.Binding = proto.CloneOf(claim), metapb.Volume_AWAITS_CLAIM
 	if s := v.ClaimState; s != nil {
@@ -97,8 +92,6 @@ func (d *draft) await(v *volume, claim *metapb.Claim) error {
 	}
 	return nil
 }
-
-func (v *View) endWait(vol *volume) string { return remedy.EndWait(vol.Id, v.Level() >= LevelSpace) }
 
 // loseClaim takes the claim from a changed volume.
 func (v *volume) loseClaim() {
@@ -174,12 +167,10 @@ func (d *draft) rebind(c *metapb.RebindVolumeRequest) (*metapb.Volume, error) {
 	if err := d.rename(next, c.Name); err != nil {
 		return nil, err
 	}
-	if d.at < LevelSpace {
-		d.emitVolume(VolumeRenamed, next, v.grant.GetNode(), "the undeleted volume %q is bound to the claim %s again, as %q", v.Name, c.Claim.Text(), next.Name)
-		return next.Volume, nil
-	}
 	d.emitVolume(VolumeRenamed, next, v.grant.GetNode(), "volume %q is given to the claim %s, as %q", v.Name, c.Claim.Text(), next.Name)
-	d.takeOver(next)
+	if d.rules.recordsClaims() {
+		d.takeOver(next)
+	}
 	return d.store(next), nil
 }
 
@@ -194,10 +185,10 @@ func (d *draft) suits(v *volume, c *metapb.RebindVolumeRequest) error {
 	case !v.cameFrom(c):
 		return fmt.Errorf("%w: volume %q waits for the claim %s, and did not come from the claim's data source: "+
 			"create the claim without a source to get that volume, or %s",
-			block.ErrPrecondition, v.Name, c.Claim.Text(), d.endWait(v))
+			block.ErrPrecondition, v.Name, c.Claim.Text(), remedy.EndWait(v.Id, true))
 	case differs != nil:
 		return fmt.Errorf("%w: volume %q waits for the claim %s, and has %s: use a StorageClass that matches it, or %s",
-			block.ErrPrecondition, v.Name, c.Claim.Text(), differs, d.endWait(v))
+			block.ErrPrecondition, v.Name, c.Claim.Text(), differs, remedy.EndWait(v.Id, true))
 	case rack != "" && len(c.Racks) > 0 && !slices.Contains(c.Racks, rack):
 		return fmt.Errorf("%w: volume %q waits for the claim, and is confined to rack %q: schedule the pod there", block.ErrNoSpace, v.Name, rack)
 	}
@@ -267,7 +258,7 @@ func (d *draft) recordClaim(c *metapb.RecordClaimRequest) (*metapb.Volume, error
 // redescribeClaim applies to a changed volume what a newer description shows: a later takeover, the
 // loss of its claim, or an undelete.
 func (d *draft) redescribeClaim(v *volume, description []byte) error {
-	if len(description) == 0 || d.level < LevelSpace {
+	if len(description) == 0 || !d.level.recordsClaims() {
 		return nil
 	}
 	newer, err := parseDescription(v.id, description)
@@ -285,8 +276,8 @@ func checkClaimState(v *View, vol *volume) error {
 	switch s := vol.ClaimState; {
 	case vol.awaitsClaim() && (vol.Claim == nil || s.GetUid() != ""):
 		return broken("volume %q waits for the claim %q with the uid %q", vol.Name, vol.Claim.Text(), s.GetUid())
-	case s != nil && (v.level < LevelSpace || s.Former != nil && vol.Claim != nil):
-		return broken("volume %q has the claim %q and the record %v at level %d", vol.Name, vol.Claim.Text(), s, v.level)
+	case s.GetFormer() != nil && vol.Claim != nil:
+		return broken("volume %q has the claim %q and the record %v", vol.Name, vol.Claim.Text(), s)
 	}
 	return nil
 }

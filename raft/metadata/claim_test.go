@@ -186,9 +186,9 @@ func TestUndeleteRevivesOnlyALastingClaim(t *testing.T) {
 	l.once(assignOf("v1", ordersClaim))
 }
 
-func TestClaimsChangeOnlyAtLevel12(t *testing.T) {
+func TestReplayOfLevel11KeepsClaims(t *testing.T) {
 	s := prepared(t)
-	at11 := func(c *metapb.Command) *metapb.Command { c.Level = LevelReplacement; return c }
+	at11 := func(c *metapb.Command) *metapb.Command { c.Level = 11; return c }
 	for _, v := range []string{"v5", "v6", "v7"} {
 		c := at11(create(v, v, gib))
 		c.GetCreateVolume().Claim = ordersClaim
@@ -201,11 +201,6 @@ func TestClaimsChangeOnlyAtLevel12(t *testing.T) {
 	}
 	l := revertLab{&script{s}, t}
 	l.hasClaims("v5 orders, v6 orders, v7 orders")
-	withSource := rebindAs("new", false)
-	withSource.GetUndo().GetRebind().Source = &metapb.RebindVolumeRequest_Backup{Backup: "b1"}
-	for _, c := range []*metapb.Command{forced(assignOf("v6", ordersClaim)), l.binding("v6", "orders", "uid"), withSource} {
-		l.rejects(at11(c), block.ErrUnavailable)
-	}
 }
 
 func TestRecoveryLearnsClaimsAndUndeletesFromTheDisks(t *testing.T) {

@@ -5,8 +5,6 @@ import (
 	"strings"
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -33,22 +31,10 @@ func TestRestoresInPlaceKeepTheLastOtherSource(t *testing.T) {
 	}
 }
 
-func TestExportForLevel11HasNoClockRecordOrPosition(t *testing.T) {
+func TestTickStartsTheClockRecord(t *testing.T) {
 	l := newRevertLab(t)
-	l.restoreInPlace("a-1", "v5")
-	policy := &metapb.SetBackupPolicyRequest{Changes: &metapb.Policy{BackupSchedule: "1h"}, SkipTemporary: new(true), ExpirePurged: new(int64(1))}
-	l.once(&metapb.Command{Level: Level, Kind: &metapb.Command_SetBackupPolicy{SetBackupPolicy: policy}})
 	tick := &metapb.ScheduleCommand{Step: &metapb.ScheduleCommand_Tick_{Tick: &metapb.ScheduleCommand_Tick{}}}
 	if r := l.apply(&metapb.Command{Level: Level, Kind: &metapb.Command_Schedule{Schedule: tick}}); !r.Changed || l.View().settings.Clock == nil {
 		t.Fatalf("a tick: %+v", r)
-	}
-	settings, old := proto.CloneOf(l.View().settings), l.View().AtLevel11()
-	if p := old.settings.BackupPolicies[0]; old.settings.Clock != nil || p.SkipTemporary || p.ExpirePurged != 0 || !proto.Equal(settings, l.View().settings) {
-		t.Errorf("the export has the settings %v, and the state %v", old.settings, l.View().settings)
-	}
-	for vol := range values(old.volumes) {
-		if vol.Created != nil || vol.Restorations != nil {
-			t.Errorf("the export has the volume %v", vol.Volume)
-		}
 	}
 }

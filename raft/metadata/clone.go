@@ -43,7 +43,7 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 	if round := source.Standby().GetApplying(); round.GetSnapshotId() != c.Id {
 		err = source.usable()
 	}
-	return source, cmp.Or(err, sameAsSource(source, c), d.checkClonable(source, d.at))
+	return source, cmp.Or(err, sameAsSource(source, c), d.checkClonable(source, d.rules))
 }
 
 // sameAsSource checks that a clone's size, policy and rack let it start on its source's disks.
@@ -74,24 +74,18 @@ func (v *volume) placementDifferences(p *metapb.Policy, rack string) (differs di
 	return differs
 }
 
-// checkClonable refuses a source with data only on failed disks or, below LevelReplacement, on a
-// disk that cannot share blocks between files.
-func (v *View) checkClonable(source *volume, level uint32) error {
+// checkClonable refuses a source with data only on failed disks.
+func (v *View) checkClonable(source *volume, r rules) error {
 	for _, m := range source.members {
-		if disk := v.diskOf(m); !isOut(m) && !disk.GetReflink() && source.hasDataOn(v.number(m.DiskId)) {
-			if disk.GetState() == metapb.Disk_FAILED { // it reports no features
-				if level >= LevelFileSizes && v.onWorkingDisks(source) { // the primary will mark it out
-					continue
-				}
-				return fmt.Errorf("%w: volume %q has data on disk %s, at %q, which has failed: repair the disk, or see `gabion status` for how to replace it",
-					block.ErrPrecondition, source.Name, disk.GetId(), disk.GetPath())
+		switch disk := v.diskOf(m); {
+		case isOut(m), disk.GetReflink(), !source.hasDataOn(v.number(m.DiskId)): // a failed disk reports no reflinks
+		case disk.GetState() != metapb.Disk_FAILED:
+			if !r.logsSnapshots() {
+				return fmt.Errorf("%w: volume %q has data on disk %s, which has no reflinks", block.ErrPrecondition, source.Name, disk.GetId())
 			}
-			if level >= LevelReplacement {
-				continue
-			}
-			return fmt.Errorf("%w: volume %q has data on disk %s, at %q of node %q, whose file system cannot share blocks between files: "+
-				"snapshots and clones need XFS with reflink; add such a disk if none is spare, and move the data with `gabion disk drain %s`",
-				block.ErrPrecondition, source.Name, disk.GetId(), disk.GetPath(), disk.GetNode(), disk.GetId())
+		case !r.clonesDespiteFailedDisks() || !v.onWorkingDisks(source): // otherwise the primary will mark it out
+			return fmt.Errorf("%w: volume %q has data on disk %s, at %q, which has failed: repair the disk, or see `gabion status` for how to replace it",
+				block.ErrPrecondition, source.Name, disk.GetId(), disk.GetPath())
 		}
 	}
 	return nil
@@ -113,7 +107,9 @@ func (v *View) onWorkingDisks(vol *volume) bool {
 }
 
 // MayCut returns ErrPrecondition, with a remedy, while a volume's disks prevent snapshots and clones.
-func (v *View) MayCut(id block.VolumeID) error { return v.checkClonable(v.lookup(id), v.Level()) }
+func (v *View) MayCut(id block.VolumeID) error {
+	return v.checkClonable(v.lookup(id), rules(v.Level()))
+}
 
 // createSnapshot creates a snapshot that the cluster itself has named. It refuses a name that is
 // taken, because createVolume would return a user's snapshot, which must never expire.

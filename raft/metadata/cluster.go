@@ -74,7 +74,10 @@ func (d *draft) putNode(c *metapb.PutNode) error {
 	}
 	old := d.Node(n.Name)
 	n.Cordoned, n.Departure = old.GetCordoned(), departureAfter(old, n.Process)
-	if err := keepDirectory(old, n, d.at); err != nil {
+	if !d.rules.registersDirectories() {
+		n.Directory = cmp.Or(old.GetDirectory(), n.Directory)
+	}
+	if err := CheckDirectory(old, n.Directory); err != nil {
 		return err
 	}
 	n.Readmission, n.MaintenanceUntil = readmissionAfter(old.GetReadmission()), old.GetMaintenanceUntil()
@@ -97,15 +100,6 @@ func (d *draft) putNode(c *metapb.PutNode) error {
 	}
 	d.dropUnlistedDisks(n.Name, old, listed)
 	return nil
-}
-
-// keepDirectory applies CheckDirectory. Commands below LevelServers carry no directory and keep the
-// recorded one.
-func keepDirectory(old, n *metapb.Node, level uint32) error {
-	if level < LevelServers && old.GetDirectory() != "" {
-		n.Directory = old.Directory
-	}
-	return CheckDirectory(old, n.Directory)
 }
 
 func checkNode(n *metapb.Node) error {
@@ -198,7 +192,7 @@ func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error 
 	}
 	if !known || old.State != next.State || old.Node != next.Node || old.Lost && !next.Lost {
 		d.emitDisk(next)
-	} else if d.at >= LevelPlanner && filled(old.Disk) && !filled(next) { // wakes the primaries that wait for room
+	} else if d.rules.plansMoves() && filled(old.Disk) && !filled(next) { // wakes the primaries that wait for room
 		d.emit(&metapb.Event{Type: DiskRelieved, Node: next.Node, DiskId: next.Id},
 			"disk %s at %q of node %q is below its high-water mark again", next.Id, next.Path, next.Node)
 	}

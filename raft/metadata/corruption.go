@@ -88,3 +88,11 @@ func (v *View) AutomaticDrain() *metapb.Disk {
 	}
 	return nil
 }
+
+func checkCorruption(d *metapb.Disk) error {
+	history := d.Corruption
+	if d.Errors != nil || history != nil && (len(history.Incidents) > MaxIncidents || history.Drained && !d.Drained) {
+		return broken("disk %s has drained %t, the history %v and the stored errors %v", d.Id, d.Drained, history, d.Errors)
+	}
+	return nil
+}

@@ -139,7 +139,7 @@ const (
 
 func newLoader(level uint32) *loader {
 	v := emptyView()
-	v.level = level
+	v.level = rules(level)
 	return &loader{
 		v:       v,
 		disks:   immutable.NewSortedMapBuilder[block.DiskID, disk](byDisk{}),
@@ -237,10 +237,10 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 	if _, ok := l.names.Get(v.Name); ok {
 		return corrupt("two volumes are called %q", v.Name)
 	}
-	if err := cmp.Or(ValidatePolicy(v.Policy), ValidatePolicy(v.Wanted())); err != nil {
+	if err := cmp.Or(v.Policy.Validate(), v.Wanted().Validate()); err != nil {
 		return corrupt("volume %q: %v", v.Name, err)
 	}
-	if v.Format == metapb.Volume_FORMAT_UNSPECIFIED {
+	if v.Format == metapb.Volume_FORMAT_UNSPECIFIED { // a snapshot of level 1 omits it
 		v.Format = metapb.Volume_NONE
 	}
 	l.volumes.Set(id, v)

@@ -227,7 +227,7 @@ func TestRebindRules(t *testing.T) {
 func TestDeletionWaitedForADetachBeforeLevelLosses(t *testing.T) {
 	l := newRevertLab(t)
 	l.do("attach a2 v1", "detach v1 a2")
-	for level, want := range map[uint32]error{LevelLosses - 1: block.ErrInUse, LevelLosses: nil} {
+	for level, want := range map[uint32]error{5: block.ErrInUse, 6: nil} {
 		l.preview(&metapb.Command{Level: level, Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id("v1")}}}, want)
 	}
 }

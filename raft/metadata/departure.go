@@ -115,23 +115,3 @@ func departureAfter(old *metapb.Node, process string) *metapb.Departure {
 	}
 	return newDeparture(metapb.Departure_STAGE_UNSPECIFIED, was.GetKubernetes() && was.GetStage() != metapb.Departure_GONE)
 }
-
-func usesDepartures(c *metapb.Command) bool {
-	return c.GetSetDeparture() != nil || c.GetPutNode().GetNode().GetDeparture() != nil
-}
-
-func usesPermits(c *metapb.Command) bool {
-	return c.GetPermitStop() != nil || needsLevel12(c.GetSetDeparture().GetDeparture()) || needsLevel12(c.GetPutNode().GetNode().GetDeparture())
-}
-
-func needsLevel12(d *metapb.Departure) bool {
-	return d.GetReturns() || d.GetAbsence() != 0 || d.GetPermitted()
-}
-
-// departureAtLevel11 omits a stop that returns, because level 11 would move data for it.
-func departureAtLevel11(d *metapb.Departure) *metapb.Departure {
-	if d.GetReturns() {
-		return newDeparture(metapb.Departure_STAGE_UNSPECIFIED, d.GetKubernetes())
-	}
-	return announced(d)
-}

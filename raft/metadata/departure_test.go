@@ -109,9 +109,6 @@ func TestPermits(t *testing.T) {
 			if err := s.View().Try(record).Err; !recorded && (c.records && err != nil || !c.records && !errors.Is(err, block.ErrStale)) {
 				t.Errorf("after %s, recording the permit returns %v", name, err)
 			}
-			if d := s.View().AtLevel11().Node("n1").GetDeparture(); d.GetReturns() || d.GetPermitted() {
-				t.Errorf("after %s, level 11 has {%v}", name, d)
-			}
 		}
 	}
 	s := statetest.New(t, metadata.Level)

@@ -60,7 +60,7 @@ func (d *draft) discardedWith(v, s *volume) bool {
 // is to be deleted, since on a full or lost disk they never become ready. That ends an overwrite.
 func (d *draft) cancelOwnSnapshots(id block.VolumeID) {
 	v := d.lookup(id)
-	if d.at < LevelSpace {
+	if !d.rules.reclaimsSnapshots() {
 		return
 	}
 	for _, cut := range v.GetCuts() {

@@ -29,7 +29,7 @@ const (
 // contains attachment tokens, so only the server may be able to read it. Errors come from w.
 func Encode(w io.Writer, v *View) error {
 	header := binary.BigEndian.AppendUint32([]byte(snapshotMagic), snapshotFormat)
-	header = binary.BigEndian.AppendUint32(header, v.level)
+	header = binary.BigEndian.AppendUint32(header, uint32(v.level))
 	if _, err := w.Write(header); err != nil {
 		return fmt.Errorf("snapshot header: %w", err)
 	}
@@ -49,16 +49,6 @@ func Encode(w io.Writer, v *View) error {
 		return fmt.Errorf("snapshot: %w", err)
 	}
 	return nil
-}
-
-// Hash is the digest of a state: equal states have equal hashes. Two servers
-// that applied the same log have the same.
-//
-// Deprecated: exported for tests only.
-func Hash(v *View) [sha256.Size]byte {
-	e := &encoder{w: io.Discard, digest: sha256.New()}
-	e.state(v)
-	return [sha256.Size]byte(e.digest.Sum(nil))
 }
 
 // encoder writes records, each after its length, and stops at the first error.
@@ -96,7 +86,7 @@ func (e *encoder) state(v *View) {
 	}
 	for vol := range values(v.volumes) {
 		e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Volume{Volume: &metapb.SnapshotVolume{
-			Volume: atLevel(vol.Volume, v.level), Grant: vol.grant, Members: vol.members, Attachments: vol.attachments, Move: vol.move}}})
+			Volume: vol.Volume, Grant: vol.grant, Members: vol.members, Attachments: vol.attachments, Move: vol.move}}})
 		e.runs(vol.runs)
 	}
 	for id, index := range entries(v.tombstones) {
@@ -115,16 +105,6 @@ func (e *encoder) state(v *View) {
 	for o := range values(v.outages) {
 		e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Outage{Outage: o}})
 	}
-}
-
-// atLevel returns a volume without the fields that are unknown at the state's level, so that older
-// servers can read the snapshot. The loader restores them.
-func atLevel(v *metapb.Volume, level uint32) *metapb.Volume {
-	if level < levelConsumers {
-		v = proto.CloneOf(v)
-		v.Format = metapb.Volume_FORMAT_UNSPECIFIED
-	}
-	return v
 }
 
 // runs writes runs in chunks, each with a uniform replica count.

@@ -45,7 +45,7 @@ func TestSnapshotRoundTrip(t *testing.T) {
 			raw := encoded(t, s.View())
 			v, err := Decode(iotest.OneByteReader(bytes.NewReader(raw)))
 			testkit.Check(t, err)
-			if Hash(v) != Hash(s.View()) || describe(v) != describe(s.View()) {
+			if hashOf(v) != hashOf(s.View()) || describe(v) != describe(s.View()) {
 				t.Error("another state came back")
 			}
 			if !bytes.Equal(encoded(t, v), raw) {
@@ -69,7 +69,7 @@ func TestDamagedSnapshots(t *testing.T) {
 			v, err := Decode(bytes.NewReader(damaged))
 			switch {
 			case errors.Is(err, block.ErrCorrupt), errors.Is(err, ErrNewer) && i >= 8 && i < headerSize:
-			case err == nil && Hash(v) == Hash(s.View()): // a bit of the header or of the frame that says nothing
+			case err == nil && hashOf(v) == hashOf(s.View()): // a bit of the header or of the frame that says nothing
 			default:
 				t.Fatalf("bit %#x of byte %d: %v", bit, i, err)
 			}
@@ -104,32 +104,26 @@ func TestH81NewerSnapshotOlderVoter(t *testing.T) {
 	}
 }
 
-// TestH81SnapshotsDuringAnUpgrade: as long as no command of the newer level was
-// applied, a server that is not upgraded yet can read what the others write.
+// TestH81SnapshotsDuringAnUpgrade: a snapshot has the state's level and not the binary's, so a server
+// that is not upgraded yet can read what the others write.
 func TestH81SnapshotsDuringAnUpgrade(t *testing.T) {
 	s := prepared(t, "a")
-	consumer := &metapb.Command{Level: levelConsumers, Kind: &metapb.Command_PutConsumer{PutConsumer: &metapb.PutConsumer{
-		Consumer: &metapb.Consumer{Name: "k1", Rack: "r1"}}}}
-	for _, level := range []uint32{levelFirst, levelConsumers} {
+	for _, level := range []uint32{firstLevel, 8, Level} {
+		s.must(&metapb.Command{Level: level, Kind: &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: &metapb.Event{Type: "Test"}}}})
 		raw := encoded(t, s.View())
 		if got := binary.BigEndian.Uint32(raw[12:]); got != level {
 			t.Errorf("the snapshot has level %d, want %d", got, level)
 		}
-		format := metapb.Volume_FORMAT_UNSPECIFIED
-		if level > levelFirst {
-			format = metapb.Volume_NONE
+		if v, err := Decode(bytes.NewReader(raw)); err != nil || hashOf(v) != hashOf(s.View()) || v.StoredLevel() != level {
+			t.Errorf("level %d is read back as %v: %v", level, v, err)
 		}
-		if got := atLevel(s.View().VolumeByName("a"), s.View().level).Format; got != format {
-			t.Errorf("at level %d the volume is written with format %s", level, got)
-		}
-		v, err := Decode(bytes.NewReader(raw))
-		if err != nil || Hash(v) != Hash(s.View()) || v.level != level || v.VolumeByName("a").Format != metapb.Volume_NONE {
-			t.Errorf("read back: %v, %v", v.VolumeByName("a"), err)
-		}
-		s.must(consumer)
 	}
-	if s.View().Level() != levelConsumers {
-		t.Error("the level sank with a server that came back older")
+}
+
+func TestSnapshotOfLevel1OmitsTheFormat(t *testing.T) {
+	old := alter(served(t).View(), func(v *volume) { v.Format = metapb.Volume_FORMAT_UNSPECIFIED })
+	if v := testkit.Must(Decode(bytes.NewReader(encoded(t, old)))); v.VolumeByName("alpha").Format != metapb.Volume_NONE {
+		t.Errorf("the volume is read as %v", v.VolumeByName("alpha"))
 	}
 }
 
@@ -309,7 +303,7 @@ func FuzzDecode(f *testing.F) {
 				continue
 			}
 			again, err := Decode(bytes.NewReader(encoded(t, v)))
-			if err != nil || Hash(again) != Hash(v) {
+			if err != nil || hashOf(again) != hashOf(v) {
 				t.Fatalf("a decoded state is not read again: %v", err)
 			}
 		}

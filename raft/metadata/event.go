@@ -117,16 +117,16 @@ func (v *View) own() *View {
 	return &w
 }
 
-// emit records an event of the command that is being applied. The message is replicated state: see
-// wording before changing one.
+// emit records an event of the command that is being applied. Messages may differ between releases,
+// so no rule may depend on one.
 func (d *draft) emit(e *metapb.Event, format string, args ...any) {
 	e.Index, e.Time, e.Ordinal, e.Actor = d.index, d.time, uint32(len(d.emitted)), d.actor
 	if format != "" {
-		e.Message = fmt.Sprintf(d.wording(format), args...)
+		e.Message = fmt.Sprintf(format, args...)
 	}
-	e.Routine = d.at >= LevelHealth && d.isRoutine(e)
+	e.Routine = d.rules.marksRoutineEvents() && d.isRoutine(e)
 	d.emitted = append(d.emitted, e)
-	if len(d.events.kept) == EventsKept && max(d.at, d.level) >= LevelHistory && !d.events.kept[0].Routine {
+	if len(d.events.kept) == EventsKept && max(d.rules, d.level).archivesEvents() && !d.events.kept[0].Routine {
 		d.archive = d.archive.with(d.events.kept[0])
 	}
 	d.events = d.events.with(e)

@@ -12,7 +12,7 @@ import (
 type descent struct{ ancestor, volume block.VolumeID }
 
 // descent returns a volume's entry; ok is false if it has no source. The ancestor is the first
-// volume of the family or, if the volume was created below LevelPlanner, its source. It may have
+// volume of the family or, if the volume was created by 0.1.0, its source. It may have
 // been deleted.
 func (v *volume) descent() (_ descent, ok bool) {
 	if v.Source == nil {
@@ -36,7 +36,7 @@ func (d *draft) leaveFamily(v *volume) {
 		return
 	}
 	d.descents = d.descents.Delete(entry)
-	if d.at < LevelPlanner {
+	if !d.rules.plansMoves() {
 		return
 	}
 	for _, clone := range d.indexedUnder(v.id) {

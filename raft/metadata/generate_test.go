@@ -3,6 +3,7 @@ package metadata
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -55,6 +56,7 @@ func (g *generator) command(v *View) *metapb.Command {
 	default:
 		g.any(c, v)
 	}
+	c.Level = max(c.Level, introducedAt(c))
 	return c
 }
 
@@ -71,7 +73,7 @@ func (g *generator) any(c *metapb.Command, v *View) {
 	case k < 24:
 		c.Kind = &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{Id: g.volumeID(v), Name: g.one("a", "b", "c", "d", "e"),
 			Size: g.size(), Policy: g.policy(), Rack: g.rack(v)}}
-	case k < 27 && v.Level() >= LevelCuts:
+	case k < 27 && levelOf(v) >= 8:
 		c.Kind = &metapb.Command_CreateVolume{CreateVolume: g.cut(v, vol)}
 	case k < 30:
 		c.Kind = &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: vol, Size: g.size()}}
@@ -80,14 +82,14 @@ func (g *generator) any(c *metapb.Command, v *View) {
 	case k < 42:
 		g.ids++
 		a := &metapb.Attachment{Id: id(fmt.Sprint("a", g.ids)), VolumeId: vol, Node: g.one("k1", "k2", "k3"), ReadOnly: g.IntN(3) > 0, Token: []byte(fmt.Sprintf("%032d", g.ids)),
-			Foreign: v.Level() >= LevelTerms && g.IntN(3) == 0, Alone: v.Level() >= LevelTerms && g.IntN(3) == 0,
-			Device: v.Level() >= LevelLosses && g.IntN(3) == 0, Shared: v.Level() >= LevelSharing && g.IntN(3) == 0}
+			Foreign: levelOf(v) >= 3 && g.IntN(3) == 0, Alone: levelOf(v) >= 3 && g.IntN(3) == 0,
+			Device: levelOf(v) >= 6 && g.IntN(3) == 0, Shared: levelOf(v) >= 9 && g.IntN(3) == 0}
 		c.Kind = &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Attachment: a, Version: uint64(g.IntN(2) * g.IntN(5))}}
 	case k < 48:
 		c.Kind = &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{VolumeId: vol, AttachmentId: g.attachment(v, vol)}}
 	case k < 58:
 		c.Kind = &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{VolumeId: vol, Node: g.one("n1", "n2", "n3"), Process: g.one("p1", "p2")}}
-	case k < 59 && v.Level() >= LevelLosses && g.IntN(2) == 0:
+	case k < 59 && levelOf(v) >= 6 && g.IntN(2) == 0:
 		c.Kind = &metapb.Command_DeclareLost{DeclareLost: g.loss(v, vol)}
 	case k < 59:
 		c.Kind = &metapb.Command_PutConsumer{PutConsumer: &metapb.PutConsumer{Consumer: &metapb.Consumer{Name: g.one("k1", "k2"),
@@ -95,7 +97,7 @@ func (g *generator) any(c *metapb.Command, v *View) {
 	case k < 62:
 		c.Kind = &metapb.Command_SetFormat{SetFormat: &metapb.SetFormat{VolumeId: vol, AttachmentId: g.attachment(v, vol),
 			Format: metapb.Volume_Format(g.IntN(4))}}
-	case k < 64 && v.Level() >= LevelMoves:
+	case k < 64 && levelOf(v) >= 7:
 		c.Kind = &metapb.Command_MarkDisks{MarkDisks: &metapb.MarkDisks{Mark: metapb.MarkDisks_Mark(g.IntN(4)), Disks: []string{g.memberDisk(v, volumeID(vol))}}}
 	case k < 64:
 		c.Kind = &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: &metapb.Event{Type: "SomethingHappened", VolumeId: vol}}}
@@ -131,11 +133,49 @@ func (g *generator) level(v *View) uint32 {
 	if g.seldom() {
 		return uint32(1 + g.IntN(Level))
 	}
-	return v.Level()
+	return levelOf(v)
+}
+
+// levelOf is View.Level without the floor, so that the logs also cover the replay of older releases.
+func levelOf(v *View) uint32 {
+	announced := uint32(Level)
+	for _, n := range v.Nodes() {
+		announced = min(announced, n.FeatureLevel)
+	}
+	if len(v.Nodes()) == 0 {
+		announced = 0
+	}
+	return max(v.StoredLevel(), announced)
+}
+
+// introducedAt returns the lowest level at which a log can hold a generated command.
+func introducedAt(c *metapb.Command) uint32 {
+	f, v, a := c.GetFenced(), c.GetCreateVolume(), c.GetAttachVolume().GetAttachment()
+	switch {
+	case c.GetPlanMoves() != nil, c.GetSetPolicy() != nil, c.GetSetRebalance() != nil, c.GetRecordOutage() != nil, v.GetConverge(),
+		f.GetDropReplica() != nil, f.GetConfirmWriteThrough() != nil, f.GetLeave().GetFull(), usesChecksums(c), usesLoads(c),
+		a.GetShared(), a.GetSoleWriter(), v.GetPolicy().GetEncrypted():
+		return 9
+	case v.GetSource() != "", f.GetTakeCut() != nil, f.GetFinishCut() != nil:
+		return 8
+	case c.GetMarkDisks() != nil, f.GetMoveRun() != nil:
+		return 7
+	case c.GetDeclareLost() != nil, a.GetDevice():
+		return 6
+	case f.GetLeave() != nil, f.GetJoin() != nil, slices.ContainsFunc(f.GetCommitRuns().GetMembers(), isOut):
+		return 5
+	case c.GetRemoveNode() != nil, c.GetPutNode().GetNode().GetDirectory() != "":
+		return 4
+	case a.GetForeign(), a.GetAlone():
+		return 3
+	case c.GetSetFormat() != nil, c.GetPutConsumer() != nil, v.GetRack() != "":
+		return 2
+	}
+	return firstLevel
 }
 
 func (g *generator) rack(v *View) string {
-	if v.Level() < levelConsumers {
+	if levelOf(v) < 2 {
 		return ""
 	}
 	return g.one("", "r1", "r2")
@@ -225,7 +265,7 @@ func (g *generator) fenced(v *View, vol string) *metapb.FencedCommand {
 		f.Fence.Version -= uint64(g.IntN(2))
 	}
 	switch k := g.IntN(20); {
-	case k >= 16 && v.Level() >= LevelCuts:
+	case k >= 16 && levelOf(v) >= 8:
 		made, generation := g.made(v, key)
 		if k < 18 {
 			f.Kind = &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: made, Generation: generation}}
@@ -247,7 +287,7 @@ func (g *generator) fenced(v *View, vol string) *metapb.FencedCommand {
 			m.State = metapb.Member_OUT
 		}
 		f.Kind = &metapb.FencedCommand_Join{Join: &metapb.Join{Member: m}}
-	case k < 15 && v.Level() >= LevelMoves:
+	case k < 15 && levelOf(v) >= 7:
 		f.Kind = &metapb.FencedCommand_MoveRun{MoveRun: g.move(v, key, grant.GetGeneration())}
 	default:
 		f.Kind = &metapb.FencedCommand_ConfirmDetach{ConfirmDetach: &metapb.ConfirmDetach{AttachmentId: g.attachment(v, vol)}}
@@ -338,7 +378,7 @@ func (g *generator) runs(v *View, vol *metapb.Volume, generation uint64) *metapb
 		if g.seldom() && len(run.Disks) > 0 {
 			c.Members = append(c.Members, g.member(run.Disks[0], generation))
 		}
-		if v.Level() >= LevelCopies && len(run.Disks) > 1 && g.IntN(3) == 0 {
+		if levelOf(v) >= 5 && len(run.Disks) > 1 && g.IntN(3) == 0 {
 			c.Members = append(c.Members, &metapb.Member{DiskId: run.Disks[1], State: metapb.Member_OUT})
 		}
 	}

@@ -6,24 +6,12 @@ import (
 	"slices"
 	"strings"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // maxGroupSize limits the members of a group snapshot; see GROUPS.md.
 const maxGroupSize = 64
-
-func usesGroups(c *metapb.Command) bool {
-	return c.GetCreateGroup() != nil || c.GetSchedule().GetBegin().GetGroup() != nil ||
-		c.GetDeleteVolume().GetWithGroup() || c.GetFenced().GetTakeCut().GetAttempt() != 0 ||
-		c.GetCreateVolume().GetPolicy().GetScheduleGroup() != "" || c.GetSetPolicy().GetChanges().GetScheduleGroup() != ""
-}
-
-func splitsGroups(c *metapb.Command) bool {
-	return c.GetDeleteVolume().GetDissolveGroup() || len(cmp.Or(c.GetCreateGroup(), c.GetSchedule().GetBegin().GetGroup()).GetOmitted()) > 0
-}
 
 // group returns the group snapshot that a volume is a member of, or nil.
 func (v *volume) group() *metapb.SnapshotGroup { return v.GetSource().GetGroup() }
@@ -222,28 +210,8 @@ func (d *draft) dissolveGroup(name string) {
 	}
 }
 
-// hasGroupFields reports whether a volume has a flush record, a group or a schedule group.
-func (v *volume) hasGroupFields() bool {
-	return v.GetSource().GetFlush() != nil || v.group() != nil || v.Policy.GetScheduleGroup() != ""
-}
-
-// dropGroupFields changes a copy of a volume so that level 9 can decode it.
-func (v *volume) dropGroupFields() {
-	if !v.hasGroupFields() {
-		return
-	}
-	v.Volume = proto.CloneOf(v.Volume)
-	v.Policy.ScheduleGroup, v.Wanted().ScheduleGroup = "", ""
-	if v.Source != nil {
-		v.Source.Flush, v.Source.Group = nil, nil
-	}
-}
-
 // checkGroup checks that a member's group has all its members, and is pending or ready as a whole.
 func checkGroup(v *View, vol *volume) error {
-	if v.level < LevelHealth && vol.hasGroupFields() || v.level < LevelReplacement && vol.inPartialGroup() {
-		return broken("volume %q has a flush record or a group at level %d", vol.Name, v.level)
-	}
 	g := vol.group()
 	if g == nil {
 		return nil

@@ -1,7 +1,6 @@
 package metadata
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"strings"
@@ -96,10 +95,6 @@ func TestGroupRefusals(t *testing.T) {
 			t.Errorf("%v: got %v, want %q", c, err, says)
 		}
 	}
-	c := groupOf("h", "v1")
-	if c.Level = 9; !errors.Is(l.apply(c).Err, block.ErrUnavailable) {
-		t.Error("level 9 accepts a group")
-	}
 }
 
 func TestGroupIsDeletedAsAWhole(t *testing.T) {
@@ -135,17 +130,6 @@ func TestRecoveryKeepsOnlyReadyGroups(t *testing.T) {
 	}
 }
 
-func TestLevel9BackupHasNoGroups(t *testing.T) {
-	l := newGroupLab(t)
-	l.must(&metapb.Command{Level: Level, Kind: &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: id("v1"), Changes: &metapb.Policy{ScheduleGroup: "shop"}}}})
-	var old bytes.Buffer
-	testkit.Check(t, Encode(&old, l.View().AtLevel9()))
-	if s := testkit.Must(Decode(&old)).VolumeByName("g-db").GetSource(); s == nil || s.Group != nil || s.Flush != nil {
-		t.Errorf("the backup has the source %v", s)
-	}
-	l.want(3, true)
-}
-
 func TestDeletingAMemberAloneDissolvesItsGroup(t *testing.T) {
 	l := newGroupLab(t)
 	l.take("v1", "v4", 1)
@@ -160,20 +144,11 @@ func TestDeletingAMemberAloneDissolvesItsGroup(t *testing.T) {
 	}
 }
 
-func TestLevel10HasNoPartialGroups(t *testing.T) {
+func TestPartialGroupCountsItsOmittedVolumes(t *testing.T) {
 	l := newGroupLab(t)
 	c := groupOf("h", "v3")
 	c.GetCreateGroup().Members[0].SnapshotId, c.GetCreateGroup().Omitted = id("v7"), []string{"db"}
-	if c.Level = LevelHealth; !errors.Is(l.apply(c).Err, block.ErrUnavailable) {
-		t.Error("level 10 accepts a partial group")
-	}
-	c.Level = Level
 	l.must(c)
-	var old bytes.Buffer
-	testkit.Check(t, Encode(&old, l.View().AtLevel10()))
-	if v := testkit.Must(Decode(&old)); v.Group("h") != nil || v.VolumeByName("h-blank") == nil || v.Group("g") == nil {
-		t.Errorf("the backup has the groups %v and %v", v.Group("g"), v.Group("h"))
-	}
 	if g := l.View().Group("h")[0].Source.Group; g.GetSize() != 2 {
 		t.Errorf("a released client would take {%v} for whole", g)
 	}

@@ -111,7 +111,7 @@ func TestB126StateDependsOnTheLogOnly(t *testing.T) {
 		}
 	}
 	for name, s := range map[string]*State{"first": first, "second": second, "third": third, "written again": throughSnapshot(t, third)} {
-		if Hash(s.View()) != Hash(first.View()) {
+		if hashOf(s.View()) != hashOf(first.View()) {
 			t.Errorf("%s differs; again with: go test ./raft/metadata -run B126 -seed %d", name, *seed)
 		}
 		if err := Check(s.View()); err != nil {
@@ -176,21 +176,6 @@ func TestH81NewerCommandOlderVoter(t *testing.T) {
 	}
 	if err := Validate(plain()); err != nil {
 		t.Error(err)
-	}
-}
-
-// TestCommonLevel is the other half of H81: the level all nodes have announced.
-func TestCommonLevel(t *testing.T) {
-	s := newChecked(t)
-	if got := s.View().CommonLevel(); got != 0 {
-		t.Errorf("an empty cluster has level %d", got)
-	}
-	s = prepared(t)
-	for i, level := range []uint32{3, 2, 5, 0} {
-		s.must(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{Node: &metapb.Node{Name: fmt.Sprint("m", i), Rack: "r", FeatureLevel: level}}}})
-		if got, want := s.View().CommonLevel(), min(level, 1); got != want || s.View().Level() != 1 {
-			t.Errorf("level is %d after %d, want %d", got, level, want)
-		}
 	}
 }
 
@@ -276,7 +261,7 @@ func TestH82OneCommandPerVolumeAndDisk(t *testing.T) {
 		s.must(c)
 	}
 	leave := fenced(s.View(), "v1", &metapb.FencedCommand{Kind: &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: id("d2"), Least: 1}}})
-	leave.Level = LevelCopies
+	leave.Level = 5
 	if r := s.must(leave); len(r.Events) != 1 || s.View().RunCount(volumeID("v1")) != runs {
 		t.Errorf("%d events, %d runs", len(r.Events), s.View().RunCount(volumeID("v1")))
 	}
@@ -341,16 +326,13 @@ func TestB062Names(t *testing.T) {
 			continue
 		}
 		for i, name := range []string{"a" + string(c), string(c), string(c) + long} {
-			if err := at(levelConsumers, "v98", name); !errors.Is(err, block.ErrUnavailable) { // H81: older servers refuse it
-				t.Errorf("%q at level %d: %v", name, levelConsumers, err)
-			}
 			if err := at(Level, fmt.Sprint("v", 100+10*int(c)+i), name); err != nil || s.View().VolumeByName(name) == nil {
 				t.Errorf("%q: %v", name, err)
 			}
 		}
 	}
 	for _, name := range bad {
-		for _, level := range []uint32{levelFirst, Level} {
+		for _, level := range []uint32{firstLevel, Level} {
 			if err := at(level, "v99", name); !errors.Is(err, block.ErrInvalid) {
 				t.Errorf("%q: %v", name, err)
 			}
@@ -506,7 +488,7 @@ func TestRestoredViewsGoSeparateWays(t *testing.T) {
 func TestTryChangesNothing(t *testing.T) {
 	s := prepared(t, "alpha")
 	v := s.View()
-	before := Hash(v)
+	before := hashOf(v)
 	if r := v.Try(create("v2", "beta", 1<<30)); r.Err != nil || len(r.Events) != 1 {
 		t.Fatalf("%+v", r)
 	}
@@ -515,7 +497,7 @@ func TestTryChangesNothing(t *testing.T) {
 		t.Fatal(r.Err)
 	}
 	events, _ := s.View().Events(v.Index())
-	if Hash(v) != before || len(events) != 1 || events[0].VolumeName != "gamma" {
+	if hashOf(v) != before || len(events) != 1 || events[0].VolumeName != "gamma" {
 		t.Errorf("events are %v", events)
 	}
 	// B161: a repeated command changes nothing, so it needs no log entry.

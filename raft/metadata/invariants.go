@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 
 	"github.com/benbjohnson/immutable"
 	"google.golang.org/protobuf/proto"
@@ -14,11 +13,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Check returns an error that names the first invariant of DESIGN.md that a
-// state breaks. Tests call it after every Apply, Decode before it answers. It
-// takes time in proportion to the state.
-//
-// Deprecated: exported for tests only; Decode checks every state that it returns.
+// Check returns an error that names the first invariant that a state breaks. Decode and NewEpoch
+// check every state that they return. It takes time in proportion to the state.
 func Check(v *View) error {
 	if v.cluster == nil {
 		if v.nodes.Len()+v.disks.Len()+v.volumes.Len()+v.tombstones.Len()+v.outages.Len()+len(v.events.kept)+len(v.archive.groups()) > 0 || v.security != nil {
@@ -43,22 +39,13 @@ func checkCluster(v *View) error {
 	if err := d.initCluster(v.cluster); err != nil {
 		return broken("cluster: %v", err)
 	}
-	if v.epoch > MaxEpoch || v.epoch > 0 && v.level < LevelBackups {
-		return broken("the epoch is %d at level %d", v.epoch, v.level)
+	if v.epoch > MaxEpoch {
+		return broken("the epoch is %d", v.epoch)
 	}
-	if v.rebalance != nil && (v.level < LevelPlanner || v.rebalance.Rate < 0) {
-		return broken("the rebalance settings are %v at level %d", v.rebalance, v.level)
+	if v.rebalance.GetRate() < 0 {
+		return broken("the rebalance settings are %v", v.rebalance)
 	}
 	for name, n := range entries(v.nodes) {
-		if n.Cordoned && v.level < LevelPlanner {
-			return broken("node %q is cordoned at level %d", name, v.level)
-		}
-		if n.Departure != nil && v.level < LevelReplacement || needsLevel12(n.Departure) && v.level < LevelSpace {
-			return broken("node %q has a departure at level %d", name, v.level)
-		}
-		if n.Directory != "" && v.level < LevelServers {
-			return broken("node %q has a directory at level %d", name, v.level)
-		}
 		if err := checkNode(n); err != nil || n.Name != name || n.Up || n.SeenAt != 0 || n.Role != metapb.Node_ROLE_UNSPECIFIED {
 			return broken("node %q is stored as %q, up %t, seen at %d: %v", n.Name, name, n.Up, n.SeenAt, err)
 		}
@@ -78,17 +65,11 @@ func checkDisks(v *View) error {
 		if err := checkDisk(d.Disk); err != nil {
 			return broken("%v", err)
 		}
-		if err := checkCorruption(v, d.Disk); err != nil {
+		if err := checkCorruption(d.Disk); err != nil {
 			return err
 		}
-		if d.MaxFileSize != 0 && v.level < LevelFileSizes {
-			return broken("disk %s has a file size limit at level %d", id, v.level)
-		}
-		if hasTraits(d.Disk) && v.level < LevelPlanner {
-			return broken("disk %s has a type or a file system at level %d", id, v.level)
-		}
-		if d.Runs != 0 || (d.Drained || d.Lost) && v.level < LevelMoves {
-			return broken("disk %s has drained %t, lost %t and a stored run count of %d at level %d", id, d.Drained, d.Lost, d.Runs, v.level)
+		if d.Runs != 0 {
+			return broken("disk %s has a stored run count of %d", id, d.Runs)
 		}
 		if v.Node(d.Node) == nil && (d.Node != "" || d.State != metapb.Disk_FAILED) {
 			return broken("disk %s is on node %q, which is not registered", id, d.Node)
@@ -151,26 +132,20 @@ func checkVolume(v *View, vol *volume) error {
 	if err := ValidateName(vol.Name); err != nil {
 		return broken("%v", err)
 	}
-	if err := cmp.Or(ValidatePolicy(vol.Policy), block.ValidateSize(vol.Size), block.ValidateSize(vol.WantedSize), checkOptionalRack(vol.Rack)); err != nil {
+	if err := cmp.Or(vol.Policy.Validate(), block.ValidateSize(vol.Size), block.ValidateSize(vol.WantedSize), checkOptionalRack(vol.Rack)); err != nil {
 		return broken("volume %q: %v", vol.Name, err)
 	}
 	g := vol.grant
 	switch {
 	case vol.Format == metapb.Volume_FORMAT_UNSPECIFIED:
 		return broken("volume %q has no format", vol.Name)
-	case v.level < levelConsumers && (vol.Format != metapb.Volume_NONE || vol.Rack != ""):
-		return broken("volume %q has format %s and rack %q at level %d", vol.Name, vol.Format, vol.Rack, v.level)
-	case v.level < LevelTerms && strings.ContainsAny(vol.Name, space):
-		return broken("the name of volume %q is not allowed at level %d", vol.Name, v.level)
-	case v.level < LevelPlanner && g.GetPinned():
-		return broken("the primary of volume %q is pinned at level %d", vol.Name, v.level)
 	case vol.Size > vol.WantedSize:
 		return broken("volume %q has %d bytes and wants only %d", vol.Name, vol.Size, vol.WantedSize)
 	case vol.Version == 0 || vol.CacheEpoch == 0:
 		return broken("volume %q has version %d and cache epoch %d", vol.Name, vol.Version, vol.CacheEpoch)
 	case vol.unserved() && vol.Size != vol.WantedSize:
 		return broken("volume %q has no primary and waits for its growth", vol.Name)
-	case g != nil && (g.Generation == 0 || g.Generation >= vol.Version || v.Node(g.Node) == nil && v.level < LevelServers),
+	case g != nil && (g.Generation == 0 || g.Generation >= vol.Version),
 		g != nil && g.Node == "" && (g.Opened || g.Process != "" || len(vol.members) > 0 && !vol.closed()):
 		return broken("volume %q at version %d has generation %d on node %q", vol.Name, vol.Version, g.Generation, g.Node)
 	}
@@ -179,9 +154,6 @@ func checkVolume(v *View, vol *volume) error {
 
 // checkNoPendingClones checks a volume's links to its source and to its pending clones.
 func checkNoPendingClones(v *View, vol *volume) error {
-	if (vol.Source != nil || vol.Snapshot || len(vol.Cuts) > 0) && v.level < LevelCuts {
-		return broken("volume %q is a clone or has clones at level %d", vol.Name, v.level)
-	}
 	if vol.Snapshot && (vol.Source == nil || vol.Size != vol.WantedSize) {
 		return broken("snapshot %q has no source, or grows", vol.Name)
 	}
@@ -214,16 +186,14 @@ func checkAttachments(v *View, vol *volume) error {
 		switch {
 		case i > 0 && vol.attachments[i-1].Node >= a.Node:
 			return broken("the attachments of volume %q are not in order at node %q", vol.Name, a.Node)
-		case len(vol.attachments) > 1 && (!a.ReadOnly && !a.Shared || v.level < levelConsumers):
+		case len(vol.attachments) > 1 && !a.ReadOnly && !a.Shared:
 			return broken("volume %q has %d attachments, and node %q writes", vol.Name, len(vol.attachments), a.Node)
 		case slices.ContainsFunc(vol.attachments[:i], func(o *metapb.Attachment) bool { return o.Id == a.Id }):
 			return broken("attachment %s of volume %q is listed twice", a.Id, vol.Name)
-		case a.Alone && (v.level < LevelTerms || len(vol.attachments) > 1):
-			return broken("attachment %s of volume %q is exclusive at level %d with %d other attachments", a.Id, vol.Name, v.level, len(vol.attachments)-1)
-		case a.Foreign && (v.level < LevelTerms || !a.ReadOnly && vol.Format == metapb.Volume_STARTED):
-			return broken("attachment %s of volume %q is foreign at level %d and format %s", a.Id, vol.Name, v.level, vol.Format)
-		case a.Device && v.level < LevelLosses:
-			return broken("attachment %s of volume %q is a device at level %d", a.Id, vol.Name, v.level)
+		case a.Alone && len(vol.attachments) > 1:
+			return broken("attachment %s of volume %q is exclusive, but there are %d others", a.Id, vol.Name, len(vol.attachments)-1)
+		case a.Foreign && !a.ReadOnly && vol.Format == metapb.Volume_STARTED:
+			return broken("attachment %s of volume %q is foreign, and may write during formatting", a.Id, vol.Name)
 		case vol.Snapshot && !a.ReadOnly:
 			return broken("node %q writes to snapshot %q", a.Node, vol.Name)
 		case a.VolumeId != vol.Id:
@@ -245,8 +215,6 @@ func checkSharing(v *View, vol *volume) error {
 	}
 	for _, a := range vol.attachments {
 		switch {
-		case a.Shared && v.level < LevelSharing:
-			return broken("attachment %s of volume %q is shared at level %d", a.Id, vol.Name, v.level)
 		case !a.Shared && writers > 0 && all > 1, a.SoleWriter && writers > 1:
 			return broken("node %q has not agreed to the %d writers of volume %q", a.Node, writers, vol.Name)
 		case vol.sharedWithoutFormat(a) && !a.Foreign:
@@ -269,12 +237,12 @@ func checkMembers(v *View, vol *volume) error {
 			return broken("member %s of volume %q is not a registered disk", id, vol.Name)
 		case m.State != metapb.Member_IN && m.State != metapb.Member_OUT:
 			return broken("member %s of volume %q is %s", id, vol.Name, m.State)
-		case m.Chosen && (m.State != metapb.Member_IN || v.level < LevelLosses):
-			return broken("member %s of volume %q was chosen and is %s at level %d", id, vol.Name, m.State, v.level)
-		case m.Leaving, m.Leftover, m.Full, m.MovedGeneration > vol.grant.GetGeneration(), m.MovedGeneration > 0 && v.level < LevelMoves:
-			return broken("member %s of volume %q had runs moved in generation %d of %d at level %d", id, vol.Name, m.MovedGeneration, vol.grant.GetGeneration(), v.level)
+		case m.Chosen && m.State != metapb.Member_IN:
+			return broken("member %s of volume %q was chosen and is %s", id, vol.Name, m.State)
+		case m.Leaving, m.Leftover, m.Full, m.MovedGeneration > vol.grant.GetGeneration():
+			return broken("member %s of volume %q had runs moved in generation %d of %d", id, vol.Name, m.MovedGeneration, vol.grant.GetGeneration())
 		case m.AdmittedGeneration > vol.grant.GetGeneration(),
-			m.AdmittedGeneration == 0 && (m.State == metapb.Member_IN || m.Incarnation != nil || v.level < LevelCopies):
+			m.AdmittedGeneration == 0 && (m.State == metapb.Member_IN || m.Incarnation != nil):
 			return broken("member %s of volume %q is %s, admitted in generation %d of %d",
 				id, vol.Name, m.State, m.AdmittedGeneration, vol.grant.GetGeneration())
 		}
@@ -292,8 +260,7 @@ func checkRuns(v *View, vol *volume) error {
 		if int64(index) >= all {
 			return broken("volume %q has run %d of %d", vol.Name, index, all)
 		}
-		extra := r.count() - int(vol.Policy.Replicas)
-		if extra < 0 || extra > 0 && v.level < LevelPlanner || slices.ContainsFunc(r[r.count():], func(n diskNumber) bool { return n != 0 }) {
+		if r.count() < int(vol.Policy.Replicas) || slices.ContainsFunc(r[r.count():], func(n diskNumber) bool { return n != 0 }) {
 			return broken("run %d of volume %q has %d replicas", index, vol.Name, r.count())
 		}
 		someIn := false
@@ -313,18 +280,12 @@ func checkRuns(v *View, vol *volume) error {
 
 // checkPolicies checks that the effective policy is what the wanted one and the runs imply.
 func checkPolicies(v *View, vol *volume) error {
-	if err := ValidatePolicy(vol.Wanted()); err != nil {
+	if err := vol.Wanted().Validate(); err != nil {
 		return broken("volume %q: %v", vol.Name, err)
 	}
 	implied := vol.changed()
 	implied.recountReplicas()
 	switch {
-	case v.level < LevelPlanner && (vol.WantedPolicy != nil || vol.Policy.DiskType != ""):
-		return broken("volume %q has a wanted policy or a disk type at level %d", vol.Name, v.level)
-	case v.level < LevelReplacement && namesPreallocation(vol.Policy):
-		return broken("volume %q has preallocation at level %d", vol.Name, v.level)
-	case v.level < LevelHealth && vol.hasLocality():
-		return broken("volume %q has locality at level %d", vol.Name, v.level)
 	case !proto.Equal(implied.Policy, vol.Policy), !proto.Equal(implied.WantedPolicy, vol.WantedPolicy),
 		vol.awaitsWriteThrough() && (vol.Policy.Durability != metapb.Policy_FLUSH || vol.runs.Len() == 0):
 		return broken("volume %q with %d replicas has the policy %v and wants %v", vol.Name, vol.fewestReplicas(), vol.Policy, vol.WantedPolicy)
@@ -334,15 +295,15 @@ func checkPolicies(v *View, vol *volume) error {
 
 func checkFamily(v *View, vol *volume) error {
 	_, indexed := vol.descent()
-	if indexed != (vol.Source != nil) || vol.Family != "" && (!indexed || v.level < LevelPlanner) || v.family(vol).IsZero() {
-		return broken("volume %q has the family %q and the source %v at level %d", vol.Name, vol.Family, vol.Source, v.level)
+	if indexed != (vol.Source != nil) || vol.Family != "" && !indexed || v.family(vol).IsZero() {
+		return broken("volume %q has the family %q and the source %v", vol.Name, vol.Family, vol.Source)
 	}
 	return nil
 }
 
 func checkMove(v *View, vol *volume) error {
-	if err := validateMove(vol.move); err != nil || vol.move != nil && v.level < LevelPlanner {
-		return broken("volume %q has a move at level %d: %v", vol.Name, v.level, err)
+	if err := validateMove(vol.move); err != nil {
+		return broken("volume %q: %v", vol.Name, err)
 	}
 	for _, index := range vol.move.GetRuns() {
 		if _, ok := v.afterMove(vol, vol.move, index); !ok {
@@ -362,9 +323,6 @@ func checkTombstones(v *View) error {
 }
 
 func checkConsumers(v *View) error {
-	if v.level < levelFirst || v.level > Level || v.level < levelConsumers && v.consumers.Len() > 0 {
-		return broken("the state is at level %d, with %d consumers", v.level, v.consumers.Len())
-	}
 	for name, c := range entries(v.consumers) {
 		if err := checkNameAndRack(c.Name, c.Rack); err != nil || c.Name != name {
 			return broken("consumer %q is stored as %q: %v", c.Name, name, err)

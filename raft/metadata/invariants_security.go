@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -110,28 +108,11 @@ func checkSecurity(v *View) error {
 	if v.security == nil {
 		return nil
 	}
-	if v.level < LevelSecurity {
-		return broken("TLS is enabled at level %d", v.level)
-	}
 	if err := validateSecurity(v.security); err != nil {
 		return broken("%v", err)
 	}
 	if n := v.nodeWithoutKey(); n != nil {
 		return broken("node %q has no permanent key", n.Name)
-	}
-	return nil
-}
-
-func checkSecurityTransition(from, to *metapb.Security) error {
-	switch {
-	case from == nil || proto.Equal(from, to):
-		return nil
-	case to.GetVersion() <= from.Version:
-		return broken("the security state changed, and its version went from %d to %d", from.Version, to.GetVersion())
-	case !modeFollows(from.Trust.Mode, to.Trust.Mode):
-		return broken("the TLS mode went from %s to %s", from.Trust.Mode.Text(), to.Trust.Mode.Text())
-	case !bytes.Equal(from.Trust.Ca, to.Trust.Ca) && (len(from.Trust.PreviousCa) > 0 || !bytes.Equal(from.Trust.Ca, to.Trust.PreviousCa)):
-		return broken("a new CA displaced one that was still trusted")
 	}
 	return nil
 }

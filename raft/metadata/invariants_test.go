@@ -72,7 +72,6 @@ func TestCheckSeesWhatIsBroken(t *testing.T) {
 		"no version":              alter(good, func(v *volume) { v.Version = 0 }),
 		"no cache epoch":          alter(good, func(v *volume) { v.CacheEpoch = 0 }),
 		"generation of no grant":  alter(good, func(v *volume) { v.grant.Generation = 99 }),
-		"a grant to nobody":       alter(good, func(v *volume) { v.grant.Node = "n9" }),
 		"two attachments":         alter(good, func(v *volume) { v.attachments = append(v.attachments, v.attachments[0]) }),
 		"another's attachment":    alter(good, func(v *volume) { v.attachments[0].VolumeId = id("v3") }),
 		"another token's digest":  alter(good, func(v *volume) { v.attachments[0].Token = []byte("fedcba9876543210") }),
@@ -83,13 +82,6 @@ func TestCheckSeesWhatIsBroken(t *testing.T) {
 		"a member that is no disk": alter(good, func(v *volume) {
 			v.members[0].DiskId = id("d9")
 		}),
-		"a drained disk before there were any": with(func(v *View) {
-			d, _ := v.disks.Get(v.numbered[0])
-			d.Disk = proto.CloneOf(d.Disk)
-			d.Drained = true
-			v.disks = v.disks.Set(v.numbered[0], d)
-		}),
-		"a move before there were any":        alter(good, func(v *volume) { v.members[0].MovedGeneration = 1 }),
 		"what is only told":                   alter(good, func(v *volume) { v.members[0].Leaving = true }),
 		"a member without state":              alter(good, func(v *volume) { v.members[0].State = 0 }),
 		"a member from ahead":                 alter(good, func(v *volume) { v.members[0].AdmittedGeneration = 9 }),
@@ -110,7 +102,7 @@ func TestCheckSeesWhatIsBroken(t *testing.T) {
 // TestCheckTransitionSeesWhatWentBackwards.
 func TestCheckTransitionSeesWhatWentBackwards(t *testing.T) {
 	good := served(t).View()
-	testkit.Check(t, CheckTransition(good, good))
+	testkit.Check(t, checkTransition(good, good))
 	with := func(change func(*View)) *View {
 		w := *good
 		change(&w)
@@ -138,7 +130,7 @@ func TestCheckTransitionSeesWhatWentBackwards(t *testing.T) {
 		"moved run":              alter(good, func(v *volume) { v.runs = v.runs.Set(0, replicas{1, 1}); v.Version++ }),
 		"born on one node twice": alter(good, func(v *volume) { v.runs = v.runs.Set(5, replicas{1, 1}); v.Version++ }),
 	} {
-		if err := CheckTransition(good, v); err == nil {
+		if err := checkTransition(good, v); err == nil {
 			t.Errorf("%s: nothing was seen", name)
 		}
 	}
@@ -186,7 +178,7 @@ func TestCheckTransitionSeesWrongMoves(t *testing.T) {
 		}
 		change(&next)
 		w.volumes = w.volumes.Set(volumeID("v1"), &next)
-		if err := CheckTransition(from, &w); err == nil {
+		if err := checkTransition(from, &w); err == nil {
 			t.Errorf("%s: nothing was seen", name)
 		}
 	}
@@ -236,10 +228,9 @@ func TestCheckSeesBrokenCuts(t *testing.T) {
 		"it moves what it lacks": made(func(v *volume) {
 			v.move = &metapb.Move{FromDisk: id("d1"), Runs: []uint32{0}, Reason: metapb.Move_POLICY}
 		}),
-		"it grows":               made(func(v *volume) { v.WantedSize *= 2 }),
-		"it is smaller":          made(func(v *volume) { v.Size, v.WantedSize = 1<<20, 1<<20 }),
-		"it is served":           made(func(v *volume) { v.grant = &metapb.Grant{Generation: 1, Node: "n1", Opened: true} }),
-		"it is of another level": func() *View { w := *good; w.level = LevelMoves; return &w }(),
+		"it grows":      made(func(v *volume) { v.WantedSize *= 2 }),
+		"it is smaller": made(func(v *volume) { v.Size, v.WantedSize = 1<<20, 1<<20 }),
+		"it is served":  made(func(v *volume) { v.grant = &metapb.Grant{Generation: 1, Node: "n1", Opened: true} }),
 	} {
 		if err := Check(v); err == nil {
 			t.Errorf("%s: nothing is broken", name)
@@ -249,7 +240,7 @@ func TestCheckSeesBrokenCuts(t *testing.T) {
 		"it is of another volume": made(func(v *volume) { v.Source.VolumeId = id("v3") }),
 		"it is no snapshot":       made(func(v *volume) { v.Snapshot = false }),
 	} {
-		if err := CheckTransition(good, v); err == nil {
+		if err := checkTransition(good, v); err == nil {
 			t.Errorf("%s: nothing is broken", name)
 		}
 	}

@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"bytes"
 	"cmp"
 	"slices"
 
@@ -71,7 +72,7 @@ func checkChange(to *View, old, now *volume) error {
 }
 
 func checkVolumeTransition(to *View, old, now *volume) error {
-	fixed := func(p metapb.PolicyDifference) bool { return !p.Online || to.level < LevelPlanner }
+	fixed := func(p metapb.PolicyDifference) bool { return !p.Online }
 	renamed := now.Name != old.Name && (to.epoch == 0 || now.Name != displacedName(old.Volume)) &&
 		now.deleted() == old.deleted() && now.Binding == old.Binding
 	switch {
@@ -102,7 +103,7 @@ func checkVolumeTransition(to *View, old, now *volume) error {
 	for _, m := range old.members {
 		next := now.member(m.DiskId)
 		switch {
-		case next == nil && to.level >= LevelPlanner && to.vacated(old, m) && now.grant.GetGeneration() > old.grant.GetGeneration():
+		case next == nil && to.vacated(old, m) && now.grant.GetGeneration() > old.grant.GetGeneration():
 		case next == nil:
 			return broken("disk %s is no longer a member of volume %q", m.DiskId, old.Name)
 		case next.Stamp < m.Stamp && !old.pending():
@@ -191,6 +192,103 @@ func checkNewRuns(from, to *View) error {
 				nodes[node] = true
 			}
 		}
+	}
+	return nil
+}
+
+func checkIntegrityTransition(old, now *volume) error {
+	was, is := old.Integrity, now.Integrity
+	switch scrubbed := is.GetLast().GetId() > was.GetLast().GetId(); {
+	case is.GetScrubs() < was.GetScrubs(), is.GetLast().GetId() < was.GetLast().GetId():
+		return broken("the scrubs of volume %q went backwards: %v to %v", old.Name, was, is)
+	case is.GetComplete() && !was.GetComplete() && !scrubbed && now.runs.Len() > 0:
+		return broken("the checksums of volume %q became complete without a scrub", old.Name)
+	}
+	return nil
+}
+
+// versioned returns the part of a volume that changes only with its version.
+func versioned(v *metapb.Volume) *metapb.Volume {
+	v = proto.CloneOf(v)
+	v.Integrity, v.Load, v.Schedules, v.ClaimState = nil, nil, nil, nil
+	return v
+}
+
+func checkLoadTransition(old, now *volume) error {
+	switch {
+	case old.overwriting() != now.overwriting():
+		return nil
+	case old.Load.Content() != now.Load.Content(), !old.Loading() && !proto.Equal(old.Load, now.Load):
+		return broken("the load of volume %q changed from %v to %v", old.Name, old.Load, now.Load)
+	case !now.Loading():
+		return nil
+	case now.Size != old.Size && now.Standby() == nil || now.Format != old.Format && !now.overwriting():
+		return broken("volume %q was resized or formatted before it was loaded", old.Name)
+	case now.CacheEpoch == old.CacheEpoch && now.Loaded() < old.Loaded():
+		return broken("the load of volume %q went back from offset %d to %d", old.Name, old.Loaded(), now.Loaded())
+	}
+	for _, a := range now.attachments {
+		if old.attachment(a.Id) < 0 && a.Node != now.Load.Loader {
+			return broken("volume %q was attached to node %q, which is not its loader", old.Name, a.Node)
+		}
+	}
+	return nil
+}
+
+// reclaimed reports whether a volume may have given up a replica between two states: it is deleted
+// or goes with one that is, and its primary was fenced.
+func reclaimed(to *View, old, now *volume) bool {
+	return (now.awaitsPurge() || to.goesWithSource(now)) &&
+		now.grant.GetGeneration() > old.grant.GetGeneration() && !now.grant.GetOpened()
+}
+
+// beganRevert reports whether a revert was requested between two states of a volume.
+func beganRevert(old, now *volume) bool {
+	return now.Revert.GetFromVersion() != old.Revert.GetFromVersion()
+}
+
+// checkRevertTransition replaces the other transition checks for the command that begins a revert.
+func checkRevertTransition(old, now *volume) error {
+	resized := now.Size != old.WantedSize && old.Standby() == nil // a promotion restores the size
+	switch {
+	case now.Revert.GetFromVersion() != old.Version || len(old.attachments) > 0 && !now.discarding() || len(now.attachments) > 0:
+		return broken("volume %q was reverted while attached, or from another version than %d", old.Name, old.Version)
+	case now.Name != old.Name, now.Rack != old.Rack, resized, now.WantedSize != now.Size,
+		!proto.Equal(now.Source, old.Source), !proto.Equal(now.Wanted(), old.Wanted()):
+		return broken("a revert changed volume %v to %v", old.Volume, now.Volume)
+	case now.Revert.Generation <= old.grant.GetGeneration(), now.CacheEpoch <= old.CacheEpoch, now.runs.Len() > 0:
+		return broken("a revert of volume %q kept its generation, cache epoch or runs", old.Name)
+	}
+	for _, m := range old.members {
+		if next := now.member(m.DiskId); next.GetState() != metapb.Member_OUT || next.GetMovedGeneration() == 0 || next.AdmittedGeneration < now.Revert.Generation {
+			return broken("a revert of volume %q left no leftover record for disk %s", old.Name, m.DiskId)
+		}
+	}
+	return nil
+}
+
+func checkSecurityTransition(from, to *metapb.Security) error {
+	switch {
+	case from == nil || proto.Equal(from, to):
+		return nil
+	case to.GetVersion() <= from.Version:
+		return broken("the security state changed, and its version went from %d to %d", from.Version, to.GetVersion())
+	case !modeFollows(from.Trust.Mode, to.Trust.Mode):
+		return broken("the TLS mode went from %s to %s", from.Trust.Mode.Text(), to.Trust.Mode.Text())
+	case !bytes.Equal(from.Trust.Ca, to.Trust.Ca) && (len(from.Trust.PreviousCa) > 0 || !bytes.Equal(from.Trust.Ca, to.Trust.PreviousCa)):
+		return broken("a new CA displaced one that was still trusted")
+	}
+	return nil
+}
+
+// checkOpening replaces the other transition checks for the command that opens a closed volume.
+func checkOpening(old, now *volume) error {
+	switch {
+	case now.Version <= old.Version, now.CacheEpoch < old.CacheEpoch, now.Size < old.Size, now.grant.GetGeneration() <= old.grant.Generation,
+		now.Revert.GetGeneration() < old.Revert.GetGeneration():
+		return broken("volume %q went backwards when it opened: %v to %v", old.Name, old.Volume, now.Volume)
+	case now.runs.Len() > 0 && now.Format != metapb.Volume_DONE, now.Loading() && !now.Load.Suspended:
+		return broken("volume %q opened, and may be formatted or loaded again", old.Name)
 	}
 	return nil
 }

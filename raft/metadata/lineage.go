@@ -7,10 +7,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// LogsSnapshots reports whether disks store new snapshots as logs. It depends on the state's level,
-// which never falls: a server of an earlier release cannot open their sources.
-func (v *View) LogsSnapshots() bool { return v.level >= LevelReplacement }
-
 // Lineage returns a snapshot's place among the snapshots of its source, and the later ones, the
 // earliest first. A snapshot of a snapshot ranks just before that one, whose content it has, and starts
 // a line of its own once that is deleted. Both results are zero for any other volume.

@@ -11,6 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+func isOut(m *metapb.Member) bool { return m.GetState() == metapb.Member_OUT }
+
 // leave marks a member out for all runs on its disk at once, so a failure costs one command per
 // volume and disk.
 func (d *draft) leave(v *volume, c *metapb.Leave) error {
@@ -78,7 +80,7 @@ func (d *draft) join(v *volume, m *metapb.Member) error {
 	v.raiseStamp(m.DiskId, old.Stamp)
 	if old.State == metapb.Member_OUT {
 		why := "the replica is in sync again"
-		if d.at >= LevelMoves && !v.hasDataOn(d.number(m.DiskId)) {
+		if !v.hasDataOn(d.number(m.DiskId)) {
 			why = "the leftover data of migrated extent groups was deleted"
 		}
 		d.emitMember(MemberJoined, v, m, why)
@@ -97,7 +99,7 @@ func (d *draft) emitMember(kind string, v *volume, m *metapb.Member, why string)
 		went = "was marked in for"
 	}
 	d.emit(&metapb.Event{Type: kind, VolumeId: v.Id, VolumeName: v.Name, Node: node, DiskId: m.DiskId},
-		"disk %s of node %q %s volume %q: %s", m.DiskId, node, d.wording(went), v.Name, d.wording(why))
+		"disk %s of node %q %s volume %q: %s", m.DiskId, node, went, v.Name, why)
 }
 
 // search is where the member of a disk is, or would be.
@@ -127,7 +129,7 @@ func (v *volume) setMember(m *metapb.Member) {
 // otherwise accumulate. Only a new grant may do this, because a primary assumes that no one else
 // changes the members during its generation.
 func (d *draft) pruneMembers(v *volume) {
-	if d.at >= LevelPlanner && v.runs.Len() > 0 {
+	if d.rules.plansMoves() && v.runs.Len() > 0 {
 		v.members = slices.DeleteFunc(slices.Clone(v.members), func(m *metapb.Member) bool { return d.vacated(v, m) })
 	}
 }

@@ -48,7 +48,7 @@ func (d *draft) markDisks(c *metapb.MarkDisks) error {
 		if next.Node != "" {
 			where += fmt.Sprintf(" of node %q", next.Node)
 		}
-		d.emit(&metapb.Event{Type: kind, Node: next.Node, DiskId: next.Id}, "%s %s", where, d.wording(what))
+		d.emit(&metapb.Event{Type: kind, Node: next.Node, DiskId: next.Id}, "%s %s", where, what)
 	}
 	return nil
 }
@@ -203,7 +203,7 @@ func (v *View) flaggedMembers(vol *volume) []*metapb.Member {
 		d := v.diskOf(m)
 		leaving := placement.Leaves(d) && vol.hasDataOn(v.number(m.DiskId))
 		leftover := m.MovedGeneration > 0 && (inService(d) || !vol.openedSince(m.MovedGeneration))
-		full := filled(d) && v.planned()
+		full := filled(d)
 		if leaving || leftover || full {
 			members[i] = proto.CloneOf(m)
 			members[i].Leaving, members[i].Leftover, members[i].Full = leaving, leftover, full
@@ -236,7 +236,7 @@ func (v *View) Copies(id block.VolumeID) []*metapb.Member {
 // disk, or a replica that was never created. It scans all volumes if a disk is leaving.
 func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 	return func(yield func(block.VolumeID) bool) {
-		planned, candidates, leaving := v.planned(), v.busy, map[string]bool{}
+		candidates, leaving := v.busy, map[string]bool{}
 		for d := range values(v.disks) {
 			if placement.Leaves(d.Disk) {
 				candidates, leaving[d.Id] = v.volumes, true
@@ -248,7 +248,7 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 			}
 			unopened := vol.grant != nil && !vol.grant.Opened
 			wanting := func(m *metapb.Member) bool {
-				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || planned && inService(v.diskOf(m)))
+				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || inService(v.diskOf(m)))
 			}
 			works := v.activeMove(vol) != nil || vol.Integrity.GetRunning() != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.flaggedMembers(vol), wanting)
 			if works && !vol.closed() && !yield(id) {

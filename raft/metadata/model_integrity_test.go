@@ -217,7 +217,7 @@ func (m *model) endDrain(disk string, now int64) {
 
 func (m *model) describeIntegrity(id string) string {
 	s := m.volumes[id].sums
-	return fmt.Sprintln("integrity", m.checksums && !s.off, s.complete, s.scrubs, s.running, s.last, s.damaged)
+	return fmt.Sprintln("integrity", !s.off, s.complete, s.scrubs, s.running, s.last, s.damaged)
 }
 
 func describeIntegrity(view *View, id block.VolumeID) string {

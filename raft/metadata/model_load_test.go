@@ -31,7 +31,7 @@ func (g *generator) load(c *metapb.Command, v *View) {
 	}
 	g.ids++
 	switch k := g.IntN(30); {
-	case v.Level() < LevelBackups || len(v.Nodes()) < 3:
+	case levelOf(v) < 9 || len(v.Nodes()) < 3:
 		c.Kind = g.putNode()
 	case vol == nil || k < 1:
 		p := g.policy()

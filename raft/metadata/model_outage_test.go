@@ -30,11 +30,9 @@ func (g *generator) outage(c *metapb.Command) {
 	}
 }
 
-func (m *model) recordOutage(c *metapb.RecordOutage, level uint32) error {
+func (m *model) recordOutage(c *metapb.RecordOutage) error {
 	name := c.Outage.Node
 	switch _, registered := m.nodes[name]; {
-	case level < 9:
-		return block.ErrUnavailable
 	case !registered:
 		return block.ErrNotFound
 	case c.Until != 0:

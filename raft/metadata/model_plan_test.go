@@ -33,7 +33,7 @@ func (g *generator) planning(c *metapb.Command, v *View) {
 	f := &metapb.FencedCommand{}
 	c.Kind = fenced(v, vol, f).Kind
 	switch k := g.IntN(20); {
-	case len(v.Nodes()) < 3 || v.Level() < LevelPlanner:
+	case len(v.Nodes()) < 3 || levelOf(v) < 9:
 		c.Kind = g.putNode()
 	case v.Volume(key) == nil:
 		g.any(c, v)

@@ -27,7 +27,7 @@ func TestSharingAgainstModel(t *testing.T) {
 func (g *generator) share(c *metapb.Command, v *View) {
 	vol := id("v1")
 	switch k := g.IntN(20); {
-	case v.Level() < LevelSharing || len(v.Nodes()) < 3:
+	case levelOf(v) < 9 || len(v.Nodes()) < 3:
 		c.Kind = g.putNode()
 	case v.Volume(volumeID(vol)) == nil:
 		p := g.policy()
@@ -80,7 +80,7 @@ func (v *modelVolume) admits(next modelAttachment) bool {
 func TestCheckSeesBrokenSharing(t *testing.T) {
 	s := prepared(t, "alpha")
 	for i := range maxWriters {
-		s.must(&metapb.Command{Level: LevelSharing, Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Attachment: &metapb.Attachment{
+		s.must(&metapb.Command{Level: 9, Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Attachment: &metapb.Attachment{
 			Id: id(fmt.Sprint("a", i+1)), VolumeId: id("v1"), Node: fmt.Sprintf("k%02d", i), Token: []byte("0123456789abcdef"), Shared: true,
 		}}}})
 	}
@@ -95,15 +95,12 @@ func TestCheckSeesBrokenSharing(t *testing.T) {
 		w.volumes = good.volumes.Set(volumeID("v1"), next)
 		return &w
 	}
-	old := *good
-	old.level = LevelSharing - 1
 	exclusiveReader := with(func(_ *volume, a *metapb.Attachment) { a.Shared, a.ReadOnly = false, true })
 	for says, v := range map[string]*View{
-		"is shared at level 8": &old,
-		`node "k00" writes`:    with(func(_ *volume, a *metapb.Attachment) { a.Shared = false }),
-		"the 15 writers":       exclusiveReader,
-		"the 16 writers":       with(func(_ *volume, a *metapb.Attachment) { a.SoleWriter = true }),
-		"may format":           with(func(_ *volume, a *metapb.Attachment) { a.Foreign = false }),
+		`node "k00" writes`: with(func(_ *volume, a *metapb.Attachment) { a.Shared = false }),
+		"the 15 writers":    exclusiveReader,
+		"the 16 writers":    with(func(_ *volume, a *metapb.Attachment) { a.SoleWriter = true }),
+		"may format":        with(func(_ *volume, a *metapb.Attachment) { a.Foreign = false }),
 		"in format NONE": with(func(v *volume, _ *metapb.Attachment) {
 			v.Policy = proto.CloneOf(v.Policy)
 			v.Policy.Encrypted, v.Size, v.WantedSize = true, 1<<30, 1<<30
@@ -118,7 +115,7 @@ func TestCheckSeesBrokenSharing(t *testing.T) {
 			t.Errorf("got %v, want %q", err, says)
 		}
 	}
-	if err := CheckTransition(good, exclusiveReader); err == nil || !strings.Contains(err.Error(), "changed its mode") {
+	if err := checkTransition(good, exclusiveReader); err == nil || !strings.Contains(err.Error(), "changed its mode") {
 		t.Errorf("another mode: %v", err)
 	}
 }

@@ -129,35 +129,6 @@ type modelMember struct {
 }
 
 func (m *model) apply(c *metapb.Command) error {
-	if f := c.GetFenced(); c.Level < 9 && (c.GetPlanMoves() != nil || c.GetSetPolicy() != nil || c.GetSetRebalance() != nil || c.GetCreateVolume().GetConverge() ||
-		f.GetDropReplica() != nil || f.GetConfirmWriteThrough() != nil || f.GetLeave().GetFull() || usesChecksums(c) || usesLoads(c)) {
-		return block.ErrUnavailable
-	}
-	if a := c.GetAttachVolume().GetAttachment(); c.Level < 9 && (a.GetShared() || a.GetSoleWriter() || c.GetCreateVolume().GetPolicy().GetEncrypted()) {
-		return block.ErrUnavailable
-	}
-	if c.Level < 8 && (c.GetCreateVolume().GetSource() != "" || c.GetFenced().GetTakeCut() != nil || c.GetFenced().GetFinishCut() != nil) {
-		return block.ErrUnavailable
-	}
-	if c.Level < 7 && (c.GetMarkDisks() != nil || c.GetFenced().GetMoveRun() != nil) {
-		return block.ErrUnavailable
-	}
-	if c.Level < 6 && (c.GetDeclareLost() != nil || c.GetAttachVolume().GetAttachment().GetDevice()) {
-		return block.ErrUnavailable
-	}
-	if f := c.GetFenced(); c.Level < 5 && (f.GetLeave() != nil || f.GetJoin() != nil ||
-		slices.ContainsFunc(f.GetCommitRuns().GetMembers(), func(m *metapb.Member) bool { return m.State == metapb.Member_OUT })) {
-		return block.ErrUnavailable
-	}
-	if c.Level < 4 && (c.GetRemoveNode() != nil || c.GetPutNode().GetNode().GetDirectory() != "") {
-		return block.ErrUnavailable
-	}
-	if a := c.GetAttachVolume().GetAttachment(); c.Level < 3 && (a.GetForeign() || a.GetAlone()) {
-		return block.ErrUnavailable
-	}
-	if c.Level < 2 && (c.GetSetFormat() != nil || c.GetPutConsumer() != nil || c.GetCreateVolume().GetRack() != "") {
-		return block.ErrUnavailable
-	}
 	switch k := c.Kind.(type) {
 	case *metapb.Command_InitCluster:
 		return nil
@@ -167,7 +138,7 @@ func (m *model) apply(c *metapb.Command) error {
 	case *metapb.Command_PlanMoves:
 		return m.plan(k.PlanMoves.Moves[0])
 	case *metapb.Command_RecordOutage:
-		return m.recordOutage(k.RecordOutage, c.Level)
+		return m.recordOutage(k.RecordOutage)
 	case *metapb.Command_SetPolicy:
 		return m.setPolicy(k.SetPolicy)
 	case *metapb.Command_SetRebalance:
@@ -518,7 +489,7 @@ func (m *model) mayGrow(v *modelVolume, bytes int64, level uint32) bool {
 			}
 		}
 	}
-	if level >= LevelReplacement && missing == 1 && largest != "" {
+	if level >= 11 && missing == 1 && largest != "" {
 		m.nodes["stand-in"], capacity["stand-in"] = m.nodes[largest], capacity[largest]
 		defer delete(m.nodes, "stand-in")
 	}

@@ -45,16 +45,14 @@ func NewEpoch(stale *View, e Epoch) (*View, error) {
 	case e.Index != 0 && e.Index <= stale.index:
 		return nil, fmt.Errorf("%w: the new epoch must start after log index %d, not at %d", block.ErrInvalid, stale.index, e.Index)
 	}
-	d := &draft{View: *stale.own(), time: e.Time, at: LevelBackups}
-	d.index, d.epoch, d.level = cmp.Or(e.Index, stale.index+1), e.Number, max(stale.level, LevelBackups)
+	d := &draft{View: *stale.own(), time: e.Time, rules: OldestLevel}
+	d.index, d.epoch = cmp.Or(e.Index, stale.index+1), e.Number
 	d.emit(&metapb.Event{Type: MetadataRecovered}, "metadata epoch %d starts from the state at index %d of epoch %d: all attachments and tokens are revoked",
 		d.epoch, stale.index, stale.epoch)
 	for v := range values(d.volumes) {
-		d.store(d.close(v, stale.level >= LevelBackups))
+		d.store(d.close(v, stale.level.writesLayoutRecords()))
 	}
-	if stale.level < LevelChecksums {
-		d.enableChecksums()
-	}
+	d.raise(stale.level)
 	d.forgetNodes(e.Keep)
 	d.forgetKeys()
 	d.suspendBackupPolicies()

@@ -203,14 +203,6 @@ func (d *draft) removeClients(v *volume, remove func(*metapb.ShareClient) bool) 
 	}
 }
 
-// dropShare removes the clients from a copy of a volume.
-func (v *volume) dropShare() {
-	if v.Share != nil {
-		v.Volume = proto.CloneOf(v.Volume)
-		v.Share = nil
-	}
-}
-
 func checkShare(v *View, vol *volume) error {
 	if vol.Share == nil {
 		return nil
@@ -229,8 +221,8 @@ func checkShare(v *View, vol *volume) error {
 			exporters++
 		}
 	}
-	if len(clients) == 0 || v.level < LevelHealth || vol.Snapshot || exporters > 1 || exporters != len(vol.attachments) {
-		return broken("volume %q has %d clients, %d exporters and %d attachments at level %d", vol.Name, len(clients), exporters, len(vol.attachments), v.level)
+	if len(clients) == 0 || vol.Snapshot || exporters > 1 || exporters != len(vol.attachments) {
+		return broken("volume %q has %d clients, %d exporters and %d attachments", vol.Name, len(clients), exporters, len(vol.attachments))
 	}
 	return nil
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
 	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metadata/metadatatest"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -33,7 +34,7 @@ func (s sharedVolume) do(c *metapb.Command) error {
 	before := s.View()
 	c.Level = metadata.Level
 	r := s.Apply(before.Index()+1, c)
-	if err := errors.Join(metadata.Check(s.View()), metadata.CheckTransition(before, s.View())); err != nil {
+	if err := errors.Join(metadata.Check(s.View()), metadatatest.CheckTransition(before, s.View())); err != nil {
 		s.t.Fatalf("after %v: %v", c, err)
 	}
 	return r.Err
@@ -107,14 +108,14 @@ func TestOneClientExportsAtATime(t *testing.T) {
 	}
 }
 
-func TestSharesEndWithAnEpochAndALevel(t *testing.T) {
+func TestMetadataBackupOmitsShares(t *testing.T) {
 	s := newSharedVolume(t, 4)
 	testkit.Must(s.add("a"))
 	var backup bytes.Buffer
 	testkit.Check(t, metadata.EncodeBackup(&backup, metadata.BackupHeader{}, s.View()))
 	_, restored, err := metadata.DecodeBackup(backup.Bytes())
 	testkit.Check(t, err)
-	if restored.Users(s.id) != nil || s.View().AtLevel9().Users(s.id) != nil || s.View().Users(s.id) == nil {
+	if restored.Users(s.id) != nil || s.View().Users(s.id) == nil {
 		t.Error("only the live state must have the client")
 	}
 }

@@ -31,16 +31,9 @@ func (d *draft) cordonNode(c *metapb.CordonNode) (*metapb.Node, error) {
 }
 
 func (d *draft) setDiskType(c *metapb.SetDiskType) (*metapb.Disk, error) {
-	id, err := parseDisk(c.DiskId)
-	if err != nil {
+	id, old, err := d.findDisk(c.DiskId)
+	if err := cmp.Or(metapb.ValidateDiskType(c.Type), err); err != nil {
 		return nil, err
-	}
-	if err := metapb.ValidateDiskType(c.Type); err != nil {
-		return nil, err
-	}
-	old, ok := d.disks.Get(id)
-	if !ok {
-		return nil, fmt.Errorf("%w: disk %s is not registered", block.ErrNotFound, id)
 	}
 	if old.AssignedType == c.Type {
 		return old.Disk, nil

@@ -48,8 +48,8 @@ func outageLength(o *metapb.Outage, until int64) string {
 
 func checkOutages(v *View) error {
 	for node := range entries(v.outages) {
-		if v.Node(node) == nil || v.level < LevelHistory {
-			return broken("node %q has an outage, but is not registered or the level is only %d", node, v.level)
+		if v.Node(node) == nil {
+			return broken("node %q has an outage, but is not registered", node)
 		}
 	}
 	return nil

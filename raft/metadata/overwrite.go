@@ -104,7 +104,7 @@ func (v *volume) cancelOverwrite() { v.endOverwrite(cmp.Or(v.Load.GetFailure(), 
 // mayBeOverwritten reports whether a volume's load may be an overwrite of which a quorum recovery
 // has learned only from the disks.
 func (d *draft) mayBeOverwritten(v *volume) bool {
-	return d.at >= LevelReplacement && v.Load.GetSuspended() && v.Standby() == nil
+	return d.rules.restoresInPlace() && v.Load.GetSuspended() && v.Standby() == nil
 }
 
 // checkNotKept refuses to delete the snapshot that an overwrite needs for a rollback.
@@ -119,27 +119,12 @@ func (d *draft) checkNotKept(v *volume) error {
 func checkOverwrite(v *View, vol *volume) error {
 	switch o := vol.Overwrite; {
 	case o == nil:
-	case v.level < LevelReplacement || o.Discarded && v.level < LevelSpace || o.Running && !vol.Loading():
-		return broken("volume %q has the overwrite %v and the load %v at level %d", vol.Name, o, vol.Load, v.level)
+	case o.Running && !vol.Loading():
+		return broken("volume %q has the overwrite %v and the load %v", vol.Name, o, vol.Load)
 	case o.Running && !o.Discarded && !vol.Load.Suspended && v.lookupText(o.SnapshotId).Volume == nil:
 		return broken("volume %q is being overwritten without a snapshot", vol.Name)
 	case o.Running && len(vol.Cuts) > 0 && len(vol.attachments) > 0:
 		return broken("volume %q is being overwritten before its snapshot is ready", vol.Name)
 	}
 	return nil
-}
-
-// dropUndo removes from an annotated volume what level 10 cannot describe. An overwrite that may
-// have written stays as a load that no server resumes.
-func (v *volume) dropUndo() {
-	if len(v.Cuts) > 0 {
-		v.cancelOverwrite()
-	}
-	if v.overwriting() {
-		v.Load = &metapb.Load{Origin: v.Load.Content(), Suspended: true}
-	}
-	if v.Load != nil {
-		v.Source, v.Family = nil, ""
-	}
-	v.Overwrite, v.Deletion, v.Binding = nil, nil, metapb.Volume_BINDING_UNSPECIFIED
 }

@@ -101,7 +101,7 @@ func TestRecoveryLearnsOfAnOverwriteFromTheDisks(t *testing.T) {
 }
 
 func TestRevertEndsAnOverwriteThatOnlyTheDisksKnew(t *testing.T) {
-	d := &draft{View: *newRevertLab(t).View(), at: Level}
+	d := &draft{View: *newRevertLab(t).View(), rules: Level}
 	v := d.lookup(volumeID("v1")).changed()
 	testkit.Check(t, v.redescribe([]byte(newOverwriteLab(t).db().Description()), Level))
 	d.store(v)
@@ -120,7 +120,7 @@ func TestVolumeDeletedDuringAnOverwriteReturnsWithItsOldContent(t *testing.T) {
 }
 
 func TestOverwriteKeepsOnlyTheSnapshotThatItNeeds(t *testing.T) {
-	d := &draft{View: *newOverwriteLab(t).View(), at: Level}
+	d := &draft{View: *newOverwriteLab(t).View(), rules: Level}
 	for _, row := range []struct {
 		snapshot        string
 		suspended, kept bool

@@ -210,9 +210,6 @@ func (v *View) activeMove(vol *volume) *metapb.Move {
 	return vol.ordered()
 }
 
-// planned reports whether the planner orders all moves.
-func (v *View) planned() bool { return v.level >= LevelPlanner || v.Level() >= LevelPlanner }
-
 // Rebalance returns the operator's settings for background copying. It is never nil.
 func (v *View) Rebalance() *metapb.RebalanceSettings {
 	return cmp.Or(v.rebalance, &metapb.RebalanceSettings{})

@@ -50,7 +50,7 @@ func withChanges(p, changes *metapb.Policy, anyDiskType bool) *metapb.Policy {
 // checkPolicy refuses a policy that a volume cannot change to. A change that needs no more space
 // passes even in a cluster that is short of nodes or capacity, because it may be the remedy.
 func (d *draft) checkPolicy(v *volume, wanted *metapb.Policy) error {
-	if err := ValidatePolicy(wanted); err != nil {
+	if err := wanted.Validate(); err != nil {
 		return err
 	}
 	if v.Snapshot && wanted.SetsSchedules() {

@@ -136,7 +136,7 @@ func (d *draft) takeover(v *volume, c *metapb.Takeover) error {
 		}
 		if m.State == metapb.Member_IN && now.State == metapb.Member_OUT {
 			leaves = true
-			if d.at >= LevelCopies { // older voters emit no such event
+			if d.rules.marksReplicasOut() {
 				d.emitMember(MemberLeft, v, now, "when the primary opened the volume, the replica was unreachable or may have lost writes")
 			}
 		}

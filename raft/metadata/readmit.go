@@ -91,8 +91,3 @@ func CheckDirectory(n *metapb.Node, directory string) error {
 	return fmt.Errorf("%w: node %q is registered with another data directory: start the server with that directory, or under another name; "+
 		"if the directory is permanently lost, run `gabion node readmit %s` first", block.ErrInUse, n.GetName(), text.ShellWord(n.GetName()))
 }
-
-func usesReadmission(c *metapb.Command) bool {
-	return c.GetReadmitNode() != nil || c.GetPutNode().GetNode().GetReadmission() != nil ||
-		len(c.GetInitCluster().GetSecurity().GetRemoved())+len(c.GetSecurity().GetEnable().GetRemoved()) > 0
-}

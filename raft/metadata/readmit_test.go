@@ -33,7 +33,7 @@ func TestReadmissionAcceptsDirectories(t *testing.T) {
 }
 
 func TestReadmissionRetiresOnce(t *testing.T) {
-	d := &draft{View: *newRevertLab(t).View(), at: Level}
+	d := &draft{View: *newRevertLab(t).View(), rules: Level}
 	process := d.Node("n3").Process
 	for _, row := range []struct {
 		name, process string
@@ -62,7 +62,7 @@ func TestReadmissionLosesDisks(t *testing.T) {
 		{stage: disks, wasLost: true, lost: true, events: []string{DiskFailed}},
 		{events: []string{DiskFailed}},
 	} {
-		d, before := &draft{View: *v, at: Level}, &metapb.Node{Readmission: &metapb.Readmission{Stage: row.stage}}
+		d, before := &draft{View: *v, rules: Level}, &metapb.Node{Readmission: &metapb.Readmission{Stage: row.stage}}
 		d.Disk(d3).Lost = row.wasLost
 		d.dropUnlistedDisks("n3", before, map[block.DiskID]bool{d3: row.listed})
 		var events []string

@@ -121,7 +121,7 @@ func (d *draft) removeAlone(s *volume) {
 	g := s.group()
 	for _, m := range d.groupMembers(g.GetName()) {
 		source := d.lookupText(m.Source.VolumeId)
-		if d.at >= LevelSpace && source.lastBackup().GetSnapshotId() == m.Id {
+		if d.rules.reclaimsSnapshots() && source.lastBackup().GetSnapshotId() == m.Id {
 			next := source.annotated()
 			next.lastBackup().GroupId, next.lastBackup().GroupOmitted = g.Id, g.Omitted
 			d.store(next)
@@ -204,4 +204,11 @@ func (v *View) regrant(vol *volume) *metapb.Grant {
 		g.Node, g.Process = fit[0], v.Node(fit[0]).Process
 	}
 	return g
+}
+
+func checkReclaim(v *View, vol *volume) error {
+	if vol.Released && (!vol.Snapshot || vol.pending() || vol.group() != nil && !vol.madeBySchedule()) {
+		return broken("%s %q is released, but is no finished snapshot, or belongs to a user's group", kindOf(vol.Volume), vol.Name)
+	}
+	return nil
 }

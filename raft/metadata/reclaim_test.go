@@ -1,7 +1,6 @@
 package metadata
 
 import (
-	"bytes"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -9,7 +8,6 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -241,7 +239,7 @@ func TestPurgeTakesASnapshotWhoseDetachIsUnconfirmed(t *testing.T) {
 	changes{ofBackup("v4", true), given("attach a2 v4 read-only", "detach v4 a2"), applying(softDeleteOf("v1"))}.to(l)
 	purge.GetUndo().GetPurge().WithSnapshots = true
 	l.leaves(purge, nil, "v2 v3")
-	purge.Level = LevelReplacement
+	purge.Level = 11
 	l.leaves(purge, nil, "v2 v3 v4")
 }
 
@@ -252,7 +250,7 @@ func TestDeletionCancelsScheduledSnapshots(t *testing.T) {
 		l.preview(deletion, block.ErrInUse)
 		changes{madeBy(backupSchedule, "v4"), madeBy(backupSchedule, "v5")}.to(l)
 		l.leaves(deletion, nil, left)
-		deletion.Level = LevelReplacement
+		deletion.Level = 11
 		l.preview(deletion, block.ErrInUse)
 	}
 }
@@ -262,36 +260,27 @@ func TestJobOfADeletedVolumeCanOnlyBeAbandoned(t *testing.T) {
 	l.edit("v1").Schedules.Backup.Timing = &metapb.ScheduleTiming{Schedule: "1h"}
 	fail := &metapb.ScheduleCommand_Fail{Message: "lost"}
 	step := &metapb.ScheduleCommand{VolumeId: id("v1"), Kind: backupSchedule, Step: &metapb.ScheduleCommand_Fail_{Fail: fail}}
-	c := &metapb.Command{Level: LevelSpace, Kind: &metapb.Command_Schedule{Schedule: step}}
+	c := &metapb.Command{Level: 12, Kind: &metapb.Command_Schedule{Schedule: step}}
 	l.preview(c, block.ErrPrecondition)
 	if fail.Abandon = true; l.preview(c, nil).backingUp(l.View().lookupText(id("v4"))) {
 		t.Error("the job still runs")
 	}
-	c.Level = LevelReplacement
+	c.Level = 11
 	l.preview(c, block.ErrPrecondition)
 }
 
-func TestReclaimNeedsLevel12(t *testing.T) {
+func TestPurgeRemembersTheGroupFromLevel12(t *testing.T) {
 	l := changes{ofBackup("v4", false), ofBackup("v5", false), applying(softDeleteOf("v1"))}.to(newReadyGroupLab(t))
 	l.rejects(reclaimOf("nonsense", ""), block.ErrInvalid)
-	for _, c := range []*metapb.Command{reclaimOf("v4", ""), releaseOf("v6")} {
-		c.Level = LevelReplacement
-		l.rejects(c, block.ErrUnavailable)
-	}
 	purge := purgeOf("v1", deletionTime)
 	purge.GetUndo().GetPurge().WithSnapshots = true
-	for level, want := range map[uint32]string{LevelReplacement: "", LevelSpace: id("c2")} {
+	for level, want := range map[uint32]string{11: "", 12: id("c2")} {
 		purge.Level = level
 		if job := l.preview(purge, nil).lookupText(id("v2")).lastBackup(); job.GroupId != want {
 			t.Errorf("after a purge at level %d, the other member's job is %v", level, job)
 		}
 	}
 	l.once(reclaimOf("v4", ""), releaseOf("v6"))
-	var export bytes.Buffer
-	testkit.Check(t, Encode(&export, l.View().AtLevel11()))
-	if old, err := Decode(&export); err != nil || old.level != LevelReplacement || !l.edit("v6").Released {
-		t.Errorf("the export has another level, changed the state, or is invalid: %v", err)
-	}
 }
 
 // Every state and transition of a random walk is checked against the invariants.

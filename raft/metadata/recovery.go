@@ -89,7 +89,7 @@ func (d *draft) adopt(id block.VolumeID, c *metapb.RecoveryCommand_Adopt) error 
 	if v.Source != nil {
 		v.Source.TakenAt = v.CreatedAt
 	}
-	if d.level < LevelSpace {
+	if !d.level.recordsClaims() {
 		v.ClaimState = nil
 	}
 	v.suspendLoad()
@@ -111,7 +111,7 @@ func parseDescription(id block.VolumeID, description []byte) (*metapb.Volume, er
 	if name := unknownIn(v.ProtoReflect()); name != "" { // a snapshot with it could not be loaded
 		return nil, fmt.Errorf("%w: the description of volume %s has an unknown value in %s", block.ErrCorrupt, id, name)
 	}
-	return v, cmp.Or(ValidateName(v.Name), ValidatePolicy(v.Policy), checkClaim(v.Claim), checkClaim(v.ClaimState.GetFormer()))
+	return v, cmp.Or(ValidateName(v.Name), v.Policy.Validate(), checkClaim(v.Claim), checkClaim(v.ClaimState.GetFormer()))
 }
 
 // claimName gives an adopted volume its name. If another volume has it, the older of the two must
@@ -141,18 +141,6 @@ func checkRecovery(v *View, vol *volume) error {
 	if vol.closed() && (v.epoch == 0 || !vol.unserved() || vol.pending() || len(vol.attachments)+len(vol.Cuts) > 0 ||
 		vol.move != nil || vol.Loading() && !vol.Load.Suspended || vol.Integrity.GetRunning() != nil) {
 		return broken("volume %q is closed in epoch %d, but in use", vol.Name, v.epoch)
-	}
-	return nil
-}
-
-// checkOpening replaces the other transition checks for the command that opens a closed volume.
-func checkOpening(old, now *volume) error {
-	switch {
-	case now.Version <= old.Version, now.CacheEpoch < old.CacheEpoch, now.Size < old.Size, now.grant.GetGeneration() <= old.grant.Generation,
-		now.Revert.GetGeneration() < old.Revert.GetGeneration():
-		return broken("volume %q went backwards when it opened: %v to %v", old.Name, old.Volume, now.Volume)
-	case now.runs.Len() > 0 && now.Format != metapb.Volume_DONE, now.Loading() && !now.Load.Suspended:
-		return broken("volume %q opened, and may be formatted or loaded again", old.Name)
 	}
 	return nil
 }

@@ -23,7 +23,7 @@ func (d *draft) open(id block.VolumeID, c *metapb.RecoveryCommand_Open) error {
 	next.Recovery, next.Version = nil, max(next.Version, next.grant.Generation+1)
 	next.Size = max(v.Size, c.Size)
 	next.WantedSize = next.Size
-	if err := cmp.Or(next.redescribe(c.Description, d.at), d.redescribeClaim(next, c.Description), d.placeReplicas(next, c)); err != nil {
+	if err := cmp.Or(next.redescribe(c.Description, d.rules), d.redescribeClaim(next, c.Description), d.placeReplicas(next, c)); err != nil {
 		return err
 	}
 	next.setEffective(next.fewestReplicas(), next.Wanted().Durability) // the takeover syncs every replica
@@ -48,7 +48,7 @@ func (d *draft) open(id block.VolumeID, c *metapb.RecoveryCommand_Open) error {
 }
 
 // redescribe applies the changes that a newer description shows to a volume that is not stored yet.
-func (v *volume) redescribe(description []byte, level uint32) error {
+func (v *volume) redescribe(description []byte, r rules) error {
 	if len(description) == 0 {
 		return nil
 	}
@@ -62,7 +62,7 @@ func (v *volume) redescribe(description []byte, level uint32) error {
 		v.endOverwrite("")
 	case v.Loading() && newer.Load.GetFinished():
 		v.Load = newer.Load
-	case !v.Loading() && newer.Loading() && level >= LevelReplacement: // an overwrite has begun since
+	case !v.Loading() && newer.Loading() && r.restoresInPlace(): // an overwrite has begun since
 		v.Load = newer.Load
 		v.suspendLoad()
 	}

@@ -18,9 +18,9 @@ import (
 func (s *checked) recover(keep ...string) {
 	s.t.Helper()
 	stale := s.View()
-	hash := Hash(stale)
+	hash := hashOf(stale)
 	v, err := NewEpoch(stale, Epoch{Number: stale.Epoch() + 1, Keep: keep})
-	if err != nil || Hash(stale) != hash {
+	if err != nil || hashOf(stale) != hash {
 		s.t.Fatalf("the recovery failed or modified the stale state: %v", err)
 	}
 	s.Restore(v)
@@ -29,7 +29,7 @@ func (s *checked) recover(keep ...string) {
 
 func recoveryStep(short string, c *metapb.RecoveryCommand) *metapb.Command {
 	c.VolumeId = id(short)
-	return &metapb.Command{Level: LevelBackups, Kind: &metapb.Command_Recovery{Recovery: c}}
+	return &metapb.Command{Level: 9, Kind: &metapb.Command_Recovery{Recovery: c}}
 }
 
 func adoption(short string, description []byte) *metapb.Command {
@@ -120,7 +120,7 @@ func TestNewEpochForgetsKeysAndTokens(t *testing.T) {
 		return c
 	}
 	stale := *s.View()
-	stale.level = LevelSecurity
+	stale.level = 9
 	stale.security = &metapb.Security{
 		Version: 1, Trust: &metapb.Trust{Mode: metapb.TLSMode_TLS_REQUIRED, Ca: []byte{1}}, CertificateLifetime: int64(metapb.DefaultCertificateLifetime),
 		Credentials: []*metapb.Credential{key(metapb.Identity_SERVER, "n1", 1), key(metapb.Identity_SERVER, "n2", 2), key(metapb.Identity_ADMIN, "ann", 3)},

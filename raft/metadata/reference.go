@@ -9,10 +9,10 @@ import (
 
 // ServesResync reports whether a snapshot is the newest one of its source on a disk that has missed a
 // later one. That disk then copies only the differences from it; see "References" in
-// server/primary/FAMILIES.md. It is false below level 12, which could not reclaim such a snapshot.
+// server/primary/FAMILIES.md.
 func (v *View) ServesResync(id block.VolumeID) bool {
 	s := v.lookup(id)
-	if v.level < LevelSpace || !s.GetSnapshot() || s.pending() {
+	if !s.GetSnapshot() || s.pending() {
 		return false
 	}
 	newer := slices.DeleteFunc(v.wholeFamily(s), func(o *volume) bool {
@@ -28,7 +28,7 @@ func (v *View) ServesResync(id block.VolumeID) bool {
 // keepForResync releases expired snapshots in place of their deletion, if one of them serves a resync.
 // They are a group, or a single snapshot.
 func (d *draft) keepForResync(expired []*volume) (kept bool) {
-	if !slices.ContainsFunc(expired, d.keptForResync) {
+	if !d.level.reclaimsSnapshots() || !slices.ContainsFunc(expired, d.keptForResync) {
 		return false
 	}
 	for _, s := range expired {

@@ -24,7 +24,7 @@ func markingOut(missed bool, snapshots ...string) func(revertLab) {
 
 func expiryOf(snapshot string) *metapb.Command {
 	step := &metapb.ScheduleCommand{VolumeId: snapshot, Step: &metapb.ScheduleCommand_Expire_{Expire: &metapb.ScheduleCommand_Expire{}}}
-	return &metapb.Command{Level: LevelReplacement, Kind: &metapb.Command_Schedule{Schedule: step}}
+	return &metapb.Command{Level: 11, Kind: &metapb.Command_Schedule{Schedule: step}}
 }
 
 // The schedule of v1 keeps one snapshot, and has made v3, v4 and v5, in that order.
@@ -50,7 +50,7 @@ func TestRetentionKeepsTheReferenceOfAResync(t *testing.T) {
 		"the missed one has moved": {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v5").runs = l.edit("v2").runs }}, "", "v4 v3"},
 		"it is already kept":       {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v4").Released = true }}, "", "v3"},
 		"the resync has ended":     {changes{func(l revertLab) { l.edit("v4").Released = true }}, "", "v4 v3"},
-		"level 11":                 {changes{markingOut(true, "v5"), func(l revertLab) { l.View().level = LevelReplacement }}, "", "v4 v3"},
+		"level 11":                 {changes{markingOut(true, "v5"), func(l revertLab) { l.View().level = 11 }}, "", "v4 v3"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newRevertLab(t)

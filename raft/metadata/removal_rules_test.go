@@ -153,7 +153,7 @@ func TestNodeRemovalAtOlderLevels(t *testing.T) {
 		node  string
 		level uint32
 		err   error
-	}{{"n4", LevelMoves - 1, block.ErrInUse}, {"n4", LevelMoves, nil}, {"", LevelMoves, block.ErrInvalid}} {
+	}{{"n4", 6, block.ErrInUse}, {"n4", 7, nil}, {"", 7, block.ErrInvalid}} {
 		l.preview(&metapb.Command{Level: c.level, Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: c.node}}}, c.err)
 	}
 }

@@ -24,7 +24,7 @@ func (d *draft) removeNode(c *metapb.RemoveNode) error {
 	if old == nil {
 		return nil
 	}
-	if held := d.heldBy(c.Name, d.at < LevelMoves); len(held) > 0 {
+	if held := d.heldBy(c.Name, !d.rules.ignoresEmptyMembers()); len(held) > 0 {
 		held, reclaimable := d.obstacles(held)
 		return reclaimable.mark(fmt.Errorf("%w: disks of node %q hold data of %s: move it with `gabion node drain %s`, which also works while the node is down; %s instead",
 			block.ErrInUse, c.Name, volumeList(held), text.ShellWord(c.Name), remedy.Readmit(c.Name)))

@@ -117,7 +117,7 @@ func (d *draft) updateLoad(c *metapb.UpdateLoadRequest) (*metapb.Volume, error) 
 			d.recordRestoration(next)
 		}
 		next.endOverwrite("")
-		if next.Integrity.GetDamage() != nil && d.at >= LevelSpace && c.Step == metapb.UpdateLoadRequest_FINISH {
+		if next.Integrity.GetDamage() != nil && d.rules.scrubsAfterRestore() && c.Step == metapb.UpdateLoadRequest_FINISH {
 			d.store(next) // the loader has read only one replica, so a scrub must confirm the repair
 			return d.startScrub(&metapb.StartScrub{VolumeId: v.Id, Manual: true})
 		}
@@ -198,3 +198,17 @@ func (v *volume) loadLost(epoch uint64) error {
 
 // Loading yields the volumes with an unfinished load, in id order.
 func (v *View) Loading() iter.Seq[*metapb.Volume] { return matching(v.busy, (*volume).Loading) }
+
+func checkLoad(v *View, vol *volume) error {
+	l := vol.Load
+	switch {
+	case l == nil:
+	case l.Content() == "" || l.Offset < 0 || l.Offset > vol.Size || l.CacheEpoch > vol.CacheEpoch || l.Suspended && (l.Finished || l.Loader != ""):
+		return broken("volume %q of %d bytes has the malformed load %v", vol.Name, vol.Size, l)
+	case l.Standby != nil:
+		return checkStandby(v, vol)
+	case vol.Loading() && (len(vol.Cuts) > 0 && !vol.overwriting() || vol.Size != vol.WantedSize):
+		return broken("volume %q is being cloned or resized before it is loaded", vol.Name)
+	}
+	return nil
+}

@@ -92,7 +92,7 @@ func (d *draft) mayRevert(v, snapshot *volume) error {
 	if v.overwriting() || v.deleted() && !v.Loading() || d.mayBeOverwritten(v) {
 		unusable = nil
 	}
-	return cmp.Or(v.recovered(), unusable, snapshot.finished(), d.checkNoPendingClones(v, block.ErrUnavailable), d.checkClonable(snapshot, d.at))
+	return cmp.Or(v.recovered(), unusable, snapshot.finished(), d.checkNoPendingClones(v, block.ErrUnavailable), d.checkClonable(snapshot, d.rules))
 }
 
 // discardContent returns a volume without its data and without what was known about that data. The
@@ -149,3 +149,15 @@ func (d *draft) finishRevert(snapshot, v *volume, fullDisk string) error {
 
 // Reverting yields the volumes with an unfinished revert, in id order.
 func (v *View) Reverting() iter.Seq[*metapb.Volume] { return matching(v.busy, (*volume).reverting) }
+
+// checkRevert checks what lets a disk recognise discarded data; see REVERTS.md.
+func checkRevert(v *View, vol *volume) error {
+	r := vol.Revert
+	if r == nil {
+		return nil
+	}
+	if vol.Snapshot || vol.Source.GetPending() || r.Generation == 0 || r.Generation > vol.grant.GetGeneration() || r.FromVersion >= vol.Version {
+		return broken("%s %q in generation %d has the revert %v", kindOf(vol.Volume), vol.Name, vol.grant.GetGeneration(), r)
+	}
+	return nil
+}

@@ -112,7 +112,6 @@ func TestRevertRefusals(t *testing.T) {
 	l.refuses("revert v1 v3", block.ErrUnavailable, `"unfinished"`)
 	l.refuses("revert v1 v6", block.ErrUnavailable, "still being created")
 	l.do("delete v6")
-	l.refuses("revert v1 v3 level=8", block.ErrUnavailable, "feature level 9")
 	l.refuses("revert v1 v3 version=0", block.ErrInvalid, "version")
 	l.refuses("revert v1 v3 version=1", block.ErrStale, "version")
 	l.refuses("revert v1 v6", block.ErrNotFound, "deleted")

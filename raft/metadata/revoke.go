@@ -50,7 +50,7 @@ func (d *draft) revoke(id *metapb.Identity) error {
 func (d *draft) revokeRemoved(node string) error {
 	id := serverIdentity(node)
 	byOperator := d.revoked(id) && !d.onlyRemoved(id)
-	if err := d.revoke(id); err != nil || byOperator || d.at < LevelReplacement {
+	if err := d.revoke(id); err != nil || byOperator || !d.rules.replacesHardware() {
 		return err
 	}
 	s := d.editSecurity()

@@ -1,10 +1,6 @@
 package metadata
 
-import (
-	"google.golang.org/protobuf/proto"
-
-	"github.com/gabion-storage/gabion/raft/metapb"
-)
+import "github.com/gabion-storage/gabion/raft/metapb"
 
 // BackupConsumer is the name under which scheduled backups attach their snapshots.
 const BackupConsumer = "gabion-backup-schedule"
@@ -30,14 +26,4 @@ func (d *draft) isRoutine(e *metapb.Event) bool {
 		return ofBackup || len(v.attachments) == 0 && len(v.GetCuts()) == 1 && v.Cuts[0] == v.Schedules.GetBackup().GetRunning().GetSnapshotId()
 	}
 	return false
-}
-
-// unmarkRoutine removes the marks, which level 9 does not know, from a View that owns its ring.
-func (v *View) unmarkRoutine() {
-	for i, e := range v.events.kept {
-		if e.Routine {
-			v.events.kept[i] = proto.CloneOf(e)
-			v.events.kept[i].Routine = false
-		}
-	}
 }

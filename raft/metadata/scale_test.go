@@ -51,7 +51,7 @@ func TestH82ManyAtOnce(t *testing.T) {
 	if err != nil || <-wrote != nil {
 		t.Fatal(err)
 	}
-	if Hash(half) != Hash(stuck) || half.RunCount(volumeID("v1")) >= runs/volumes {
+	if hashOf(half) != hashOf(stuck) || half.RunCount(volumeID("v1")) >= runs/volumes {
 		t.Errorf("the snapshot has %d runs", half.RunCount(volumeID("v1")))
 	}
 	// Deletion drops the extent groups without iterating over them.

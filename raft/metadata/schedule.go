@@ -27,10 +27,6 @@ const (
 	backupSchedule   = metapb.ScheduleKind_SCHEDULE_BACKUP
 )
 
-func usesSchedules(c *metapb.Command) bool {
-	return c.GetSchedule() != nil || c.GetCreateVolume().GetPolicy().SetsSchedules()
-}
-
 // Scheduled yields the volumes that have a schedule, or still have the state of one, by id.
 func (v *View) Scheduled() iter.Seq[*metapb.Volume] {
 	return matching(v.volumes, func(vol *volume) bool {
@@ -61,7 +57,7 @@ func (d *draft) applySchedule(c *metapb.ScheduleCommand) (*metapb.Volume, error)
 		return nil, d.expireSnapshot(v)
 	case c.Kind != snapshotSchedule && c.Kind != backupSchedule, c.Step == nil, v.Snapshot:
 		return nil, fmt.Errorf("%w: the command is no step of a schedule of volume %q", block.ErrInvalid, v.Name)
-	case !Schedulable(v.Volume) && (d.at < LevelSpace || v.closed() || !c.GetFail().GetAbandon()):
+	case !Schedulable(v.Volume) && (!d.rules.reclaimsSnapshots() || v.closed() || !c.GetFail().GetAbandon()):
 		return nil, fmt.Errorf("%w: the schedules of volume %q wait until it can be used", block.ErrPrecondition, v.Name)
 	case c.GetPlan() == nil && v.Schedules.Of(c.Kind).GetTiming() == nil:
 		return nil, fmt.Errorf("%w: volume %q has no %s schedule", block.ErrPrecondition, v.Name, c.Kind.Text())

@@ -74,7 +74,7 @@ func (s *script) run(t *testing.T, d *datadriven.TestData) string {
 			c = s.View().CapacityFor(a.policy(), a.str("rack", ""))
 		}
 		if a.flag("of-racks") {
-			c = s.View().CapacityOfRacks(a.num("replicas", 1))
+			c = s.View().placementView().CapacityOfRacks(s.View().Promises(), a.num("replicas", 1))
 		}
 		return fmt.Sprintf("available %s, maximum %s\n", size(c.Available), size(c.MaximumVolumeSize))
 	case "history":
@@ -88,7 +88,7 @@ func (s *script) run(t *testing.T, d *datadriven.TestData) string {
 
 // snapshot goes on with a decoded copy of the state.
 func (s *script) snapshot() string {
-	before := Hash(s.View())
+	before := hashOf(s.View())
 	var b bytes.Buffer
 	if err := Encode(&b, s.View()); err != nil {
 		s.t.Fatalf("%v", err)
@@ -98,7 +98,7 @@ func (s *script) snapshot() string {
 		s.t.Fatalf("%v", err)
 	}
 	s.Restore(v)
-	return fmt.Sprintf("same %t\n", Hash(s.View()) == before)
+	return fmt.Sprintf("same %t\n", hashOf(s.View()) == before)
 }
 
 func (s *script) answer(r Result) string {
@@ -257,22 +257,22 @@ func (s *checked) apply(c *metapb.Command) Result {
 	s.t.Helper()
 	s.next++
 	before := s.View()
-	hash := Hash(before)
+	hash := hashOf(before)
 	tried := before.Try(c)
 	r := s.Apply(s.next, c)
 	if fmt.Sprint(tried.Err, len(tried.Events)) != fmt.Sprint(r.Err, len(r.Events)) {
 		s.t.Fatalf("%v was tried with %v and applied with %v", c, tried.Err, r.Err)
 	}
 	after := s.View()
-	if err := errors.Join(Check(after), CheckTransition(before, after), announcesPrimaries(before, after, r.Events)); err != nil {
+	if err := errors.Join(Check(after), checkTransition(before, after), announcesPrimaries(before, after, r.Events)); err != nil {
 		s.t.Fatalf("after %v: %v", c, err)
 	}
-	if Hash(before) != hash {
+	if hashOf(before) != hash {
 		s.t.Fatalf("%v modified the view from before it", c)
 	}
 	unchanged := *after
 	unchanged.index = before.index
-	if changed := Hash(&unchanged) != hash; changed != r.Changed || tried.Changed != changed {
+	if changed := hashOf(&unchanged) != hash; changed != r.Changed || tried.Changed != changed {
 		s.t.Fatalf("%v changed something: %t, and says %t, %t", c, changed, tried.Changed, r.Changed)
 	}
 	if r.Err != nil {

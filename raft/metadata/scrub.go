@@ -25,32 +25,9 @@ func (v *volume) annotated() *volume {
 	return next
 }
 
-// Checksums reports whether a volume's replicas keep checksums. It depends on the state's level and
-// not on Level, which falls if a server is downgraded: that server would write without updating them.
-func (v *View) Checksums(vol *metapb.Volume) bool {
-	return v.level >= LevelChecksums && vol.GetPolicy().WantsChecksums()
-}
-
-// enableChecksums runs once, after the command that raises the state to LevelChecksums. A new
-// version and an event make each primary read its map again.
-func (d *draft) enableChecksums() {
-	for v := range values(d.volumes) {
-		if !v.Policy.WantsChecksums() || v.Integrity.GetComplete() {
-			continue
-		}
-		next := v.annotated()
-		next.ownIntegrity().EnabledAt = d.time
-		if !v.unserved() && !v.pending() {
-			next.Version++
-			d.emitVolume(ChecksumsEnabled, v, v.grant.Node, "%s %q keeps checksums now; a scrub adds them to its existing data", kindOf(v.Volume), v.Name)
-		}
-		d.store(next)
-	}
-}
-
 // setComplete records whether all data of a new volume has checksums, if its policy wants any.
 func (d *draft) setComplete(v *volume, complete bool) {
-	if complete = complete && d.at >= LevelChecksums && v.Policy.WantsChecksums(); complete != v.Integrity.GetComplete() {
+	if complete = complete && d.rules.keepsChecksums() && v.Policy.WantsChecksums(); complete != v.Integrity.GetComplete() {
 		v.ownIntegrity().Complete = complete
 	}
 }
@@ -85,7 +62,7 @@ func (d *draft) startScrub(c *metapb.StartScrub) (*metapb.Volume, error) {
 	case !v.Policy.WantsChecksums():
 		return nil, fmt.Errorf("%w: %s %q has no checksums, so it cannot be scrubbed: turn them on with `gabion volume set %s --checksums=true`",
 			block.ErrPrecondition, kind, v.Name, v.Id)
-	case running != nil && c.Manual && !running.Manual && v.Snapshot && d.at >= LevelReplacement:
+	case running != nil && c.Manual && !running.Manual && v.Snapshot && d.rules.logsSnapshots():
 		d.emitCancelled(v, "an operator asked for one that also reads the shared blocks")
 	case running != nil && c.Manual && !running.Manual:
 		next := v.annotated()
@@ -221,7 +198,7 @@ func ReportsDamage(e *metapb.Event) bool {
 
 // noteDamage records the damage that a primary's event reports, if any.
 func (d *draft) noteDamage(e *metapb.Event) {
-	if !ReportsDamage(e) || d.at < LevelChecksums {
+	if !ReportsDamage(e) || !d.rules.keepsChecksums() {
 		return
 	}
 	if v, err := d.find(e.VolumeId); err == nil && v.Policy.WantsChecksums() {
@@ -257,3 +234,22 @@ func (v *View) Scrubbable() iter.Seq2[block.VolumeID, *metapb.Volume] {
 
 // Moving reports whether a volume has a move that is not paused.
 func (v *View) Moving(id block.VolumeID) bool { return v.activeMove(v.lookup(id)) != nil }
+
+func checkIntegrity(v *View, vol *volume) error {
+	state := vol.Integrity
+	running := state.GetRunning()
+	switch {
+	case !vol.Policy.WantsChecksums() && (state.GetComplete() || running != nil || state.GetDamage() != nil):
+		return broken("volume %q has no checksums, but its integrity record is %v", vol.Name, state)
+	case running != nil && (running.Id != state.Scrubs || running.Id <= state.Last.GetId() || vol.pending() || vol.runs.Len() == 0):
+		return broken("volume %q cannot be running scrub %d of %d", vol.Name, running.Id, state.Scrubs)
+	case max(state.GetLast().GetId(), state.GetDamage().GetScrub()) > state.GetScrubs():
+		return broken("the integrity record of volume %q names a scrub that has not started: %v", vol.Name, state)
+	}
+	for _, s := range []*metapb.Scrub{running, state.GetLast()} {
+		if s != nil && (checkScrub(s) != nil || len(s.Damaged) > metapb.MaxDamagedRanges || s.BytesDone > s.BytesTotal) {
+			return broken("volume %q has the malformed scrub %v", vol.Name, s)
+		}
+	}
+	return nil
+}

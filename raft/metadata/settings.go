@@ -75,7 +75,3 @@ func (d *draft) setDefaultReplicas(replicas uint32) error {
 	d.emit(&metapb.Event{Type: defaultReplicasChanged}, "the default number of replicas changed from %d to %d: existing volumes keep theirs", was, replicas)
 	return nil
 }
-
-func usesMaintenance(c *metapb.Command) bool {
-	return c.GetSetMaintenance() != nil || c.GetPutNode().GetNode().GetMaintenanceUntil() != 0
-}

@@ -2,7 +2,6 @@ package metadata
 
 import (
 	"fmt"
-	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -13,47 +12,13 @@ import (
 // maxStampedVolumes limits one ReportStamps command.
 const maxStampedVolumes = 256
 
-// Stamps reports whether primaries date their replicas with stamps. Like Checksums, it depends on
-// the state's level, which never falls: a server of an earlier release erases stamps.
-func (v *View) Stamps() bool { return v.level >= LevelHealth }
-
-// AtLevel9 returns the state at feature level 9, for a reader that knows no higher one. The
-// result is only for encoding.
-func (v *View) AtLevel9() *View {
-	if !v.Stamps() {
-		return v
-	}
-	w := v.AtLevel10().withoutStandbys()
-	w.level = LevelHealth - 1
-	w.unmarkRoutine()
-	for id, vol := range entries(w.volumes) {
-		plain := *vol
-		plain.dropLocality()
-		plain.dropGroupFields()
-		plain.dropShare()
-		for _, m := range vol.members {
-			m = proto.CloneOf(m)
-			m.Stamp, m.RolledBack = 0, false
-			plain.setMember(m)
-		}
-		w.volumes = w.volumes.Set(id, &plain)
-	}
-	return w
-}
-
-func usesStamps(c *metapb.Command) bool {
-	move := c.GetFenced().GetMoveRun()
-	return c.GetReportStamps() != nil || move.GetStamp() != 0 ||
-		slices.ContainsFunc(slices.Concat(membersIn(c), move.GetMembers()), func(m *metapb.Member) bool { return m.GetStamp() != 0 || m.GetRolledBack() })
-}
-
 // reportStamps applies each volume's report on its own, so that one deleted volume or replaced
 // primary does not refuse the others.
 func (d *draft) reportStamps(c *metapb.ReportStampsRequest) error {
 	if len(c.Volumes) > maxStampedVolumes {
 		return fmt.Errorf("%w: a report has the stamps of %d volumes, but the limit is %d", block.ErrInvalid, len(c.Volumes), maxStampedVolumes)
 	}
-	d.level = max(d.level, d.at) // an empty report switches stamps on in an idle cluster
+	d.level = max(d.level, d.rules) // even an empty report raises the level, as in 0.5.0
 	for _, report := range c.Volumes {
 		v, err := d.find(report.GetVolumeId())
 		if err != nil || v.checkFence(&metapb.Fence{Generation: report.GetGeneration(), Version: v.Version}) != nil {

@@ -20,12 +20,6 @@ const minStandbyInterval, maxStandbyInterval = time.Second, 24 * time.Hour
 // maxStandbyBackup limits the id of a round's backup, which is part of its snapshot's name.
 const maxStandbyBackup = 64
 
-func usesStandby(c *metapb.Command) bool {
-	u := c.GetUpdateLoad()
-	return c.GetCreateVolume().GetLoad().GetStandby() != nil ||
-		u.GetStep() > metapb.UpdateLoadRequest_RELEASE || u.GetRound() != nil || u.GetSnapshotId() != ""
-}
-
 func checkNewStandby(l *metapb.Load) error {
 	s := l.Standby
 	if !proto.Equal(l, &metapb.Load{Target: l.Target, Standby: &metapb.Standby{SourceId: s.SourceId, SourceName: s.SourceName, Interval: s.Interval}}) {
@@ -241,29 +235,6 @@ func (d *draft) distrustApplied(v *volume) {
 	}
 }
 
-// withoutStandbys returns a state of its own in which each standby is a plain load. Such a load
-// neither grows nor has a pending snapshot.
-func (v *View) withoutStandbys() *View {
-	d := &draft{View: *v.own()}
-	for vol := range values(v.volumes) {
-		if vol.pending() && vol.Snapshot && d.sourceVolume(vol).Standby() != nil {
-			d.remove(d.lookup(vol.id))
-		}
-	}
-	for vol := range values(d.volumes) {
-		if l := vol.Load; l.GetStandby() != nil {
-			plain := vol.annotated()
-			plain.Load = &metapb.Load{Origin: l.Content(), Finished: l.Finished, Suspended: l.Suspended}
-			if !l.Finished {
-				plain.WantedSize = plain.Size
-			}
-			d.store(plain)
-		}
-	}
-	d.events, d.archive = v.own().events, v.archive
-	return &d.View
-}
-
 // isRoundEvent reports whether an event is an expected step of a standby's round.
 func (d *draft) isRoundEvent(v *volume, eventType string) bool {
 	switch eventType {
@@ -273,4 +244,21 @@ func (d *draft) isRoundEvent(v *volume, eventType string) bool {
 		return v.GetSnapshot() && d.sourceVolume(v).Standby() != nil
 	}
 	return false
+}
+
+func checkStandby(v *View, vol *volume) error {
+	l, s := vol.Load, vol.Load.Standby
+	if s.Stopped && (l.Loader != "" || s.Applied == nil && !l.Finished) {
+		return broken("volume %q has the standby %v", vol.Name, l)
+	}
+	if l.Finished || l.Suspended {
+		return nil
+	}
+	if id, _ := parseVolume(s.Applied.GetSnapshotId()); s.Applied != nil && (v.Volume(id) == nil || v.lookup(id).pending()) {
+		return broken("standby %q lacks the snapshot of its applied backup", vol.Name)
+	}
+	if len(vol.attachments) > 0 && !roundWrites(s) {
+		return broken("standby %q is attached outside a round", vol.Name)
+	}
+	return nil
 }

@@ -25,16 +25,16 @@ const (
 // N GiB.
 type standbyLab struct{ revertLab }
 
-func newStandby(level uint32, interval time.Duration) *metapb.Command {
+func newStandby(interval time.Duration) *metapb.Command {
 	load := &metapb.Load{Target: "offsite", Standby: &metapb.Standby{SourceId: "source", SourceName: "db", Interval: int64(interval)}}
 	policy := (&metapb.Policy{}).WithDefaults(&metapb.InitCluster{DefaultReplicas: 1})
-	return &metapb.Command{Level: level, Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{Id: id("v1"), Name: "db", Size: gib, Policy: policy, Load: load}}}
+	return &metapb.Command{Level: Level, Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{Id: id("v1"), Name: "db", Size: gib, Policy: policy, Load: load}}}
 }
 
 func newStandbyLab(t *testing.T) standbyLab {
 	l := standbyLab{revertLab{&script{newChecked(t)}, t}}
 	l.do("init", "node n1 rack=r1 disks=d1:100GiB")
-	l.must(newStandby(Level, time.Minute))
+	l.must(newStandby(time.Minute))
 	l.steps("BEGIN")
 	return l
 }
@@ -131,10 +131,7 @@ func TestStandbyPromotesToItsAppliedBackupAfterAnyStep(t *testing.T) {
 func TestStandbyRefusals(t *testing.T) {
 	l := standbyLab{revertLab{&script{newChecked(t)}, t}}
 	l.do("init", "node n1 rack=r1 disks=d1:100GiB")
-	if err := l.apply(newStandby(LevelBackups, time.Minute)).Err; !strings.Contains(fmt.Sprint(err), "feature level 10 (standby volumes)") {
-		t.Errorf("at level 9: %v", err)
-	}
-	if err := l.apply(newStandby(Level, 0)).Err; !errors.Is(err, block.ErrInvalid) {
+	if err := l.apply(newStandby(0)).Err; !errors.Is(err, block.ErrInvalid) {
 		t.Errorf("without an interval: %v", err)
 	}
 
@@ -153,7 +150,7 @@ func TestStandbyRefusals(t *testing.T) {
 	l.steps(secondRound[3:6]...)
 	l.fails("attach a4 v1 node=n1", block.ErrPrecondition, "is a standby")
 	l.fails("COMMIT 2 v3", block.ErrUnavailable, "still being created")
-	l.must(newStandby(Level, time.Minute)) // although it has grown
+	l.must(newStandby(time.Minute)) // although it has grown
 	l.steps("delete v1")
 	l.wantSnapshots(0)
 }
@@ -194,12 +191,12 @@ func TestStandbyKeepsASnapshotThatIsInUse(t *testing.T) {
 	l.wantSnapshots(1)
 }
 
-func TestExportForLevel9IsReadableAfterAnyStep(t *testing.T) {
+func TestStandbyDecodesAfterAnyStep(t *testing.T) {
 	l := newStandbyLab(t).applyFirst()
 	for _, line := range secondRound {
 		l.steps(line)
 		var old bytes.Buffer
-		testkit.Check(t, Encode(&old, l.View().AtLevel9()))
+		testkit.Check(t, Encode(&old, l.View()))
 		if _, err := Decode(&old); err != nil {
 			t.Errorf("after %s: %v", line, err)
 		}

@@ -74,7 +74,7 @@ func (v *View) step(index uint64, c *metapb.Command) (*View, Result) {
 	if index <= v.index {
 		panic(fmt.Sprintf("metadata: entry %d applied after entry %d", index, v.index))
 	}
-	d := &draft{View: *v, time: c.GetTime(), at: c.GetLevel(), actor: c.GetActor()}
+	d := &draft{View: *v, time: c.GetTime(), rules: rules(c.GetLevel()), actor: c.GetActor()}
 	d.index = index
 	value, err := d.apply(c)
 	if err != nil {
@@ -84,10 +84,7 @@ func (v *View) step(index uint64, c *metapb.Command) (*View, Result) {
 	}
 	changed := d.changes(v)
 	if changed {
-		d.level = max(d.level, c.GetLevel())
-	}
-	if v.level < LevelChecksums && d.level >= LevelChecksums {
-		d.enableChecksums()
+		d.raise(v.level)
 	}
 	return &d.View, Result{Value: value, Events: d.emitted, Changed: changed}
 }
@@ -98,7 +95,7 @@ type draft struct {
 	View
 	time    int64
 	actor   string
-	at      uint32 // the command's feature level; the result must match an older voter's
+	rules   rules // of the command's feature level
 	emitted []*metapb.Event
 	routine bool // the command creates or deletes the snapshot of a scheduled backup or a standby
 }
@@ -118,7 +115,7 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 	if d.cluster == nil && c.GetInitCluster() == nil {
 		return nil, fmt.Errorf("%w: the cluster is not initialised: start a server with --bootstrap", block.ErrPrecondition)
 	}
-	if err := checkLevel(c); err != nil {
+	if err := checkLevel(c, features); err != nil {
 		return nil, err
 	}
 	switch k := c.GetKind().(type) {

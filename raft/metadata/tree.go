@@ -59,7 +59,7 @@ func emptyView() *View {
 		tombstones:   immutable.NewSortedMap[block.VolumeID, uint64](byVolume{}),
 		consumers:    immutable.NewSortedMap[string, *metapb.Consumer](byString{}),
 		outages:      immutable.NewSortedMap[string, *metapb.Outage](byString{}),
-		level:        levelFirst,
+		level:        firstLevel,
 		totals: totals{
 			pinned:     immutable.NewSortedMap[string, placement.Demand](byString{}),
 			typed:      immutable.NewSortedMap[typedRack, placement.Demand](byTypedRack{}),

@@ -22,10 +22,6 @@ const (
 // deletedLabel comes between a deleted volume's former name and its id.
 const deletedLabel = ".deleted-"
 
-func usesUndo(c *metapb.Command) bool {
-	return c.GetUndo() != nil || c.GetDeleteVolume().GetPurgeAt() != 0 || c.GetInitCluster().GetDeleteRetention() != 0
-}
-
 func (d *draft) applyUndo(c *metapb.UndoCommand) (*metapb.Volume, error) {
 	switch k := c.Kind.(type) {
 	case *metapb.UndoCommand_Undelete:
@@ -124,7 +120,7 @@ func (d *draft) undelete(c *metapb.UndeleteVolumeRequest) (*metapb.Volume, error
 		if err := d.await(next, v.Claim); err != nil {
 			return nil, err
 		}
-	case d.at >= LevelSpace:
+	case d.rules.recordsClaims():
 		next.loseClaim()
 		next.ClaimState.Uid = "" // its PersistentVolume was deleted with it
 	}
@@ -154,7 +150,7 @@ func (d *draft) purge(c *metapb.PurgeVolumeRequest) error {
 	for _, s := range snapshots {
 		switch s = d.lookup(s.id); { // an earlier removal may have changed it
 		case !s.automatic():
-		case c.WithSnapshots && (len(s.attachments)+len(s.Cuts) == 0 && !s.closed() || d.at >= LevelSpace && s.unusedSnapshot()):
+		case c.WithSnapshots && (len(s.attachments)+len(s.Cuts) == 0 && !s.closed() || d.rules.reclaimsSnapshots() && s.unusedSnapshot()):
 			d.removeAlone(s)
 		case s.Schedules.GetMadeBy() == snapshotSchedule:
 			orphan := s.annotated()
@@ -190,8 +186,8 @@ func (v *volume) suspendDeletion() {
 func checkDeletion(v *View, vol *volume) error {
 	switch {
 	case !vol.deleted() && vol.Binding == metapb.Volume_BINDING_UNSPECIFIED:
-	case v.level < LevelReplacement || vol.Snapshot:
-		return broken("%s %q is deleted or undeleted at level %d", kindOf(vol.Volume), vol.Name, v.level)
+	case vol.Snapshot:
+		return broken("snapshot %q is deleted or undeleted", vol.Name)
 	case vol.deleted() && (len(vol.Cuts) > 0 || vol.awaitsClaim()):
 		return broken("the deleted volume %q is being cloned, or awaits its claim", vol.Name)
 	}

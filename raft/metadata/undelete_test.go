@@ -35,20 +35,17 @@ func rebindAs(name string, encrypted bool) *metapb.Command {
 	return undoCommand(&metapb.UndoCommand{Kind: &metapb.UndoCommand_Rebind{Rebind: &metapb.RebindVolumeRequest{Claim: ordersClaim, Name: name, Encrypted: encrypted}}})
 }
 
-// once applies commands. Repeating each must change nothing, and levels 10 and 11 must be able to
-// load the result.
+// once applies commands. Repeating each must change nothing, and the result must decode.
 func (l revertLab) once(commands ...*metapb.Command) {
 	l.test.Helper()
 	for _, c := range commands {
 		if first, second := l.apply(c), l.apply(c); !first.Changed || second.Changed || second.Err != nil {
 			l.test.Fatalf("%v: %+v, and then %+v", c, first, second)
 		}
-		for _, older := range []*View{l.View().AtLevel10(), l.View().AtLevel11()} {
-			var export bytes.Buffer
-			testkit.Check(l.test, Encode(&export, older))
-			_, err := Decode(&export)
-			testkit.Check(l.test, err)
-		}
+		var snapshot bytes.Buffer
+		testkit.Check(l.test, Encode(&snapshot, l.View()))
+		_, err := Decode(&snapshot)
+		testkit.Check(l.test, err)
 	}
 }
 

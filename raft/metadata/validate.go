@@ -64,13 +64,7 @@ func checkName(what, name string, limit int, banned func(rune) bool) error {
 
 func control(r rune) bool { return r < 0x20 || r >= 0x7f && r <= 0x9f }
 
-func controlButSpace(r rune) bool { return control(r) && !strings.ContainsRune(space, r) }
-
-// space lists the control characters allowed in a volume name since LevelTerms.
-const space = "\t\n\r"
-
-// ValidatePolicy returns ErrInvalid unless a volume can be stored with the policy.
-func ValidatePolicy(p *metapb.Policy) error { return p.Validate() }
+func controlButSpace(r rune) bool { return control(r) && !strings.ContainsRune("\t\n\r", r) }
 
 func checkText(what string, texts ...string) error {
 	for _, s := range texts {

@@ -3,7 +3,6 @@ package metadata
 import (
 	"iter"
 	"maps"
-	"math"
 	"slices"
 	"sort"
 
@@ -40,7 +39,7 @@ type View struct {
 	outages      *immutable.SortedMap[string, *metapb.Outage] // of the nodes that are recorded as down
 	events       ring
 	archive      archive // of the events that have left the ring
-	level        uint32  // the highest of the commands that made this state
+	level        rules   // the highest of the commands that made this state
 	totals       totals
 }
 
@@ -97,27 +96,6 @@ func (v *View) Cluster() *metapb.InitCluster { return v.cluster }
 // Geometry is the cluster's; the zero Geometry before InitCluster.
 func (v *View) Geometry() block.Geometry {
 	return block.Geometry{ExtentSize: v.cluster.GetExtentSize()}
-}
-
-// CommonLevel is the lowest feature level that any node announced, 0 without nodes.
-func (v *View) CommonLevel() uint32 {
-	if v.nodes.Len() == 0 {
-		return 0
-	}
-	level := uint32(math.MaxUint32)
-	for n := range values(v.nodes) {
-		level = min(level, n.FeatureLevel)
-	}
-	return level
-}
-
-// Level is the feature level for new commands: the highest that all nodes have announced, and never
-// less than the state's or OldestLevel.
-func (v *View) Level() uint32 {
-	if v.level >= Level { // the usual case need not visit the nodes
-		return v.level
-	}
-	return max(v.level, OldestLevel, min(v.CommonLevel(), Level))
 }
 
 // Node is the node of a name, nil if there is none. Up and SeenAt are never set: the leader alone knows them.
@@ -362,16 +340,14 @@ func (v *View) mapWith(id block.VolumeID, listed []*metapb.Run) *metapb.VolumeMa
 	if !ok {
 		return nil
 	}
-	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.flaggedMembers(vol), Move: v.activeMove(vol), Planned: v.planned()}
-	m.Checksums, m.Stamps, m.Runs = v.Checksums(vol.Volume), v.Stamps(), listed
-	m.LacksRuns = v.lacksRuns(vol)
+	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.flaggedMembers(vol), Move: v.activeMove(vol)}
+	m.Checksums, m.Runs, m.LacksRuns = vol.Policy.WantsChecksums(), listed, v.lacksRuns(vol)
+	m.Planned, m.Stamps = true, true // a primary of 0.5.0 reads them
 	for _, a := range vol.attachments {
 		m.Attachments = append(m.Attachments, WithoutToken(a))
 	}
 	for made := range v.pendingClones(vol) {
-		m.Cuts = append(m.Cuts, &metapb.Cut{
-			Volume: made.Volume, Generation: made.grant.GetGeneration(), MayMarkOut: made.reverting() && v.level >= LevelSpace,
-		})
+		m.Cuts = append(m.Cuts, &metapb.Cut{Volume: made.Volume, Generation: made.grant.GetGeneration(), MayMarkOut: made.reverting()})
 	}
 	return m
 }
@@ -417,12 +393,6 @@ func (v *View) Promises() placement.Promises {
 // the cluster if rack is empty.
 func (v *View) Capacity(rack string, replicas int) placement.Capacity {
 	return v.placementView().Capacity(v.Promises(), rack, replicas)
-}
-
-// CapacityOfRacks is the space that can still be provisioned for single-rack volumes, over all
-// racks.
-func (v *View) CapacityOfRacks(replicas int) placement.Capacity {
-	return v.placementView().CapacityOfRacks(v.Promises(), replicas)
 }
 
 // CapacityFor is the space that can still be provisioned under a policy: in a rack or, if rack is

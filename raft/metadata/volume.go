@@ -25,7 +25,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume, group *metapb.SnapshotGroup
 	if err := block.ValidateSize(c.Size); err != nil && (c.Size != 0 || c.Source == "") {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
-	if err := cmp.Or(ValidatePolicy(c.Policy), checkOptionalRack(c.Rack), checkClaim(c.Claim), checkNewLoad(c), checkText("a flush", c.Flush.GetProblem())); err != nil {
+	if err := cmp.Or(c.Policy.Validate(), checkOptionalRack(c.Rack), checkClaim(c.Claim), checkNewLoad(c), checkText("a flush", c.Flush.GetProblem())); err != nil {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
 	if old := d.VolumeByName(c.Name); old != nil {
@@ -50,7 +50,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume, group *metapb.SnapshotGroup
 		v.Size = cmp.Or(c.Size, source.WantedSize)
 		v.WantedSize, v.Source = v.Size, &metapb.Source{VolumeId: source.Id, VolumeName: source.Name, Pending: true}
 		v.Source.Flush, v.Source.Group = proto.CloneOf(c.Flush), proto.CloneOf(group)
-		if d.at >= LevelPlanner {
+		if d.rules.plansMoves() {
 			v.Family = d.family(source).String()
 		}
 	}
@@ -180,7 +180,7 @@ func (d *draft) grow(v *volume, size int64) (*metapb.Volume, error) {
 		return nil, err
 	}
 	more, topology, rack := size-v.WantedSize, d.placementView(), pinnedTo(v.Policy, v.Rack)
-	if d.at >= LevelReplacement { // the volume can allocate while a disk awaits its replacement
+	if d.rules.replacesHardware() { // the volume can allocate while a disk awaits its replacement
 		topology = topology.WithStandIn(v.Wanted(), rack)
 	}
 	if err := topology.CheckGrowth(d.Promises(), v.Wanted(), rack, more); err != nil {
@@ -219,7 +219,7 @@ func (d *draft) deleteVolume(c *metapb.DeleteVolume) error {
 // checkDetached refuses to delete a volume that a consumer uses.
 func (d *draft) checkDetached(v *volume) error {
 	held := v.users()
-	if d.at >= LevelLosses {
+	if d.rules.deletesWhileDetaching() {
 		held = v.lastingUsers()
 	}
 	if len(held) > 0 && !v.Loading() { // a loader does not count, since it may have been killed
