@@ -22,7 +22,7 @@ func (v *Volume) Description() string {
 	if s := v.GetSource(); s != nil {
 		d.Source = &Source{VolumeId: s.VolumeId, VolumeName: s.VolumeName}
 	}
-	if l := v.GetLoad(); l.GetStandby() != nil || v.GetOverwrite().GetRunning() { // a recovery must not resume it, and may be at level 9
+	if l := v.GetLoad(); l.GetStandby() != nil || v.GetOverwrite().GetRunning() { // a recovery must not resume it
 		d.Load = &Load{Origin: l.Content(), Finished: l.Finished}
 	} else if l != nil {
 		d.Load = &Load{Origin: l.Origin, Target: l.Target, Backup: l.Backup, Finished: l.Finished}

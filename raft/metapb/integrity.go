@@ -3,8 +3,7 @@ package metapb
 // MaxDamagedRanges limits Scrub.Damaged.
 const MaxDamagedRanges = 32
 
-// WantsChecksums reports whether the policy asks for checksums, which an unset field does. They are
-// in effect from feature level 9.
+// WantsChecksums reports whether the policy asks for checksums, which an unset field does.
 func (x *Policy) WantsChecksums() bool { return x == nil || x.Checksums == nil || *x.Checksums }
 
 // FoundDamage reports whether a scrub found lost or conflicting blocks.

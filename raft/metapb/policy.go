@@ -355,7 +355,7 @@ func (x *Policy) WithDefaults(cluster *InitCluster) *Policy {
 }
 
 // Validate returns ErrInvalid if a required parameter is unset or a value is not accepted. An enum
-// value from a newer release passes: the state machine's feature-level check refuses it.
+// value from a newer release passes: metadata.Validate refuses it.
 func (x *Policy) Validate() error {
 	for _, r := range policyTable {
 		if !r.optional && !r.isSet(x) {

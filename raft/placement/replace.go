@@ -22,8 +22,8 @@ func Leaves(d *metapb.Disk) bool { return d.GetDrained() || d.GetLost() }
 const spared = 1 - HighWater
 
 // ReplaceDisk returns the run with one draining or lost disk replaced at the same position, or the
-// run itself if it has none. It ignores q.Runs. It serves clusters whose feature level has no
-// planner.
+// run itself if it has none. It ignores q.Runs. It shows whether a drain could proceed,
+// and if not, why.
 //
 // An out-of-sync or unreachable replica is replaced first. The target is chosen as Place would
 // choose the last replica, among the disks available now. With spread RACK it must be in a rack
