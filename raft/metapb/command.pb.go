@@ -81,7 +81,7 @@ type Command struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Level uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"` // the feature level needed to apply it
 	Time  int64                  `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`   // the leader's clock; informational only
-	Actor string                 `protobuf:"bytes,3,opt,name=actor,proto3" json:"actor,omitempty"`  // copied to the events of the command. Since level 9
+	Actor string                 `protobuf:"bytes,3,opt,name=actor,proto3" json:"actor,omitempty"`  // copied to the events of the command
 	// Types that are valid to be assigned to Kind:
 	//
 	//	*Command_InitCluster
@@ -909,8 +909,8 @@ type InitCluster struct {
 	ExtentSize      int64                  `protobuf:"varint,2,opt,name=extent_size,json=extentSize,proto3" json:"extent_size,omitempty"`
 	DefaultReplicas uint32                 `protobuf:"varint,3,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"`
 	Overcommit      uint32                 `protobuf:"varint,4,opt,name=overcommit,proto3" json:"overcommit,omitempty"`                                  // provisioned bytes per byte of capacity; 0: the default of raft/placement
-	Security        *Security              `protobuf:"bytes,5,opt,name=security,proto3" json:"security,omitempty"`                                       // of a cluster that starts with TLS; only in the command. Since level 9
-	DeleteRetention int64                  `protobuf:"varint,6,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"` // nanoseconds, unless the leader has its own value. Since level 11
+	Security        *Security              `protobuf:"bytes,5,opt,name=security,proto3" json:"security,omitempty"`                                       // of a cluster that starts with TLS; only in the command
+	DeleteRetention int64                  `protobuf:"varint,6,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"` // nanoseconds, unless the leader has its own value
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -987,7 +987,7 @@ func (x *InitCluster) GetDeleteRetention() int64 {
 	return 0
 }
 
-// Changes the overcommit ratio of an initialised cluster. Since level 10.
+// Changes the overcommit ratio of an initialised cluster.
 type SetOvercommit struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ratio         uint32                 `protobuf:"varint,1,opt,name=ratio,proto3" json:"ratio,omitempty"` // as InitCluster.overcommit
@@ -1154,16 +1154,15 @@ type CreateVolume struct {
 	Size   int64                  `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`
 	Policy *Policy                `protobuf:"bytes,4,opt,name=policy,proto3" json:"policy,omitempty"`
 	Rack   string                 `protobuf:"bytes,5,opt,name=rack,proto3" json:"rack,omitempty"`
-	// The volume to clone. Replicas, spread, access, block size and rack must match it. Since level
-	// 8.
+	// The volume to clone. Replicas, spread, access, block size and rack must match it.
 	Source   string `protobuf:"bytes,6,opt,name=source,proto3" json:"source,omitempty"`
-	Snapshot bool   `protobuf:"varint,7,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // a snapshot of the source, with the same size. Since level 8
+	Snapshot bool   `protobuf:"varint,7,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // a snapshot of the source, with the same size
 	// The clone starts on its source's disks and converges to policy and rack, so only the block size
-	// must match. Since level 9.
+	// must match.
 	Converge      bool   `protobuf:"varint,8,opt,name=converge,proto3" json:"converge,omitempty"`
 	Claim         *Claim `protobuf:"bytes,9,opt,name=claim,proto3" json:"claim,omitempty"`
 	Load          *Load  `protobuf:"bytes,10,opt,name=load,proto3" json:"load,omitempty"`
-	Flush         *Flush `protobuf:"bytes,11,opt,name=flush,proto3" json:"flush,omitempty"` // of the source. Since level 10
+	Flush         *Flush `protobuf:"bytes,11,opt,name=flush,proto3" json:"flush,omitempty"` // of the source
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1330,10 +1329,10 @@ func (x *ResizeVolume) GetSize() int64 {
 type DeleteVolume struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                  // expected version of the volume; 0: any. Since level 8
-	WithGroup     bool                   `protobuf:"varint,3,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"`             // also delete the other members of its group. Since level 10
-	PurgeAt       int64                  `protobuf:"varint,4,opt,name=purge_at,json=purgeAt,proto3" json:"purge_at,omitempty"`                   // until when the volume can be undeleted; 0: it is removed at once. Since level 11
-	DissolveGroup bool                   `protobuf:"varint,5,opt,name=dissolve_group,json=dissolveGroup,proto3" json:"dissolve_group,omitempty"` // keep the other members, as single snapshots. Since level 11
+	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`                                  // expected version of the volume; 0: any
+	WithGroup     bool                   `protobuf:"varint,3,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"`             // also delete the other members of its group
+	PurgeAt       int64                  `protobuf:"varint,4,opt,name=purge_at,json=purgeAt,proto3" json:"purge_at,omitempty"`                   // until when the volume can be undeleted; 0: it is removed at once
+	DissolveGroup bool                   `protobuf:"varint,5,opt,name=dissolve_group,json=dissolveGroup,proto3" json:"dissolve_group,omitempty"` // keep the other members, as single snapshots
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1509,7 +1508,7 @@ func (x *DetachVolume) GetAttachmentId() string {
 	return ""
 }
 
-// Changes the clients of a shared file system. DetachVolume starts to remove one. Since level 10.
+// Changes the clients of a shared file system. DetachVolume starts to remove one.
 type ShareCommand struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
@@ -2178,7 +2177,7 @@ func (x *DeclareLost) GetDisks() []string {
 	return nil
 }
 
-// Starts or cancels moving data off disks. Since level 7.
+// Starts or cancels moving data off disks.
 type MarkDisks struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Disks         []string               `protobuf:"bytes,1,rep,name=disks,proto3" json:"disks,omitempty"`
@@ -2231,7 +2230,7 @@ func (x *MarkDisks) GetMark() MarkDisks_Mark {
 	return MarkDisks_MARK_UNSPECIFIED
 }
 
-// Starts, replaces or cancels the moves of some volumes. Since level 9, like the next four commands.
+// Starts, replaces or cancels the moves of some volumes.
 type PlanMoves struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Moves         []*VolumeMove          `protobuf:"bytes,1,rep,name=moves,proto3" json:"moves,omitempty"`
@@ -2554,7 +2553,7 @@ func (x *SetDiskType) GetType() string {
 	return ""
 }
 
-// Announces a disk that a node is about to report, and revokes its removal. Since level 9.
+// Announces a disk that a node is about to report, and revokes its removal.
 type AddDisk struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
@@ -2623,11 +2622,11 @@ func (x *AddDisk) GetType() string {
 	return ""
 }
 
-// Takes a disk away from its node, unless a volume depends on it. Since level 9.
+// Takes a disk away from its node, unless a volume depends on it.
 type RemoveDisk struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
-	Swap          bool                   `protobuf:"varint,2,opt,name=swap,proto3" json:"swap,omitempty"` // sets Disk.swapping, and accepts a working disk with replicas. Since level 11
+	Swap          bool                   `protobuf:"varint,2,opt,name=swap,proto3" json:"swap,omitempty"` // sets Disk.swapping, and accepts a working disk with replicas
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2676,7 +2675,7 @@ func (x *RemoveDisk) GetSwap() bool {
 	return false
 }
 
-// Pins the grant, which must be that of the node. Since level 9.
+// Pins the grant, which must be that of the node.
 type PinPrimary struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`

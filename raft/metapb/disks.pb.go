@@ -78,7 +78,7 @@ func (SwapProgress_Stage) EnumDescriptor() ([]byte, []int) {
 	return file_disks_proto_rawDescGZIP(), []int{9, 0}
 }
 
-// Properties of a disk that an older leader would refuse as fields of Disk.
+// Properties of a disk that a report carries beside the Disk.
 type DiskTraits struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Type          string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`                               // detected or configured; empty: unknown
@@ -131,7 +131,7 @@ func (x *DiskTraits) GetFileSystem() string {
 	return ""
 }
 
-// Where a disk was last seen. It outlasts the disk's failure and its removal. Since level 11.
+// Where a disk was last seen. It outlasts the disk's failure and its removal.
 type DiskLocation struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`

@@ -323,7 +323,7 @@ func (x *Outage) GetEarlier() bool {
 	return false
 }
 
-// Records that a node went down or returned. Since level 9.
+// Records that a node went down or returned.
 type RecordOutage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Outage        *Outage                `protobuf:"bytes,1,opt,name=outage,proto3" json:"outage,omitempty"`      // to end an outage, only the node matters

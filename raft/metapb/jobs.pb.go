@@ -425,7 +425,7 @@ type BackupJob_List struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Volume string                 `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"` // a name, an id or NAMESPACE/CLAIM; empty: all
 	// A NAMESPACE/CLAIM, in place of volume. The result has at least the backups that a restore by
-	// that name considers. A server below level 12 lists all.
+	// that name considers.
 	History       string `protobuf:"bytes,2,opt,name=history,proto3" json:"history,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -758,7 +758,7 @@ func (x *BackupJob_Restore) GetAllowIncomplete() bool {
 type BackupJob_Scheduled struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SnapshotId    string                 `protobuf:"bytes,1,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
-	Label         string                 `protobuf:"bytes,2,opt,name=label,proto3" json:"label,omitempty"` // the manifest's schedule; empty means "policy". Since level 11
+	Label         string                 `protobuf:"bytes,2,opt,name=label,proto3" json:"label,omitempty"` // the manifest's schedule; empty means "policy"
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -929,7 +929,7 @@ func (x *BackupJob_Check) GetSample() bool {
 	return false
 }
 
-// Converts the repository to the newest format. Since level 12.
+// Converts the repository to the newest format.
 type BackupJob_Upgrade struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields

@@ -137,8 +137,8 @@ type CreateVolumeRequest struct {
 	// SAME_RACK, one of them holds all replicas. Otherwise the first that can hold a replica is
 	// preferred for the first replica.
 	Racks         []string `protobuf:"bytes,4,rep,name=racks,proto3" json:"racks,omitempty"`
-	Claim         *Claim   `protobuf:"bytes,5,opt,name=claim,proto3" json:"claim,omitempty"` // informational; ignored below level 9 and in a repeated call
-	Load          *Load    `protobuf:"bytes,6,opt,name=load,proto3" json:"load,omitempty"`   // the volume is filled before it can be used. Since level 9
+	Claim         *Claim   `protobuf:"bytes,5,opt,name=claim,proto3" json:"claim,omitempty"` // informational; ignored in a repeated call
+	Load          *Load    `protobuf:"bytes,6,opt,name=load,proto3" json:"load,omitempty"`   // the volume is filled before it can be used
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -224,7 +224,7 @@ type CutVolumeRequest struct {
 	Volume   *CreateVolumeRequest `protobuf:"bytes,2,opt,name=volume,proto3" json:"volume,omitempty"`
 	Snapshot bool                 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // create a read-only snapshot; size and policy must be unset
 	// Unset policy fields and the rack are chosen as for a new volume. Only the block size and the
-	// file system are inherited. Ignored for snapshots, and below level 9.
+	// file system are inherited. Ignored for snapshots.
 	AsNew         bool `protobuf:"varint,4,opt,name=as_new,json=asNew,proto3" json:"as_new,omitempty"`
 	AnyDiskType   bool `protobuf:"varint,5,opt,name=any_disk_type,json=anyDiskType,proto3" json:"any_disk_type,omitempty"` // a clone does not inherit its source's disk type
 	SkipFlush     bool `protobuf:"varint,6,opt,name=skip_flush,json=skipFlush,proto3" json:"skip_flush,omitempty"`         // do not ask the source's consumers to write out their caches first
@@ -844,7 +844,7 @@ type ListVolumesResponse struct {
 	Volumes     []*Volume              `protobuf:"bytes,1,rep,name=volumes,proto3" json:"volumes,omitempty"`
 	NextToken   string                 `protobuf:"bytes,2,opt,name=next_token,json=nextToken,proto3" json:"next_token,omitempty"`
 	Attachments []*Attachment          `protobuf:"bytes,3,rep,name=attachments,proto3" json:"attachments,omitempty"` // of these volumes, without tokens, in the order of the volumes
-	// If requested, one for each volume, in the same order. A leader of an older release sends none.
+	// If requested, one for each volume, in the same order.
 	Health        []*VolumeHealth `protobuf:"bytes,4,rep,name=health,proto3" json:"health,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1025,9 +1025,8 @@ type DeleteVolumeRequest struct {
 	Volume *VolumeRef             `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
 	// A member of a group snapshot needs one of these two.
 	WithGroup     bool `protobuf:"varint,2,opt,name=with_group,json=withGroup,proto3" json:"with_group,omitempty"`             // deletes all members
-	DissolveGroup bool `protobuf:"varint,3,opt,name=dissolve_group,json=dissolveGroup,proto3" json:"dissolve_group,omitempty"` // keeps the others, as single snapshots; ignored below level 11
-	// Refuses a released snapshot as in use while it spares an absent disk a full resync. Ignored below
-	// level 12.
+	DissolveGroup bool `protobuf:"varint,3,opt,name=dissolve_group,json=dissolveGroup,proto3" json:"dissolve_group,omitempty"` // keeps the others, as single snapshots
+	// Refuses a released snapshot as in use while it spares an absent disk a full resync.
 	UnlessNeeded  bool `protobuf:"varint,4,opt,name=unless_needed,json=unlessNeeded,proto3" json:"unless_needed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1355,8 +1354,7 @@ type AttachRequest struct {
 	Alone           bool `protobuf:"varint,5,opt,name=alone,proto3" json:"alone,omitempty"`                                            // exclusive, even against other readers
 	Device          bool `protobuf:"varint,6,opt,name=device,proto3" json:"device,omitempty"`                                          // a kernel device will use it; implied by records_format
 	KnowsEncryption bool `protobuf:"varint,7,opt,name=knows_encryption,json=knowsEncryption,proto3" json:"knows_encryption,omitempty"` // the caller heeds Policy.encrypted; required for an encrypted volume
-	// As in Attachment. A server below feature level 9 ignores both and attaches exclusively, so check
-	// the level first, as package raft/client does.
+	// As in Attachment.
 	Shared        bool `protobuf:"varint,8,opt,name=shared,proto3" json:"shared,omitempty"`
 	SoleWriter    bool `protobuf:"varint,9,opt,name=sole_writer,json=soleWriter,proto3" json:"sole_writer,omitempty"` // needs shared; has no effect on a read-only attachment
 	unknownFields protoimpl.UnknownFields
@@ -1459,9 +1457,9 @@ func (x *AttachRequest) GetSoleWriter() bool {
 type AttachResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	Attachment    *Attachment            `protobuf:"bytes,2,opt,name=attachment,proto3" json:"attachment,omitempty"`                // with its token
-	Endpoints     []*Endpoint            `protobuf:"bytes,3,rep,name=endpoints,proto3" json:"endpoints,omitempty"`                  // where to connect; the intended primary comes first
-	ClusterId     string                 `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // empty from an older server
+	Attachment    *Attachment            `protobuf:"bytes,2,opt,name=attachment,proto3" json:"attachment,omitempty"` // with its token
+	Endpoints     []*Endpoint            `protobuf:"bytes,3,rep,name=endpoints,proto3" json:"endpoints,omitempty"`   // where to connect; the intended primary comes first
+	ClusterId     string                 `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2310,7 +2308,7 @@ type GetStatusResponse struct {
 	Provisioned       int64                  `protobuf:"varint,10,opt,name=provisioned,proto3" json:"provisioned,omitempty"`
 	Conditions        []*Condition           `protobuf:"bytes,11,rep,name=conditions,proto3" json:"conditions,omitempty"` // empty: all is well
 	Voters            []string               `protobuf:"bytes,12,rep,name=voters,proto3" json:"voters,omitempty"`
-	FeatureLevel      uint32                 `protobuf:"varint,13,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
+	FeatureLevel      uint32                 `protobuf:"varint,13,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"` // in effect
 	Nodes             int64                  `protobuf:"varint,14,opt,name=nodes,proto3" json:"nodes,omitempty"`
 	NodesUp           int64                  `protobuf:"varint,15,opt,name=nodes_up,json=nodesUp,proto3" json:"nodes_up,omitempty"` // nodes with a recent heartbeat
 	Disks             int64                  `protobuf:"varint,16,opt,name=disks,proto3" json:"disks,omitempty"`
@@ -2321,13 +2319,13 @@ type GetStatusResponse struct {
 	DiskTypes         []*TypeCapacity        `protobuf:"bytes,21,rep,name=disk_types,json=diskTypes,proto3" json:"disk_types,omitempty"` // in order of type
 	TlsMode           TLSMode                `protobuf:"varint,22,opt,name=tls_mode,json=tlsMode,proto3,enum=gabion.v1.TLSMode" json:"tls_mode,omitempty"`
 	PlainNbd          bool                   `protobuf:"varint,23,opt,name=plain_nbd,json=plainNbd,proto3" json:"plain_nbd,omitempty"`
-	// The conditions by root cause, the most urgent first. A leader of an older release sends none.
+	// The conditions by root cause, the most urgent first.
 	Causes          []*Cause `protobuf:"bytes,24,rep,name=causes,proto3" json:"causes,omitempty"`
-	DefaultReplicas uint32   `protobuf:"varint,25,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"` // 0 from an older server
+	DefaultReplicas uint32   `protobuf:"varint,25,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"`
 	DeleteRetention int64    `protobuf:"varint,26,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"` // nanoseconds for which a deleted volume can be undeleted
 	DeletedVolumes  int64    `protobuf:"varint,27,opt,name=deleted_volumes,json=deletedVolumes,proto3" json:"deleted_volumes,omitempty"`    // not purged yet, and not counted in volumes
 	DeletedUsed     int64    `protobuf:"varint,28,opt,name=deleted_used,json=deletedUsed,proto3" json:"deleted_used,omitempty"`             // their part of used
-	Space           *Space   `protobuf:"bytes,29,opt,name=space,proto3" json:"space,omitempty"`                                             // absent from an older server, or without a leader
+	Space           *Space   `protobuf:"bytes,29,opt,name=space,proto3" json:"space,omitempty"`                                             // absent without a leader
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2576,7 +2574,7 @@ type Condition struct {
 	// Only in heartbeats. Present if the problem is a resync that is under way: the bytes left to
 	// compare.
 	ResyncLeft *int64 `protobuf:"varint,6,opt,name=resync_left,json=resyncLeft,proto3,oneof" json:"resync_left,omitempty"`
-	// The volume that object names, if any. Older servers do not send it.
+	// The volume that object names, if any.
 	VolumeId      string `protobuf:"bytes,7,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2999,19 +2997,19 @@ type ReportDisksRequest struct {
 	// changes to the usage of that version (0 bytes removes an entry), and a leader with another
 	// version ignores them.
 	UsageBase    uint64                     `protobuf:"varint,7,opt,name=usage_base,json=usageBase,proto3" json:"usage_base,omitempty"`
-	UsageVersion uint64                     `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"`                                                                                     // of the node's usage once contents are applied
-	Traits       map[string]*DiskTraits     `protobuf:"bytes,9,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`                                            // by disk id
-	BusyDisks    []string                   `protobuf:"bytes,10,rep,name=busy_disks,json=busyDisks,proto3" json:"busy_disks,omitempty"`                                                                                              // of any node, that this node's clients use now; at most 1,024
-	Unready      bool                       `protobuf:"varint,11,opt,name=unready,proto3" json:"unready,omitempty"`                                                                                                                  // the server is starting or stopping
-	Errors       map[string]*DiskErrors     `protobuf:"bytes,12,rep,name=errors,proto3" json:"errors,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`                                           // by disk id
-	Traffic      *NodeTraffic               `protobuf:"bytes,13,opt,name=traffic,proto3" json:"traffic,omitempty"`                                                                                                                   // absent from an older server
+	UsageVersion uint64                     `protobuf:"varint,8,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"`                                           // of the node's usage once contents are applied
+	Traits       map[string]*DiskTraits     `protobuf:"bytes,9,rep,name=traits,proto3" json:"traits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`  // by disk id
+	BusyDisks    []string                   `protobuf:"bytes,10,rep,name=busy_disks,json=busyDisks,proto3" json:"busy_disks,omitempty"`                                                    // of any node, that this node's clients use now; at most 1,024
+	Unready      bool                       `protobuf:"varint,11,opt,name=unready,proto3" json:"unready,omitempty"`                                                                        // the server is starting or stopping
+	Errors       map[string]*DiskErrors     `protobuf:"bytes,12,rep,name=errors,proto3" json:"errors,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id
+	Traffic      *NodeTraffic               `protobuf:"bytes,13,opt,name=traffic,proto3" json:"traffic,omitempty"`
 	Impairments  map[string]Disk_Impairment `protobuf:"bytes,20,rep,name=impairments,proto3" json:"impairments,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value,enum=gabion.v1.Disk_Impairment"` // HUNG or SLOW, by disk id
 	// By node, whether its replica port answers this server's probes. At most 32 entries.
 	ReplicaPorts map[string]bool `protobuf:"bytes,21,rep,name=replica_ports,json=replicaPorts,proto3" json:"replica_ports,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Nanoseconds since the last four freezes of this process ended, the oldest first.
 	FreezeAges      []int64                  `protobuf:"varint,22,rep,packed,name=freeze_ages,json=freezeAges,proto3" json:"freeze_ages,omitempty"`
-	Locations       map[string]*DiskLocation `protobuf:"bytes,30,rep,name=locations,proto3" json:"locations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`                              // by disk id; an absent one stays as it is
-	Settings        *ServerSettings          `protobuf:"bytes,23,opt,name=settings,proto3" json:"settings,omitempty"`                                                                                                          // absent from an older server
+	Locations       map[string]*DiskLocation `protobuf:"bytes,30,rep,name=locations,proto3" json:"locations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id; an absent one stays as it is
+	Settings        *ServerSettings          `protobuf:"bytes,23,opt,name=settings,proto3" json:"settings,omitempty"`
 	Stopped         bool                     `protobuf:"varint,24,opt,name=stopped,proto3" json:"stopped,omitempty"`                                                                                                           // the last report of a server that was told to stop; it has only node and process
 	DiskLatencies   map[string]*Latency      `protobuf:"bytes,31,rep,name=disk_latencies,json=diskLatencies,proto3" json:"disk_latencies,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by disk id
 	VolumeLatencies []*VolumeLatency         `protobuf:"bytes,32,rep,name=volume_latencies,json=volumeLatencies,proto3" json:"volume_latencies,omitempty"`                                                                     // of its primaries; the slowest, if too many
@@ -3019,7 +3017,7 @@ type ReportDisksRequest struct {
 	// The nodes that fail in replica_ports because only small packets pass, and the MTU that this
 	// server uses towards each.
 	MtuMismatches map[string]uint32 `protobuf:"bytes,34,rep,name=mtu_mismatches,json=mtuMismatches,proto3" json:"mtu_mismatches,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	SentAt        int64             `protobuf:"varint,40,opt,name=sent_at,json=sentAt,proto3" json:"sent_at,omitempty"` // by the server's clock; 0 from an older server
+	SentAt        int64             `protobuf:"varint,40,opt,name=sent_at,json=sentAt,proto3" json:"sent_at,omitempty"` // by the server's clock
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3228,7 +3226,7 @@ type DiskContent struct {
 	DiskId         string                    `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
 	Used           map[string]int64          `protobuf:"bytes,2,rep,name=used,proto3" json:"used,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`                    // bytes, by volume id
 	Details        map[string]*ImageUsage    `protobuf:"bytes,3,rep,name=details,proto3" json:"details,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`               // of entries in used that have been measured
-	Preallocations map[string]*Preallocation `protobuf:"bytes,4,rep,name=preallocations,proto3" json:"preallocations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of entries in used. Since level 11
+	Preallocations map[string]*Preallocation `protobuf:"bytes,4,rep,name=preallocations,proto3" json:"preallocations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of entries in used
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -3293,7 +3291,7 @@ func (x *DiskContent) GetPreallocations() map[string]*Preallocation {
 
 type ReportDisksResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	UsageVersion  uint64                 `protobuf:"varint,1,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // the leader's current version; 0: none, or an older leader
+	UsageVersion  uint64                 `protobuf:"varint,1,opt,name=usage_version,json=usageVersion,proto3" json:"usage_version,omitempty"` // the leader's current version; 0: none
 	ProbeNodes    []string               `protobuf:"bytes,2,rep,name=probe_nodes,json=probeNodes,proto3" json:"probe_nodes,omitempty"`        // whose replica ports the server should probe; at most 8
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3806,7 +3804,7 @@ func (*HandOverResponse) Descriptor() ([]byte, []int) {
 type ReadMapRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	OnlyRun       *uint32                `protobuf:"varint,2,opt,name=only_run,json=onlyRun,proto3,oneof" json:"only_run,omitempty"` // omit the other extent groups; earlier releases ignore this
+	OnlyRun       *uint32                `protobuf:"varint,2,opt,name=only_run,json=onlyRun,proto3,oneof" json:"only_run,omitempty"` // omit the other extent groups
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3969,9 +3967,9 @@ type VolumeMap struct {
 	Attachments   []*Attachment          `protobuf:"bytes,6,rep,name=attachments,proto3" json:"attachments,omitempty"`                // with token digests
 	Cuts          []*Cut                 `protobuf:"bytes,7,rep,name=cuts,proto3" json:"cuts,omitempty"`                              // pending snapshots and clones, in the order to create them
 	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`                              // absent while it is paused
-	Planned       bool                   `protobuf:"varint,9,opt,name=planned,proto3" json:"planned,omitempty"`                       // the planner orders all moves, so Member.leaving starts none
-	Checksums     bool                   `protobuf:"varint,10,opt,name=checksums,proto3" json:"checksums,omitempty"`                  // the policy wants them, and the cluster can no longer go below level 9
-	Stamps        bool                   `protobuf:"varint,11,opt,name=stamps,proto3" json:"stamps,omitempty"`                        // the cluster can no longer go below level 10, so every server keeps stamps
+	Planned       bool                   `protobuf:"varint,9,opt,name=planned,proto3" json:"planned,omitempty"`                       // always true: the planner orders all moves
+	Checksums     bool                   `protobuf:"varint,10,opt,name=checksums,proto3" json:"checksums,omitempty"`                  // the policy wants them
+	Stamps        bool                   `protobuf:"varint,11,opt,name=stamps,proto3" json:"stamps,omitempty"`                        // always true: every server keeps stamps
 	LacksRuns     bool                   `protobuf:"varint,12,opt,name=lacks_runs,json=lacksRuns,proto3" json:"lacks_runs,omitempty"` // it is preallocated and written, and has extent groups left to allocate
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4651,7 +4649,7 @@ type GetProgressResponse struct {
 	LastContact   int64                  `protobuf:"varint,1,opt,name=last_contact,json=lastContact,proto3" json:"last_contact,omitempty"` // nanoseconds since the last contact with the leader; negative: never
 	LastTerm      uint64                 `protobuf:"varint,2,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
 	LastIndex     uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
-	Process       string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"`                            // the responding process; empty from an older server
+	Process       string                 `protobuf:"bytes,4,opt,name=process,proto3" json:"process,omitempty"`                            // the responding process
 	DataProblem   string                 `protobuf:"bytes,5,opt,name=data_problem,json=dataProblem,proto3" json:"data_problem,omitempty"` // why its data directory is hung, full, failing or outdated; empty: it works
 	DataWarning   string                 `protobuf:"bytes,6,opt,name=data_warning,json=dataWarning,proto3" json:"data_warning,omitempty"` // why it is nearly full
 	unknownFields protoimpl.UnknownFields
@@ -4735,8 +4733,8 @@ type LocateRequest struct {
 	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
 	RaftAddress   string                 `protobuf:"bytes,3,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
-	Directory     string                 `protobuf:"bytes,4,opt,name=directory,proto3" json:"directory,omitempty"` // the caller's Node.directory; empty from an older server
-	Process       string                 `protobuf:"bytes,5,opt,name=process,proto3" json:"process,omitempty"`     // the caller's Node.process; empty from an older server
+	Directory     string                 `protobuf:"bytes,4,opt,name=directory,proto3" json:"directory,omitempty"` // the caller's Node.directory
+	Process       string                 `protobuf:"bytes,5,opt,name=process,proto3" json:"process,omitempty"`     // the caller's Node.process
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -129,7 +129,7 @@ type MetadataClient interface {
 	CreateVolume(ctx context.Context, in *CreateVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
 	// CutVolume creates a snapshot or clone and returns when it is ready. It is idempotent like
 	// CreateVolume: a repeated call waits for the same volume. FAILED_PRECONDITION: a disk of the
-	// source has failed or, below feature level 11, has no reflink.
+	// source has failed.
 	CutVolume(ctx context.Context, in *CutVolumeRequest, opts ...grpc.CallOption) (*Volume, error)
 	// CutGroup takes snapshots of several volumes at one moment, and returns when all are ready. It is
 	// idempotent by name; ALREADY_EXISTS: that group has other sources.
@@ -1321,7 +1321,7 @@ type MetadataServer interface {
 	CreateVolume(context.Context, *CreateVolumeRequest) (*Volume, error)
 	// CutVolume creates a snapshot or clone and returns when it is ready. It is idempotent like
 	// CreateVolume: a repeated call waits for the same volume. FAILED_PRECONDITION: a disk of the
-	// source has failed or, below feature level 11, has no reflink.
+	// source has failed.
 	CutVolume(context.Context, *CutVolumeRequest) (*Volume, error)
 	// CutGroup takes snapshots of several volumes at one moment, and returns when all are ready. It is
 	// idempotent by name; ALREADY_EXISTS: that group has other sources.

@@ -421,7 +421,7 @@ func (Volume_Binding) EnumDescriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{3, 1}
 }
 
-// In order of priority, except that LOCALITY (since level 10) precedes BALANCE.
+// In order of priority, except that LOCALITY precedes BALANCE.
 type Move_Reason int32
 
 const (
@@ -704,31 +704,31 @@ type Policy struct {
 	// The file system that consumers create: ext4, xfs, or empty for any. It is stored so that a
 	// repeated create can be compared.
 	FsType    string `protobuf:"bytes,7,opt,name=fs_type,json=fsType,proto3" json:"fs_type,omitempty"`
-	DiskType  string `protobuf:"bytes,8,opt,name=disk_type,json=diskType,proto3" json:"disk_type,omitempty"` // the type of disk that holds the replicas; empty: any. Since level 9
-	Encrypted bool   `protobuf:"varint,9,opt,name=encrypted,proto3" json:"encrypted,omitempty"`              // consumers keep a LUKS2 container on the volume. Since level 9
+	DiskType  string `protobuf:"bytes,8,opt,name=disk_type,json=diskType,proto3" json:"disk_type,omitempty"` // the type of disk that holds the replicas; empty: any
+	Encrypted bool   `protobuf:"varint,9,opt,name=encrypted,proto3" json:"encrypted,omitempty"`              // consumers keep a LUKS2 container on the volume
 	// Rate limits of all reads and writes together. In a request, 0 removes the limit; a stored
-	// policy without a limit lacks the field. Since level 9.
+	// policy without a limit lacks the field.
 	Iops       *uint64 `protobuf:"varint,10,opt,name=iops,proto3,oneof" json:"iops,omitempty"`
 	Throughput *uint64 `protobuf:"varint,11,opt,name=throughput,proto3,oneof" json:"throughput,omitempty"` // bytes per second
-	Checksums  *bool   `protobuf:"varint,12,opt,name=checksums,proto3,oneof" json:"checksums,omitempty"`   // absent means true. Since level 9
+	Checksums  *bool   `protobuf:"varint,12,opt,name=checksums,proto3,oneof" json:"checksums,omitempty"`   // absent means true
 	// A cron expression in UTC or an interval. In a request, "none" removes the schedule; a stored
-	// policy without one lacks the field. Since level 9, like the next four fields.
+	// policy without one lacks the field.
 	SnapshotSchedule string          `protobuf:"bytes,13,opt,name=snapshot_schedule,json=snapshotSchedule,proto3" json:"snapshot_schedule,omitempty"`
 	SnapshotKeep     uint32          `protobuf:"varint,14,opt,name=snapshot_keep,json=snapshotKeep,proto3" json:"snapshot_keep,omitempty"` // 0 means 7
 	BackupSchedule   string          `protobuf:"bytes,15,opt,name=backup_schedule,json=backupSchedule,proto3" json:"backup_schedule,omitempty"`
 	BackupKeep       uint32          `protobuf:"varint,16,opt,name=backup_keep,json=backupKeep,proto3" json:"backup_keep,omitempty"`          // 0 means 7
 	BackupTarget     string          `protobuf:"bytes,17,opt,name=backup_target,json=backupTarget,proto3" json:"backup_target,omitempty"`     // a name in the servers' --backup-targets file; empty means "default"
-	Locality         Policy_Locality `protobuf:"varint,18,opt,name=locality,proto3,enum=gabion.v1.Policy_Locality" json:"locality,omitempty"` // CONSUMER: one replica follows the consumer. Since level 10
+	Locality         Policy_Locality `protobuf:"varint,18,opt,name=locality,proto3,enum=gabion.v1.Policy_Locality" json:"locality,omitempty"` // CONSUMER: one replica follows the consumer
 	// Volumes with the same value and claim namespace take their scheduled snapshots and backups as a
-	// group. In a request, "none" removes it. Since level 10.
+	// group. In a request, "none" removes it.
 	ScheduleGroup string `protobuf:"bytes,19,opt,name=schedule_group,json=scheduleGroup,proto3" json:"schedule_group,omitempty"`
 	// Retention also keeps the last backup of so many days, weeks and months. In a request, 0 removes
-	// the tier; a stored policy without one lacks the field. Since level 11, like backup_policy.
+	// the tier; a stored policy without one lacks the field.
 	BackupKeepDaily   *uint32            `protobuf:"varint,20,opt,name=backup_keep_daily,json=backupKeepDaily,proto3,oneof" json:"backup_keep_daily,omitempty"`
 	BackupKeepWeekly  *uint32            `protobuf:"varint,21,opt,name=backup_keep_weekly,json=backupKeepWeekly,proto3,oneof" json:"backup_keep_weekly,omitempty"`
 	BackupKeepMonthly *uint32            `protobuf:"varint,22,opt,name=backup_keep_monthly,json=backupKeepMonthly,proto3,oneof" json:"backup_keep_monthly,omitempty"`
 	BackupPolicy      Policy_Inheritance `protobuf:"varint,23,opt,name=backup_policy,json=backupPolicy,proto3,enum=gabion.v1.Policy_Inheritance" json:"backup_policy,omitempty"` // whether a BackupPolicy applies while backup_schedule is empty
-	Preallocate       *bool              `protobuf:"varint,24,opt,name=preallocate,proto3,oneof" json:"preallocate,omitempty"`                                                   // absent means false. Since level 11
+	Preallocate       *bool              `protobuf:"varint,24,opt,name=preallocate,proto3,oneof" json:"preallocate,omitempty"`                                                   // absent means false
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -931,7 +931,7 @@ func (x *Policy) GetPreallocate() bool {
 	return false
 }
 
-// A Kubernetes PersistentVolumeClaim; see raft/metadata/CLAIMS.md. Since level 9.
+// A Kubernetes PersistentVolumeClaim; see raft/metadata/CLAIMS.md.
 type Claim struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Namespace     string                 `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
@@ -984,7 +984,7 @@ func (x *Claim) GetName() string {
 	return ""
 }
 
-// What is known about a volume's claim, apart from its name. Since level 12.
+// What is known about a volume's claim, apart from its name.
 type ClaimState struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Uid   string                 `protobuf:"bytes,1,opt,name=uid,proto3" json:"uid,omitempty"` // of the claim, once Kubernetes has bound the volume to it
@@ -1085,14 +1085,13 @@ type Volume struct {
 	Rack     string        `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"`
 	Format   Volume_Format `protobuf:"varint,10,opt,name=format,proto3,enum=gabion.v1.Volume_Format" json:"format,omitempty"`
 	Used     int64         `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`         // bytes used by all replicas; set by the leader in listings, not replicated
-	Source   *Source       `protobuf:"bytes,12,opt,name=source,proto3" json:"source,omitempty"`      // absent if created empty. Since level 8, like the next two fields
+	Source   *Source       `protobuf:"bytes,12,opt,name=source,proto3" json:"source,omitempty"`      // absent if created empty
 	Snapshot bool          `protobuf:"varint,13,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // read-only and not resizable
 	Cuts     []string      `protobuf:"bytes,14,rep,name=cuts,proto3" json:"cuts,omitempty"`          // ids of its pending snapshots and clones, oldest first
-	// The policy that the volume converges to; absent: the same as policy. Since level 9, like the
-	// next two fields.
+	// The policy that the volume converges to; absent: the same as policy.
 	WantedPolicy *Policy `protobuf:"bytes,15,opt,name=wanted_policy,json=wantedPolicy,proto3" json:"wanted_policy,omitempty"`
 	// The id of the volume that its chain of sources began with. Empty if it has no source, or was
-	// created below level 9.
+	// created by 0.1.0.
 	Family string `protobuf:"bytes,16,opt,name=family,proto3" json:"family,omitempty"`
 	// The part of used that no other volume shares; not replicated. Absent unless it has been
 	// measured for every replica.
@@ -1102,17 +1101,16 @@ type Volume struct {
 	Load       *Load            `protobuf:"bytes,20,opt,name=load,proto3" json:"load,omitempty"`           // of a restore or an import that fills, or has filled, the volume
 	Recovery   *VolumeRecovery  `protobuf:"bytes,21,opt,name=recovery,proto3" json:"recovery,omitempty"`   // present while a quorum recovery keeps the volume closed
 	Schedules  *Schedules       `protobuf:"bytes,22,opt,name=schedules,proto3" json:"schedules,omitempty"` // the state of its scheduled snapshots and backups; may be absent
-	Revert     *Revert          `protobuf:"bytes,23,opt,name=revert,proto3" json:"revert,omitempty"`       // its latest revert to a snapshot; absent: none. Since level 9
-	Share      *Share           `protobuf:"bytes,24,opt,name=share,proto3" json:"share,omitempty"`         // present while nodes may mount it with NFS. Since level 10
-	Deletion   *Deletion        `protobuf:"bytes,30,opt,name=deletion,proto3" json:"deletion,omitempty"`   // present while it can be undeleted. Since level 11, like the next two fields
+	Revert     *Revert          `protobuf:"bytes,23,opt,name=revert,proto3" json:"revert,omitempty"`       // its latest revert to a snapshot; absent: none
+	Share      *Share           `protobuf:"bytes,24,opt,name=share,proto3" json:"share,omitempty"`         // present while nodes may mount it with NFS
+	Deletion   *Deletion        `protobuf:"bytes,30,opt,name=deletion,proto3" json:"deletion,omitempty"`   // present while it can be undeleted
 	Binding    Volume_Binding   `protobuf:"varint,31,opt,name=binding,proto3,enum=gabion.v1.Volume_Binding" json:"binding,omitempty"`
 	Overwrite  *Overwrite       `protobuf:"bytes,32,opt,name=overwrite,proto3" json:"overwrite,omitempty"`                     // its latest restore in place; absent: none
-	Released   bool             `protobuf:"varint,33,opt,name=released,proto3" json:"released,omitempty"`                      // a snapshot that is kept only to speed up a backup or a resync. Since level 12
-	ClaimState *ClaimState      `protobuf:"bytes,34,opt,name=claim_state,json=claimState,proto3" json:"claim_state,omitempty"` // may be absent. Since level 12
-	// When it was requested. Absent if that was below level 12, or a quorum recovery has adopted it.
+	Released   bool             `protobuf:"varint,33,opt,name=released,proto3" json:"released,omitempty"`                      // a snapshot that is kept only to speed up a backup or a resync
+	ClaimState *ClaimState      `protobuf:"bytes,34,opt,name=claim_state,json=claimState,proto3" json:"claim_state,omitempty"` // may be absent
+	// When it was requested. Absent if that was before 0.5.0, or a quorum recovery has adopted it.
 	Created *Position `protobuf:"bytes,35,opt,name=created,proto3" json:"created,omitempty"`
 	// Its last finished restore in place, after the last one from another volume than that one's.
-	// Since level 12.
 	Restorations  []*Restoration `protobuf:"bytes,36,rep,name=restorations,proto3" json:"restorations,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1427,7 +1425,7 @@ func (x *Deletion) GetPurgeAt() int64 {
 }
 
 // The planner's order to a volume's primary: replace, add or drop one replica of some extent
-// groups. A volume has at most one. Since level 9.
+// groups. A volume has at most one.
 type Move struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	FromDisk      string                 `protobuf:"bytes,1,opt,name=from_disk,json=fromDisk,proto3" json:"from_disk,omitempty"` // empty: add a replica
@@ -1512,7 +1510,7 @@ func (x *Move) GetBytes() int64 {
 	return 0
 }
 
-// The operator's settings for background copying. Since level 9.
+// The operator's settings for background copying.
 type RebalanceSettings struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Paused        bool                   `protobuf:"varint,1,opt,name=paused,proto3" json:"paused,omitempty"` // only rebuilds and urgent moves run
@@ -1572,9 +1570,9 @@ type Source struct {
 	VolumeName string                 `protobuf:"bytes,2,opt,name=volume_name,json=volumeName,proto3" json:"volume_name,omitempty"` // at the time of the request
 	TakenAt    int64                  `protobuf:"varint,3,opt,name=taken_at,json=takenAt,proto3" json:"taken_at,omitempty"`         // the point in time; 0: not taken yet
 	Pending    bool                   `protobuf:"varint,4,opt,name=pending,proto3" json:"pending,omitempty"`                        // the replicas are incomplete, so the volume cannot be used yet
-	// Its in-sync replicas are known to be identical, even in regions with dirty bits. Since level 9.
+	// Its in-sync replicas are known to be identical, even in regions with dirty bits.
 	Identical     bool           `protobuf:"varint,5,opt,name=identical,proto3" json:"identical,omitempty"`
-	Flush         *Flush         `protobuf:"bytes,6,opt,name=flush,proto3" json:"flush,omitempty"` // absent: not known. Since level 10, like the next field
+	Flush         *Flush         `protobuf:"bytes,6,opt,name=flush,proto3" json:"flush,omitempty"` // absent: not known
 	Group         *SnapshotGroup `protobuf:"bytes,7,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1674,7 +1672,7 @@ type Attachment struct {
 	Foreign bool `protobuf:"varint,9,opt,name=foreign,proto3" json:"foreign,omitempty"`
 	Alone   bool `protobuf:"varint,10,opt,name=alone,proto3" json:"alone,omitempty"`   // exclusive, even against other readers
 	Device  bool `protobuf:"varint,11,opt,name=device,proto3" json:"device,omitempty"` // used by a kernel device, not only by a user-space client
-	// The consumer accepts writes by other nodes whose attachments are shared too. Since level 9.
+	// The consumer accepts writes by other nodes whose attachments are shared too.
 	Shared     bool `protobuf:"varint,12,opt,name=shared,proto3" json:"shared,omitempty"`
 	SoleWriter bool `protobuf:"varint,13,opt,name=sole_writer,json=soleWriter,proto3" json:"sole_writer,omitempty"` // of a shared, writable attachment: the other nodes may only read
 	// It stands for a ShareClient, and has no access to the blocks. Only in answers.
@@ -1887,10 +1885,9 @@ type Grant struct {
 	Node       string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
 	Process    string                 `protobuf:"bytes,3,opt,name=process,proto3" json:"process,omitempty"` // id of the server process that requested the grant
 	Opened     bool                   `protobuf:"varint,4,opt,name=opened,proto3" json:"opened,omitempty"`  // its takeover was committed
-	// The previous primary handed over in order, and no earlier primary can still serve reads. Since
-	// level 6.
+	// The previous primary handed over in order, and no earlier primary can still serve reads.
 	Orderly       bool `protobuf:"varint,5,opt,name=orderly,proto3" json:"orderly,omitempty"`
-	Pinned        bool `protobuf:"varint,6,opt,name=pinned,proto3" json:"pinned,omitempty"` // an operator chose this node, so the balancer leaves it. Since level 9
+	Pinned        bool `protobuf:"varint,6,opt,name=pinned,proto3" json:"pinned,omitempty"` // an operator chose this node, so the balancer leaves it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2091,16 +2088,16 @@ type Member struct {
 	// zeros.
 	Chosen bool `protobuf:"varint,5,opt,name=chosen,proto3" json:"chosen,omitempty"`
 	// The generation in which an extent group last moved off the disk, until a Join confirms that the
-	// disk has discarded the leftover data. 0: no leftover data. Since level 7.
+	// disk has discarded the leftover data. 0: no leftover data.
 	MovedGeneration uint64 `protobuf:"varint,6,opt,name=moved_generation,json=movedGeneration,proto3" json:"moved_generation,omitempty"`
-	// The highest stamp that the replica is known to have stored. Since level 10.
+	// The highest stamp that the replica is known to have stored.
 	Stamp uint64 `protobuf:"varint,10,opt,name=stamp,proto3" json:"stamp,omitempty"`
-	// It is marked in, but its disk was rolled back and no other replica can resync it. Since level 10.
+	// It is marked in, but its disk was rolled back and no other replica can resync it.
 	RolledBack bool `protobuf:"varint,11,opt,name=rolled_back,json=rolledBack,proto3" json:"rolled_back,omitempty"`
 	// The remaining fields are computed for responses and never stored.
 	Leaving       bool `protobuf:"varint,7,opt,name=leaving,proto3" json:"leaving,omitempty"`   // the disk is drained or lost, and still has extent groups to move
 	Leftover      bool `protobuf:"varint,8,opt,name=leftover,proto3" json:"leftover,omitempty"` // the disk is reachable and may hold data for the primary to discard
-	Full          bool `protobuf:"varint,9,opt,name=full,proto3" json:"full,omitempty"`         // the disk is above its high-water mark. Since level 9
+	Full          bool `protobuf:"varint,9,opt,name=full,proto3" json:"full,omitempty"`         // the disk is above its high-water mark
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2227,15 +2224,15 @@ type Node struct {
 	Version         string                 `protobuf:"bytes,11,opt,name=version,proto3" json:"version,omitempty"`              // of the binary; informational
 	Up              bool                   `protobuf:"varint,12,opt,name=up,proto3" json:"up,omitempty"`                       // kept by the leader, not replicated
 	// Identifies the data directory that holds the server's Raft log. A server with another directory
-	// has lost the entries it acknowledged. Since level 4.
+	// has lost the entries it acknowledged.
 	Directory   string       `protobuf:"bytes,13,opt,name=directory,proto3" json:"directory,omitempty"`
 	Role        Node_Role    `protobuf:"varint,14,opt,name=role,proto3,enum=gabion.v1.Node_Role" json:"role,omitempty"` // Raft role; set by the leader, not replicated
 	Outdated    int64        `protobuf:"varint,15,opt,name=outdated,proto3" json:"outdated,omitempty"`                  // number of out-of-sync replicas; set by the leader, not replicated
-	Cordoned    bool         `protobuf:"varint,16,opt,name=cordoned,proto3" json:"cordoned,omitempty"`                  // it gets no new data or primaries; nodes do not report it. Since level 9
-	Departure   *Departure   `protobuf:"bytes,17,opt,name=departure,proto3" json:"departure,omitempty"`                 // nodes do not report it. Since level 11
-	Readmission *Readmission `protobuf:"bytes,18,opt,name=readmission,proto3" json:"readmission,omitempty"`             // absent: never readmitted. Nodes do not report it. Since level 11
+	Cordoned    bool         `protobuf:"varint,16,opt,name=cordoned,proto3" json:"cordoned,omitempty"`                  // it gets no new data or primaries; nodes do not report it
+	Departure   *Departure   `protobuf:"bytes,17,opt,name=departure,proto3" json:"departure,omitempty"`                 // nodes do not report it
+	Readmission *Readmission `protobuf:"bytes,18,opt,name=readmission,proto3" json:"readmission,omitempty"`             // absent: never readmitted. Nodes do not report it
 	// The end of its maintenance; 0: none. In ListNodes, that of the cluster if it is later. Nodes do
-	// not report it. Since level 11.
+	// not report it.
 	MaintenanceUntil int64 `protobuf:"varint,19,opt,name=maintenance_until,json=maintenanceUntil,proto3" json:"maintenance_until,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -2417,25 +2414,25 @@ type Disk struct {
 	Reflink     bool                   `protobuf:"varint,9,opt,name=reflink,proto3" json:"reflink,omitempty"`
 	Incarnation *Incarnation           `protobuf:"bytes,10,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// A drained or lost disk gets no new extent groups, and its existing ones move to other disks.
-	// Nodes report neither field. Since level 7.
+	// Nodes report neither field.
 	Drained bool `protobuf:"varint,11,opt,name=drained,proto3" json:"drained,omitempty"` // an operator requested a drain
 	Lost    bool `protobuf:"varint,12,opt,name=lost,proto3" json:"lost,omitempty"`       // unreachable for too long; cleared when the disk returns
 	// Extent groups left on a drained or lost disk; set by the leader, not replicated.
 	Runs int64 `protobuf:"varint,13,opt,name=runs,proto3" json:"runs,omitempty"`
 	// The largest image file that its file system can hold, at most 64 TiB; 0: unknown. Nodes send it
-	// in max_file_sizes, because an older leader refuses a Disk with this field. Since level 9.
+	// in max_file_sizes.
 	MaxFileSize int64 `protobuf:"varint,14,opt,name=max_file_size,json=maxFileSize,proto3" json:"max_file_size,omitempty"`
-	// The next two fields reach the leader in DiskTraits, for the same reason. Since level 9.
+	// The next two fields reach the leader in DiskTraits.
 	ReportedType string `protobuf:"bytes,15,opt,name=reported_type,json=reportedType,proto3" json:"reported_type,omitempty"`
 	FileSystem   string `protobuf:"bytes,16,opt,name=file_system,json=fileSystem,proto3" json:"file_system,omitempty"`
-	AssignedType string `protobuf:"bytes,17,opt,name=assigned_type,json=assignedType,proto3" json:"assigned_type,omitempty"` // set by an operator; overrides reported_type. Since level 9
-	// An operator removed it: it is lost and has no node, whatever nodes report. Since level 9.
+	AssignedType string `protobuf:"bytes,17,opt,name=assigned_type,json=assignedType,proto3" json:"assigned_type,omitempty"` // set by an operator; overrides reported_type
+	// An operator removed it: it is lost and has no node, whatever nodes report.
 	Removed       bool            `protobuf:"varint,18,opt,name=removed,proto3" json:"removed,omitempty"`
 	Errors        *DiskErrors     `protobuf:"bytes,19,opt,name=errors,proto3" json:"errors,omitempty"`                                         // as last reported; set by the leader, not replicated
-	Corruption    *Corruption     `protobuf:"bytes,20,opt,name=corruption,proto3" json:"corruption,omitempty"`                                 // absent: none was reported. Nodes do not send it. Since level 9
+	Corruption    *Corruption     `protobuf:"bytes,20,opt,name=corruption,proto3" json:"corruption,omitempty"`                                 // absent: none was reported. Nodes do not send it
 	Impairment    Disk_Impairment `protobuf:"varint,21,opt,name=impairment,proto3,enum=gabion.v1.Disk_Impairment" json:"impairment,omitempty"` // set by the leader, not replicated
-	Location      *DiskLocation   `protobuf:"bytes,22,opt,name=location,proto3" json:"location,omitempty"`                                     // nodes send it separately, like max_file_size. Since level 11
-	Swapping      bool            `protobuf:"varint,23,opt,name=swapping,proto3" json:"swapping,omitempty"`                                    // it is removed, and its successor has yet to arrive. Since level 11
+	Location      *DiskLocation   `protobuf:"bytes,22,opt,name=location,proto3" json:"location,omitempty"`                                     // nodes send it separately, like max_file_size
+	Swapping      bool            `protobuf:"varint,23,opt,name=swapping,proto3" json:"swapping,omitempty"`                                    // it is removed, and its successor has yet to arrive
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2643,8 +2640,8 @@ type Event struct {
 	DiskId        string                 `protobuf:"bytes,7,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
 	Message       string                 `protobuf:"bytes,8,opt,name=message,proto3" json:"message,omitempty"`   // one sentence
 	Ordinal       uint32                 `protobuf:"varint,9,opt,name=ordinal,proto3" json:"ordinal,omitempty"`  // position among the events of one index
-	Actor         string                 `protobuf:"bytes,10,opt,name=actor,proto3" json:"actor,omitempty"`      // ROLE:NAME of the caller that caused it, if recorded. Since level 9
-	Routine       bool                   `protobuf:"varint,11,opt,name=routine,proto3" json:"routine,omitempty"` // a step of a scheduled backup, which the history omits. Since level 10
+	Actor         string                 `protobuf:"bytes,10,opt,name=actor,proto3" json:"actor,omitempty"`      // ROLE:NAME of the caller that caused it, if recorded
+	Routine       bool                   `protobuf:"varint,11,opt,name=routine,proto3" json:"routine,omitempty"` // a step of a scheduled backup, which the history omits
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2876,7 +2873,7 @@ type CommitRuns struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If empty, the command is a no-op that settles the outcome of earlier commands at this version.
 	Runs []*Run `protobuf:"bytes,1,rep,name=runs,proto3" json:"runs,omitempty"`
-	// Replicas on new disks: either marked in and just sealed, or (since level 5) marked out and
+	// Replicas on new disks: either marked in and just sealed, or marked out and
 	// never sealed.
 	Members       []*Member `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2927,7 +2924,7 @@ func (x *CommitRuns) GetMembers() []*Member {
 	return nil
 }
 
-// Marks a replica out, for all extent groups on its disk. Since level 5.
+// Marks a replica out, for all extent groups on its disk.
 type Leave struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	DiskId    string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
@@ -2935,7 +2932,7 @@ type Leave struct {
 	// How many replicas of each of those extent groups must stay in sync; 0 means 1. Only the leader
 	// can decide this, so it overwrites the primary's value.
 	Least         uint32 `protobuf:"varint,3,opt,name=least,proto3" json:"least,omitempty"`
-	Full          bool   `protobuf:"varint,4,opt,name=full,proto3" json:"full,omitempty"` // the replica works, but its disk has no room. Since level 9
+	Full          bool   `protobuf:"varint,4,opt,name=full,proto3" json:"full,omitempty"` // the replica works, but its disk has no room
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2998,7 +2995,7 @@ func (x *Leave) GetFull() bool {
 	return false
 }
 
-// Marks a resynced replica in, admitted in the fence's generation. Since level 5.
+// Marks a resynced replica in, admitted in the fence's generation.
 type Join struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Member        *Member                `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
@@ -3043,13 +3040,13 @@ func (x *Join) GetMember() *Member {
 	return nil
 }
 
-// Moves an extent group to another disk, which already holds all of it durably. Since level 7.
+// Moves an extent group to another disk, which already holds all of it durably.
 type MoveRun struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new placement: one disk replaced in its position, or (since level 9) one appended.
+	// The new placement: one disk replaced in its position, or one appended.
 	Run           *Run      `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
 	Members       []*Member `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"` // the newly sealed replica, if the disk had no extent group yet
-	Stamp         uint64    `protobuf:"varint,3,opt,name=stamp,proto3" json:"stamp,omitempty"`    // stored by the new disk after it had the whole group. Since level 10
+	Stamp         uint64    `protobuf:"varint,3,opt,name=stamp,proto3" json:"stamp,omitempty"`    // stored by the new disk after it had the whole group
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3106,7 +3103,7 @@ func (x *MoveRun) GetStamp() uint64 {
 }
 
 // Removes a disk from extent groups that have more replicas than the volume wants. Their other
-// replicas are in sync, identical and flushed. Since level 9.
+// replicas are in sync, identical and flushed.
 type DropReplica struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
@@ -3159,7 +3156,7 @@ func (x *DropReplica) GetRuns() []uint32 {
 	return nil
 }
 
-// The primary syncs every write, and has synced every replica since it began to. Since level 9.
+// The primary syncs every write, and has synced every replica since it began to.
 type ConfirmWriteThrough struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -3197,14 +3194,14 @@ func (*ConfirmWriteThrough) Descriptor() ([]byte, []int) {
 }
 
 // Starts a snapshot or clone: it gets the extent groups and disks that the fence's volume has at
-// this version. Its replicas are still incomplete. Since level 8.
+// this version. Its replicas are still incomplete.
 type TakeCut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"` // the pending clone
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`            // the clone's new generation, above that of every earlier attempt
 	Age           int64                  `protobuf:"varint,3,opt,name=age,proto3" json:"age,omitempty"`                          // nanoseconds from the clone's point in time to sending this command
-	Identical     bool                   `protobuf:"varint,4,opt,name=identical,proto3" json:"identical,omitempty"`              // becomes Source.identical. Since level 9
-	Attempt       uint64                 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`                  // of the barrier, for a member of a group. Since level 10
+	Identical     bool                   `protobuf:"varint,4,opt,name=identical,proto3" json:"identical,omitempty"`              // becomes Source.identical
+	Attempt       uint64                 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`                  // of the barrier, for a member of a group
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3274,11 +3271,11 @@ func (x *TakeCut) GetAttempt() uint64 {
 	return 0
 }
 
-// Records that a clone is complete and durable on all its in-sync replicas. Since level 8.
+// Records that a clone is complete and durable on all its in-sync replicas.
 type FinishCut struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	FullDiskId    string                 `protobuf:"bytes,2,opt,name=full_disk_id,json=fullDiskId,proto3" json:"full_disk_id,omitempty"` // had no room for a revert, and is marked out. Since level 12
+	FullDiskId    string                 `protobuf:"bytes,2,opt,name=full_disk_id,json=fullDiskId,proto3" json:"full_disk_id,omitempty"` // had no room for a revert, and is marked out
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -217,11 +217,11 @@ type SnapshotRecord_Consumer struct {
 }
 
 type SnapshotRecord_Archived struct {
-	Archived *EventGroup `protobuf:"bytes,9,opt,name=archived,proto3,oneof"` // since level 9
+	Archived *EventGroup `protobuf:"bytes,9,opt,name=archived,proto3,oneof"`
 }
 
 type SnapshotRecord_Outage struct {
-	Outage *Outage `protobuf:"bytes,10,opt,name=outage,proto3,oneof"` // since level 9
+	Outage *Outage `protobuf:"bytes,10,opt,name=outage,proto3,oneof"`
 }
 
 type SnapshotRecord_Tail struct {
@@ -257,8 +257,8 @@ type SnapshotHead struct {
 	ForgottenEvents uint64                 `protobuf:"varint,3,opt,name=forgotten_events,json=forgottenEvents,proto3" json:"forgotten_events,omitempty"` // index of the newest event no longer kept
 	Rebalance       *RebalanceSettings     `protobuf:"bytes,4,opt,name=rebalance,proto3" json:"rebalance,omitempty"`
 	Security        *Security              `protobuf:"bytes,5,opt,name=security,proto3" json:"security,omitempty"`
-	Epoch           uint64                 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`      // of the last quorum recovery; 0: there was none
-	Settings        *ClusterSettings       `protobuf:"bytes,7,opt,name=settings,proto3" json:"settings,omitempty"` // since level 11
+	Epoch           uint64                 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"` // of the last quorum recovery; 0: there was none
+	Settings        *ClusterSettings       `protobuf:"bytes,7,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }

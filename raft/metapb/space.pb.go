@@ -290,7 +290,7 @@ func (x *ReserveSpaceResponse) GetFree() int64 {
 	return 0
 }
 
-// Gives up reclaimable data. Since level 12.
+// Gives up reclaimable data.
 type Reclaim struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A snapshot that only speeds up a backup, which is deleted. Or a deleted volume, which loses
@@ -353,7 +353,6 @@ func (x *Reclaim) GetDiskId() string {
 	return ""
 }
 
-// Since level 12.
 type ReleaseSnapshotRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SnapshotId    string                 `protobuf:"bytes,1,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
