@@ -36,22 +36,15 @@ type Repository struct {
 
 // Open opens an existing repository. It returns ErrNotFound if the target holds none, and
 // ErrPermission if the key is wrong, missing, or given for a repository without encryption.
-func Open(ctx context.Context, t Target) (*Repository, error) { return openTarget(ctx, t, 0) }
+func Open(ctx context.Context, t Target) (*Repository, error) { return openTarget(ctx, t, false) }
 
 // OpenOrCreate is Open, but starts a repository if the target holds none. The new repository is
 // encrypted if the target has a key file. A bucket must exist already.
 func OpenOrCreate(ctx context.Context, t Target) (*Repository, error) {
-	return openTarget(ctx, t, NewestFormat)
+	return openTarget(ctx, t, true)
 }
 
-// OpenOrCreateFirst is OpenOrCreate, but a new repository has the format that all releases read.
-func OpenOrCreateFirst(ctx context.Context, t Target) (*Repository, error) {
-	return openTarget(ctx, t, FirstFormat)
-}
-
-// openTarget starts a missing repository in a format, unless that is 0.
-func openTarget(ctx context.Context, t Target, format int) (*Repository, error) {
-	create := format != 0
+func openTarget(ctx context.Context, t Target, create bool) (*Repository, error) {
 	if err := t.Validate(); err != nil {
 		return nil, err
 	}
@@ -66,7 +59,7 @@ func openTarget(ctx context.Context, t Target, format int) (*Repository, error) 
 		s, err = openS3(t)
 	}
 	if err == nil && create {
-		err = initialize(ctx, s, secret, defaultCost, format)
+		err = initialize(ctx, s, secret, defaultCost, NewestFormat)
 	}
 	var r *Repository
 	if err == nil {

@@ -34,9 +34,6 @@ func (s *Server) execute(ctx context.Context, t Target, job *metapb.BackupJob, s
 	case *metapb.BackupJob_Delete_:
 		return s.delete(ctx, t, kind.Delete, r)
 	case *metapb.BackupJob_Upgrade_:
-		if s.View().Level() < metadata.LevelSpace {
-			return fmt.Errorf("%w: some servers could not read the new format of target %q: upgrade all servers first", block.ErrPrecondition, t.Name)
-		}
 		return r.upgraded(t.Upgrade(ctx, r.progress(ctx)))
 	}
 	return s.move(ctx, t, job, r)
@@ -115,7 +112,6 @@ func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *r
 			return fmt.Errorf("%w: volume %q is no restore from target %q", block.ErrPrecondition, v.GetName(), t.Name)
 		}
 		if v.GetLoad().GetStandby() != nil {
-			c.Positions = s.View().Level() >= metadata.LevelSpace
 			return r.volume(c.Apply(ctx, t.Repository, kind.Fill.GetBackupId(), v, r.progress(ctx)))
 		}
 		return r.volume(c.Fill(ctx, t.Repository, v.GetLoad().GetBackup(), v, r.progress(ctx)))

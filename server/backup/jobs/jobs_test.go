@@ -74,25 +74,25 @@ func TestWorkerRefusesAnotherRepository(t *testing.T) {
 	}
 }
 
-func TestOlderServersGetNoJobs(t *testing.T) {
+func TestRestoresSpreadOverTheServers(t *testing.T) {
 	state := metadata.New()
 	apply := func(c *metapb.Command) {
-		c.Level = metadata.LevelBackups
+		c.Level = metadata.Level
 		testkit.Check(t, state.Apply(state.View().Index()+1, c).Err)
 	}
 	apply(&metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
 		ClusterId: block.NewUUID().String(), ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1,
 	}}})
-	for name, level := range map[string]uint32{"old": metadata.LevelBackups, "new1": metadata.Level, "new2": metadata.Level} {
+	for _, name := range []string{"n1", "n2"} {
 		apply(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{
-			Node:  &metapb.Node{Name: name, Rack: "r1", Process: block.NewUUID().String(), FeatureLevel: level},
+			Node:  &metapb.Node{Name: name, Rack: "r1", Process: block.NewUUID().String(), FeatureLevel: metadata.Level},
 			Disks: []*metapb.Disk{{Id: block.NewUUID().String(), Capacity: 1 << 40, State: metapb.Disk_ONLINE}},
 		}}})
 	}
 	first := map[string]bool{}
 	for _, name := range strings.Fields("a b c d e f g h") {
 		list := workers(state.View(), &metapb.BackupJob{Kind: &metapb.BackupJob_Restore_{Restore: &metapb.BackupJob_Restore{Name: name}}})
-		if len(list) != 2 || list[0].GetName() == "old" || list[1].GetName() == "old" {
+		if len(list) != 2 {
 			t.Fatalf("the workers are %v", list)
 		}
 		first[list[0].GetName()] = true

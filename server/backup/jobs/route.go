@@ -103,7 +103,7 @@ func workers(v *metadata.View, job *metapb.BackupJob) (list []*metapb.Node) {
 	}
 	for _, name := range names {
 		n := v.Node(name)
-		if n.GetFeatureLevel() >= metadata.LevelHealth && v.Outage(name) == nil && !slices.Contains(list, n) && len(list) < maxWorkers {
+		if n != nil && v.Outage(name) == nil && !slices.Contains(list, n) && len(list) < maxWorkers {
 			list = append(list, n)
 		}
 	}

@@ -19,7 +19,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/targets"
-	"github.com/gabion-storage/gabion/server/backup/transfer"
 )
 
 const (
@@ -188,7 +187,7 @@ func (s *Server) serve(ctx context.Context, job *metapb.BackupJob, send Send) er
 	}
 	open := backup.Open
 	if job.GetCreate() != nil && job.GetRepositoryId() == "" {
-		open = transfer.OpenerAt(s.View().Level())
+		open = backup.OpenOrCreate
 	}
 	t, err := Open(ctx, s.Targets, job.GetTarget(), open)
 	switch {
@@ -210,7 +209,7 @@ func (s *Server) askLeader(ctx context.Context, job *metapb.BackupJob, send Send
 	case leader == nil && errors.Is(lack, block.ErrNotFound):
 		return fmt.Errorf("%w: node %q does not define target %q, and knows no Raft leader to ask: try again, or name another server with --server",
 			block.ErrUnavailable, s.Node, job.GetTarget())
-	case leader.GetName() == s.Node || leader.GetFeatureLevel() < metadata.LevelHealth:
+	case leader == nil || leader.GetName() == s.Node:
 		return lack
 	}
 	started, err := s.relay(ctx, leader, job, job.GetRepositoryId(), send)

@@ -1,33 +1,27 @@
 package jobs
 
 import (
-	"errors"
+	"os"
+	"path/filepath"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/backup"
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/backup/transfer"
 )
 
-func TestNewFormatWaitsForAllServers(t *testing.T) {
-	for level, want := range map[uint32]error{metadata.LevelReplacement: block.ErrPrecondition, metadata.LevelSpace: nil} {
-		state, s := metadata.New(), quietServer()
-		testkit.Check(t, state.Apply(1, &metapb.Command{Level: level, Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
-			ClusterId: block.NewUUID().String(), ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1,
-		}}}).Err)
-		s.View = state.View
-		dir := t.TempDir()
-		open := func() Target {
-			return testkit.Must(Open(t.Context(), fileWith(dir), "offsite", transfer.OpenerAt(metadata.LevelReplacement)))
-		}
-		err := s.execute(t.Context(), open(), &metapb.BackupJob{Kind: &metapb.BackupJob_Upgrade_{Upgrade: &metapb.BackupJob_Upgrade{}}}, discard)
-		about := backup.Snapshot{ClusterID: "c", VolumeID: "v", SnapshotID: "s", Size: 4096, BlockSize: 4096}
-		b := testkit.Must(open().Create(t.Context(), about, ones{}, backup.CreateOptions{}))
-		if !errors.Is(err, want) || (b.Format == 2) != (want == nil) {
-			t.Errorf("at level %d, the upgrade returns %v, and the next backup has format %d", level, err, b.Format)
-		}
+func TestRepositoryKeepsItsFormatUntilAnUpgrade(t *testing.T) {
+	dir := t.TempDir()
+	testkit.Check(t, os.WriteFile(filepath.Join(dir, "gabion-backup.json"), []byte(`{"format":1}`), 0o600))
+	open := func() Target { return testkit.Must(Open(t.Context(), fileWith(dir), "offsite", backup.OpenOrCreate)) }
+	formatOfNext := func(snapshotID string) int {
+		about := backup.Snapshot{ClusterID: "c", VolumeID: "v", SnapshotID: snapshotID, Size: 4096, BlockSize: 4096}
+		return testkit.Must(open().Create(t.Context(), about, ones{}, backup.CreateOptions{Full: true})).Format
+	}
+	before := formatOfNext("s1")
+	upgrade := &metapb.BackupJob{Kind: &metapb.BackupJob_Upgrade_{Upgrade: &metapb.BackupJob_Upgrade{}}}
+	testkit.Check(t, quietServer().execute(t.Context(), open(), upgrade, discard))
+	if after := formatOfNext("s2"); before != 1 || after != 2 {
+		t.Errorf("a backup has format %d before the upgrade, and %d after it", before, after)
 	}
 }

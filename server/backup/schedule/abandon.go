@@ -28,7 +28,7 @@ func (r *runner) abandonStuck(ctx context.Context, v *metadata.View, now time.Ti
 		steps = append(steps, &metapb.ScheduleCommand{VolumeId: key.volume, Kind: key.kind, Step: &metapb.ScheduleCommand_Fail_{Fail: fail}})
 		r.sweepAt = time.Time{}
 	}
-	obstacle := sync.OnceValue(func() obstacles { return r.obstaclesIn(v) })
+	obstacle := sync.OnceValue(func() obstacles { return r.Metadata.SnapshotObstacles(v) })
 	reasons := map[string]string{} // by the group's name
 	for s := range v.Pending() {
 		kind, source, group := s.GetSchedules().GetMadeBy(), volumeOf(v, s.GetSource().GetVolumeId()), s.GetSource().GetGroup().GetName()

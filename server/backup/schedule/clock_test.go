@@ -13,7 +13,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/units"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -50,27 +49,24 @@ func (w *world) backups() []backup.Backup {
 }
 
 func TestSchedulesContinueAfterTheClockWasAhead(t *testing.T) {
-	for _, level := range []uint32{metadata.LevelReplacement, metadata.Level} {
-		for _, policy := range []*metapb.Policy{{BackupSchedule: "1h"}, {BackupSchedule: "@hourly", ScheduleGroup: "app"}, {SnapshotSchedule: "@hourly"}} {
-			w, kind := newWorld(t), map[bool]metapb.ScheduleKind{true: snapshots, false: backups}[policy.BackupSchedule == ""]
-			w.level = level
-			db, log := w.create("db", policy), w.create("log", policy)
-			w.pass(month)
-			late := w.create("planned while ahead", &metapb.Policy{SnapshotSchedule: "1h"})
-			w.newLeader()
-			w.pass(time.Minute - month)
-			w.pass(0)
-			for hour := range 2 {
-				for _, vol := range []*metapb.Volume{db, log} {
-					if began := time.Unix(0, w.stateOf(vol, kind).GetLast().GetStartedAt()); !began.Equal(w.now) {
-						t.Fatalf("level %d, %v: %d hours later, the last job of %s began at %v", level, policy, hour, vol.Name, began)
-					}
+	for _, policy := range []*metapb.Policy{{BackupSchedule: "1h"}, {BackupSchedule: "@hourly", ScheduleGroup: "app"}, {SnapshotSchedule: "@hourly"}} {
+		w, kind := newWorld(t), map[bool]metapb.ScheduleKind{true: snapshots, false: backups}[policy.BackupSchedule == ""]
+		db, log := w.create("db", policy), w.create("log", policy)
+		w.pass(month)
+		late := w.create("planned while ahead", &metapb.Policy{SnapshotSchedule: "1h"})
+		w.newLeader()
+		w.pass(time.Minute - month)
+		w.pass(0)
+		for hour := range 2 {
+			for _, vol := range []*metapb.Volume{db, log} {
+				if began := time.Unix(0, w.stateOf(vol, kind).GetLast().GetStartedAt()); !began.Equal(w.now) {
+					t.Fatalf("%v: %d hours later, the last job of %s began at %v", policy, hour, vol.Name, began)
 				}
-				w.pass(time.Hour)
 			}
-			if w.stateOf(late, snapshots).GetLast() == nil {
-				t.Errorf("level %d: a schedule that was planned meanwhile has not run", level)
-			}
+			w.pass(time.Hour)
+		}
+		if w.stateOf(late, snapshots).GetLast() == nil {
+			t.Error("a schedule that was planned meanwhile has not run")
 		}
 	}
 }

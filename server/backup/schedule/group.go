@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// partialSuffix ends the name of a group that omits volumes, so that every release's lists show it.
+// partialSuffix ends the name of a group that omits volumes, so that every list shows it.
 const partialSuffix = "-partial"
 
 // groupKey identifies the volumes that share the jobs of one kind of schedule. See "Schedules" in
@@ -45,13 +45,6 @@ func groupsIn(v *metadata.View, kind metapb.ScheduleKind) map[groupKey][]*metapb
 // obstacles says why a group must continue without a volume, or returns "".
 type obstacles func(*metapb.Volume) string
 
-func (c *Config) obstaclesIn(v *metadata.View) obstacles {
-	if v.Level() < metadata.LevelReplacement { // it cannot record that a group is partial
-		return func(*metapb.Volume) string { return "" }
-	}
-	return c.Metadata.SnapshotObstacles(v)
-}
-
 // split returns the volumes that take part in a group's next job, and the names of the others. A
 // volume that has returned stays out until it has ended the job that its outage interrupted.
 func (obstacle obstacles) split(v *metadata.View, kind metapb.ScheduleKind, group []*metapb.Volume) (present []*metapb.Volume, omitted []string) {
@@ -82,7 +75,7 @@ func lastOmitted(v *metadata.View, kind metapb.ScheduleKind, vol *metapb.Volume)
 // It fails for an unavailable volume, which would hold up its group or one of its target's turns.
 func (a *attempt) newGroup() (*metapb.CreateGroup, error) {
 	v := a.View()
-	key, obstacle := groupOf(v, a.kind, a.vol), a.obstaclesIn(v)
+	key, obstacle := groupOf(v, a.kind, a.vol), obstacles(a.Metadata.SnapshotObstacles(v))
 	if why := obstacle(a.vol); why != "" && a.state().GetRunning() == nil {
 		if key == (groupKey{}) {
 			return nil, noSnapshot(why)
@@ -115,7 +108,7 @@ func (r *runner) oneBeginnerPerGroup(v *metadata.View, kind metapb.ScheduleKind,
 		return due
 	}
 	slices.SortFunc(due, longestWaitingFirst)
-	obstacle, waiting := r.obstaclesIn(v), map[groupKey][]dueJob{}
+	obstacle, waiting := obstacles(r.Metadata.SnapshotObstacles(v)), map[groupKey][]dueJob{}
 	for _, d := range due {
 		if key := groupOf(v, kind, d.vol); begins(d) && obstacle(d.vol) == "" {
 			waiting[key] = append(waiting[key], d)

@@ -28,7 +28,6 @@ type world struct {
 	// intercept runs at the start of each backup and restore, which fails with its error.
 	intercept func(context.Context, *metapb.Volume) error
 	unchecked bool   // skip the invariants
-	level     uint32 // of commands
 	down      string // the id of an unavailable volume
 
 	mu    sync.Mutex
@@ -38,7 +37,7 @@ type world struct {
 
 func newWorld(t testing.TB) *world {
 	// The repository stamps backups with the real time, which the fake clock must not be behind.
-	w := &world{TB: t, level: metadata.Level, state: metadata.New(), now: time.Now().Add(24 * time.Hour).Truncate(24 * time.Hour)}
+	w := &world{TB: t, state: metadata.New(), now: time.Now().Add(24 * time.Hour).Truncate(24 * time.Hour)}
 	w.targets = targets.Set{"default": w.newTarget()}
 	w.must(&metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
 		ClusterId: block.NewUUID().String(), ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1,
@@ -87,7 +86,7 @@ func (w *world) apply(c *metapb.Command) (*metapb.Volume, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	before := w.state.View()
-	c.Level, c.Time = w.level, w.now.UnixNano()
+	c.Level, c.Time = metadata.Level, w.now.UnixNano()
 	r := w.state.Apply(before.Index()+1, c)
 	if !w.unchecked {
 		for _, err := range []error{metadata.Check(w.state.View()), metadata.CheckTransition(before, w.state.View())} {

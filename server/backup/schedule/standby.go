@@ -47,13 +47,13 @@ func (f *follower) choose(newer []backup.Backup) string {
 // withoutFuture removes the backups that are dated in the future, unless the standby can order them
 // by position. It would otherwise ignore all backups until that date. The error is about the newest
 // backup if that is misdated, since it hides the lag, and else about one that was removed.
-func withoutFuture(newer []backup.Backup, applied *metapb.StandbyRound, positions bool, now time.Time) (usable []backup.Backup, err error) {
+func withoutFuture(newer []backup.Backup, applied *metapb.StandbyRound, now time.Time) (usable []backup.Backup, err error) {
 	misdated := func(id string, at time.Time) error {
 		return fmt.Errorf("backup %s is dated %s, in the future: correct the clocks, and delete that backup", id, at.UTC().Format(time.RFC3339))
 	}
 	newestID, newestAt := applied.GetBackup(), time.Unix(0, applied.GetTakenAt())
 	for _, b := range newer {
-		if inFuture(b.TakenAt, now) && (!positions || b.Position.IsZero()) {
+		if inFuture(b.TakenAt, now) && b.Position.IsZero() {
 			err = misdated(b.ID, b.TakenAt)
 			continue
 		}
@@ -125,7 +125,7 @@ func (c *Config) follow(ctx context.Context, vol *metapb.Volume, f *follower) er
 		}
 		s := vol.Standby()
 		newer = transfer.Unapplied(s, f.catalog.OfVolume(s.GetSourceId()))
-		newer, future = withoutFuture(newer, s.GetApplied(), c.View().Level() >= metadata.LevelSpace, c.Clock())
+		newer, future = withoutFuture(newer, s.GetApplied(), c.Clock())
 		if id := f.choose(newer); id != "" {
 			if err = c.Transfers.Apply(ctx, target, vol, id, progress); errors.Is(err, block.ErrCorrupt) {
 				f.damaged = append(f.damaged, id)

@@ -110,23 +110,4 @@ func TestScheduledBackupIsOneEvent(t *testing.T) {
 		t.Errorf("the history is %s", got)
 	}
 	w.wantEvents(metadata.VolumeDeleted, 2) // servers act on these
-	older, _ := w.state.View().AtLevel9().Events(0)
-	for _, e := range older {
-		if e.GetRoutine() {
-			t.Errorf("level 9 cannot decode %v", e)
-		}
-	}
-}
-
-func TestLevel9MarksNoEvents(t *testing.T) {
-	w := newWorld(t)
-	w.level = metadata.LevelBackups
-	w.create("db", &metapb.Policy{BackupSchedule: "1h"})
-	w.passHours(2)
-	events, _ := w.state.View().Events(0)
-	for _, e := range events {
-		if e.GetRoutine() {
-			t.Errorf("an older voter would not mark %v", e)
-		}
-	}
 }

@@ -11,18 +11,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
-
-// OpenerAt returns the function that opens or starts a repository for a cluster at a feature level.
-// A new repository gets the newest format that all its servers can read.
-func OpenerAt(level uint32) func(context.Context, backup.Target) (*backup.Repository, error) {
-	if level < metadata.LevelSpace {
-		return backup.OpenOrCreateFirst
-	}
-	return backup.OpenOrCreate
-}
 
 // BackupOptions are the optional settings of a backup.
 type BackupOptions struct {
@@ -51,7 +41,7 @@ func (c Cluster) BackUpSnapshot(ctx context.Context, repo *backup.Repository, sn
 	return backUpDevice(ctx, repo, d, o)
 }
 
-// backUpDevice backs up a read-only device, and closes it.
+// backUpDevice backs up an attached snapshot, and closes it.
 func backUpDevice(ctx context.Context, repo *backup.Repository, d *device, o BackupOptions) (backup.Backup, error) {
 	defer d.abandon(ctx)
 	about, err := source{d}.describe(ctx)
@@ -113,11 +103,7 @@ func (s series) extend(ctx context.Context) (backup.Backup, error) {
 	name := fmt.Sprintf("%s%s-%.4s", s.prefix(), time.Now().UTC().Format("20060102-150405"), block.NewUUID())
 	snapshot, err := s.snapshotToCopy(ctx, s.of, name)
 	if err != nil {
-		d, err := s.openDetached(ctx, s.of, consumer, err)
-		if err != nil {
-			return backup.Backup{}, err
-		}
-		return s.backUpDetached(ctx, d)
+		return backup.Backup{}, err
 	}
 	b, err := s.BackUpSnapshot(ctx, s.repo, snapshot.GetId(), s.options)
 	if b.State == backup.Incomplete { // it is no base, so the older snapshots stay instead
@@ -133,28 +119,6 @@ func (s series) extend(ctx context.Context) (backup.Backup, error) {
 		s.discard(ctx, old, consumer)
 	}
 	return b, nil
-}
-
-// backUpDetached backs up a volume without a snapshot. After a failure the volume must be free for
-// its users, who may change it, so the backup cannot be resumed and is deleted.
-func (s series) backUpDetached(ctx context.Context, d *device) (backup.Backup, error) {
-	b, failure := backUpDevice(ctx, s.repo, d, s.options)
-	if !failed(failure) {
-		return b, failure
-	}
-	ctx, cancel := cleanupContext(ctx)
-	defer cancel()
-	list, err := s.repo.List(ctx, s.of.GetId())
-	for _, b := range list {
-		if err == nil && b.State == backup.Unfinished && b.SnapshotID == d.contentID() {
-			_, err = s.repo.Delete(ctx, b.ID, nil)
-		}
-	}
-	if err != nil {
-		s.noticef("`gabion backup list --target TARGET` may show an unfinished backup, which you can delete: %v", err)
-	}
-	s.noticef(startsOver)
-	return b, failure
 }
 
 // resume finishes the unfinished backups of the given snapshots. The next backup builds on them, so

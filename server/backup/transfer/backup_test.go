@@ -52,8 +52,8 @@ func (r refusingRelease) ReleaseSnapshot(context.Context, *metapb.ReleaseSnapsho
 	return nil, r.err
 }
 
-func TestReleaseIsQuietInAnOlderCluster(t *testing.T) {
-	for err, want := range map[error]bool{nil: false, block.ErrUnsupported: false, block.ErrPrecondition: false, block.ErrNotFound: false, block.ErrUnavailable: true} {
+func TestReleaseIsQuietAboutADeletedSnapshot(t *testing.T) {
+	for err, want := range map[error]bool{nil: false, block.ErrNotFound: false, block.ErrUnavailable: true} {
 		noticed := false
 		Cluster{API: refusingRelease{err: err}, Notice: func(string) { noticed = true }}.release(t.Context(), &metapb.Volume{})
 		if noticed != want {

@@ -92,7 +92,7 @@ func (c Cluster) compareSnapshots(ctx context.Context, want, have *metapb.Volume
 		}
 		return c.withDevice(ctx, want, func(w *device) error {
 			return c.withDevice(ctx, have, func(h *device) error {
-				return compare(ctx, w.reader(), h.reader(), h.changedSince(ctx, w.contentID(), first.GetOffset()), nil, readOnly{}.WriteAt)
+				return compare(ctx, w.reader(), h.reader(), h.changedSince(ctx, contentID(w.volume), first.GetOffset()), nil, readOnly{}.WriteAt)
 			})
 		})
 	}

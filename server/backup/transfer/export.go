@@ -29,19 +29,15 @@ func (c Cluster) Export(ctx context.Context, v *metapb.Volume, to Destination, o
 	d, err := e.openSource(ctx, v)
 	var w Written
 	if err == nil {
-		w = Written{to.Path, d.volume.GetSize(), int(d.volume.GetPolicy().GetBlockSize()), d.takenAt()}
+		w = Written{to.Path, d.volume.GetSize(), int(d.volume.GetPolicy().GetBlockSize()), takenAt(d.volume)}
 		write := contentOfImage(d, w.Size)
 		if o.AllowIncomplete {
 			write = contentAroundLoss(d, w.Size)
 		}
 		if err = e.carryOver(ctx, d, o.Progress); err == nil {
-			err = fillOutput(ctx, out, d.contentID(), w.Size, write, o.Progress)
+			err = fillOutput(ctx, out, contentID(d.volume), w.Size, write, o.Progress)
 		}
 		d.abandon(ctx)
-		if failed(err) && !d.volume.GetSnapshot() {
-			out.forget()
-			c.noticef(startsOver)
-		}
 	}
 	if slices.ContainsFunc(e.snapshots, e.holdsPartOf) && failed(err) && backup.LostIn(err) == nil {
 		c.noticef("%s and the snapshots %s-* are kept, so that repeating the command resumes", to.Path+partialSuffix, e.prefix)
@@ -72,7 +68,7 @@ type export struct {
 	snapshots        []*metapb.Volume // the temporary ones, whose names have the prefix
 }
 
-// openSource opens a device whose content does not change.
+// openSource attaches v if it is a snapshot, and otherwise a new snapshot of v.
 func (e *export) openSource(ctx context.Context, v *metapb.Volume) (*device, error) {
 	if v.GetSnapshot() {
 		return e.open(ctx, v.GetId(), e.consumer, true)
@@ -84,7 +80,7 @@ func (e *export) openSource(ctx context.Context, v *metapb.Volume) (*device, err
 	e.snapshots = slices.DeleteFunc(all, func(s *metapb.Volume) bool { return !strings.HasPrefix(s.GetName(), e.prefix) })
 	now, err := e.snapshotToCopy(ctx, v, fmt.Sprintf("%s-%.8s", e.prefix, block.NewUUID()))
 	if err != nil {
-		return e.openDetached(ctx, v, e.consumer, err)
+		return nil, err
 	}
 	d, err := e.open(ctx, now.GetId(), e.consumer, true)
 	if err != nil {
@@ -96,7 +92,7 @@ func (e *export) openSource(ctx context.Context, v *metapb.Volume) (*device, err
 }
 
 func (e *export) resumeAt(snapshot *metapb.Volume) int64 {
-	return e.out.resumeAt(contentID(snapshot.GetId(), snapshot.GetCacheEpoch()), snapshot.GetSize())
+	return e.out.resumeAt(contentID(snapshot), snapshot.GetSize())
 }
 
 func (e *export) holdsPartOf(snapshot *metapb.Volume) bool { return e.resumeAt(snapshot) > 0 }
@@ -110,12 +106,12 @@ func (e *export) carryOver(ctx context.Context, d *device, report backup.Progres
 		var err error
 		for _, s := range e.snapshots { // an attempt that was killed here has left blocks of its snapshot
 			if err == nil && !s.GetSource().GetPending() {
-				changes := d.changedSince(ctx, contentID(s.GetId(), s.GetCacheEpoch()), 0)
+				changes := d.changedSince(ctx, contentID(s), 0)
 				err = compare(ctx, d.reader(), reader{file.readAt, size}, changes, report, file.WriteAt)
 			}
 		}
 		if err == nil {
-			err = file.adopt(d.contentID(), size, e.resumeAt(e.snapshots[i]))
+			err = file.adopt(contentID(d.volume), size, e.resumeAt(e.snapshots[i]))
 		}
 		if err != nil && backup.LostIn(err) == nil { // no offset may pass a lost block, so the export starts again
 			return err

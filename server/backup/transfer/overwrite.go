@@ -74,7 +74,6 @@ func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, id str
 }
 
 // beginOverwrite completes a request, and sends it if check passes or the restore is running already.
-// Servers that cannot check a restore begin it unchecked.
 func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, v *metapb.Volume, in *metapb.OverwriteVolumeRequest,
 	check func(discard, sample bool) error,
 ) (*metapb.Volume, error) {
@@ -86,8 +85,7 @@ func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, 
 	in.VolumeId, in.SnapshotId = v.GetId(), block.NewUUID().String()
 	for attempt := range beginAttempts {
 		if !resumes || in.GetDiscard() {
-			err = check(in.GetDiscard(), in.GetDiscard() && attempt > 0)
-			if oldServers := errors.Is(err, block.ErrUnsupported) && !in.GetDiscard(); err != nil && !oldServers {
+			if err = check(in.GetDiscard(), in.GetDiscard() && attempt > 0); err != nil {
 				break
 			}
 		}

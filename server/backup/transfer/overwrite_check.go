@@ -26,14 +26,13 @@ func withAlternative(refusal, discarding error) error {
 	switch {
 	case discarding == nil:
 		return DiscardableError{refusal}
-	case errors.Is(discarding, block.ErrUnsupported), discarding.Error() == refusal.Error():
+	case discarding.Error() == refusal.Error():
 		return refusal
 	}
 	return fmt.Errorf("%w; discarding the old content is refused too: %v", refusal, discarding)
 }
 
 // CheckOverwrite returns why a restore in place could not finish, or nil. It changes nothing.
-// ErrUnsupported: the leader is too old to tell.
 func (c Cluster) CheckOverwrite(ctx context.Context, repo *backup.Repository, id, volumeID string, o OverwriteOptions) error {
 	now, err := c.volume(ctx, volumeID)
 	for _, a := range now.GetAttachments() {

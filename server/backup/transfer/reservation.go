@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math"
 	"slices"
 	"sync"
 	"time"
@@ -82,9 +81,7 @@ func (d *device) reserve(ctx context.Context, estimate estimator) (err error) {
 	if prepaid && !inPlace {
 		return nil
 	}
-	if d.space, err = d.cluster.newReservation(ctx, v, metapb.ReserveSpaceRequest_CHECK_UNSPECIFIED); errors.Is(err, block.ErrUnsupported) {
-		return nil // an older leader
-	}
+	d.space, err = d.cluster.newReservation(ctx, v, metapb.ReserveSpaceRequest_CHECK_UNSPECIFIED)
 	r := d.space
 	if r.prepaid, r.accepted = prepaid, inPlace; discarding(v) { // the disks are freeing the old content
 		r.patience = min(outageTimeout+CloneTime(v.GetSize()), longestWait)
@@ -157,9 +154,6 @@ func (r *reservation) await(ctx context.Context, run, bytes int64) error {
 		late := time.Now().After(deadline)
 		out, err := r.request(ctx, run, bytes)
 		switch refused := errors.Is(err, block.ErrNoSpace); {
-		case errors.Is(err, block.ErrUnsupported): // an older server has become the leader
-			r.free, r.freeAt = map[int64]int64{run: math.MaxInt64}, time.Now()
-			return nil
 		case refused && r.loose: // the real need may still fit
 			r.left, r.loose, r.accepted = nil, false, false
 			continue

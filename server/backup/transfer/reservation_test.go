@@ -18,7 +18,6 @@ import (
 type lateDisk struct {
 	metapb.MetadataClient
 	free, reclaimable int64
-	older             bool
 
 	writes  []time.Time
 	freedAt time.Time
@@ -26,9 +25,6 @@ type lateDisk struct {
 }
 
 func (d *lateDisk) ReserveSpace(_ context.Context, in *metapb.ReserveSpaceRequest, _ ...grpc.CallOption) (*metapb.ReserveSpaceResponse, error) {
-	if d.older {
-		return nil, block.ErrUnsupported
-	}
 	if !d.freedAt.IsZero() && time.Now().After(d.freedAt) {
 		d.free, d.reclaimable = d.free+d.reclaimable, 0
 	}
@@ -55,7 +51,7 @@ func (d *lateDisk) ReserveSpace(_ context.Context, in *metapb.ReserveSpaceReques
 func TestLoadStaysWithinItsSpace(t *testing.T) {
 	for name, c := range map[string]struct {
 		bound, exact, reclaimable int64 // a bound of 0 is unknown
-		older, reads, reclaims    bool
+		reads, reclaims           bool
 		writes                    int
 		err                       error
 	}{
@@ -64,10 +60,9 @@ func TestLoadStaysWithinItsSpace(t *testing.T) {
 		"the data needs a purge": {bound: 150, exact: 120, reclaimable: 100, reads: true, reclaims: true, writes: 120},
 		"the data is too large":  {bound: 150, exact: 120, reads: true, err: block.ErrNoSpace},
 		"a stream is too long":   {exact: 120, writes: 100, err: block.ErrNoSpace},
-		"the leader is older":    {bound: 150, exact: 120, older: true, writes: 120},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			disk, reads := &lateDisk{free: 100, reclaimable: c.reclaimable, older: c.older}, false
+			disk, reads := &lateDisk{free: 100, reclaimable: c.reclaimable}, false
 			estimate := func(e *backup.Estimate) error {
 				if reads = e.Reads(0, c.bound*pieceSize); reads {
 					e.Add(0, c.exact*pieceSize)
@@ -86,7 +81,7 @@ func TestLoadStaysWithinItsSpace(t *testing.T) {
 				t.Errorf("%s: the next write is not refused at once", name)
 			}
 			d.space.release(t.Context())
-			if want := c.bound > 0 && !c.older; d.space.barelyBegun() != want {
+			if want := c.bound > 0; d.space.barelyBegun() != want {
 				t.Errorf("%s: a lack of space deletes the volume: %t", name, !want)
 			}
 			if !errors.Is(err, c.err) || len(disk.writes) != c.writes || reads != c.reads || disk.freedAt.IsZero() == c.reclaims || disk.held != 0 {

@@ -3,7 +3,6 @@ package transfer
 import (
 	"context"
 	"errors"
-	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/apiclient"
@@ -46,11 +45,7 @@ func (c Cluster) snapshotsOf(ctx context.Context, volumeID string) (list []*meta
 		if err != nil {
 			return nil, err
 		}
-		for _, v := range page.GetVolumes() {
-			if v.GetSnapshot() && v.GetSource().GetVolumeId() == volumeID { // an older leader ignores the filters
-				list = append(list, v)
-			}
-		}
+		list = append(list, page.GetVolumes()...)
 		if in.StartingToken = page.GetNextToken(); in.StartingToken == "" {
 			return list, nil
 		}
@@ -84,27 +79,7 @@ func (c Cluster) release(ctx context.Context, snapshot *metapb.Volume) {
 	ctx, cancel := cleanupContext(ctx)
 	defer cancel()
 	_, err := call(ctx, c.API.ReleaseSnapshot, &metapb.ReleaseSnapshotRequest{SnapshotId: snapshot.GetId()})
-	older := errors.Is(err, block.ErrUnsupported) || errors.Is(err, block.ErrPrecondition) // server or feature level
-	if err != nil && !older && !errors.Is(err, block.ErrNotFound) {
+	if err != nil && !errors.Is(err, block.ErrNotFound) {
 		c.noticef("the cluster cannot delete snapshot %s when its space is needed: %v", snapshot.GetName(), err)
 	}
-}
-
-// startsOver is the notice for a failure to read a device of openDetached.
-const startsOver = "a volume without a snapshot may change from now on, so the next attempt starts from the beginning"
-
-// openDetached opens a volume whose snapshot failed with refusal, if that was for lack of reflink
-// below feature level 11. The read-only attachment keeps writers away.
-func (c Cluster) openDetached(ctx context.Context, v *metapb.Volume, consumer string, refusal error) (*device, error) {
-	if !errors.Is(refusal, block.ErrPrecondition) || v.Loading() {
-		return nil, refusal
-	}
-	d, err := c.open(ctx, v.GetId(), consumer, true)
-	if errors.Is(err, block.ErrInUse) {
-		return nil, fmt.Errorf("%w: volume %q is attached, and cannot have a snapshot: detach it first (%v)", block.ErrInUse, v.GetName(), refusal)
-	}
-	if err == nil {
-		c.noticef("volume %q cannot have a snapshot, so it is attached read-only to %s while it is read", v.GetName(), consumer)
-	}
-	return d, err
 }

@@ -18,16 +18,16 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// source is a read-only device as a backup.Source.
+// source is an attached snapshot as a backup.Source.
 type source struct{ *device }
 
-// contentID stands for the bytes of a volume or snapshot that cannot be written. Accepting a loss
-// can change even those. It raises the cache epoch, so any epoch but the first is part of the id.
-func contentID(id string, epoch uint64) string {
-	if epoch <= 1 {
-		return id
+// contentID stands for the bytes of a snapshot. Accepting a loss can change those bytes. It also
+// raises the cache epoch, so any epoch but the first is part of the id.
+func contentID(snapshot *metapb.Volume) string {
+	if snapshot.GetCacheEpoch() <= 1 {
+		return snapshot.GetId()
 	}
-	return fmt.Sprintf("%s@%d", id, epoch)
+	return fmt.Sprintf("%s@%d", snapshot.GetId(), snapshot.GetCacheEpoch())
 }
 
 // snapshotOf returns the id that a content id was made from.
@@ -36,43 +36,28 @@ func snapshotOf(contentID string) string {
 	return id
 }
 
-// contentID identifies what a read-only device shows. A volume cannot change while its read-only
-// attachment lasts, so that attachment's id serves in place of a snapshot's.
-func (d *device) contentID() string {
-	if d.volume.GetSnapshot() {
-		return contentID(d.volume.GetId(), d.volume.GetCacheEpoch())
-	}
-	return contentID(d.attachment.GetId(), d.volume.GetCacheEpoch())
-}
-
-// takenAt returns the point in time that a read-only device shows.
-func (d *device) takenAt() time.Time {
-	if d.volume.GetSnapshot() {
-		return time.Unix(0, d.volume.GetSource().GetTakenAt()).UTC()
-	}
-	return time.Unix(0, d.attachment.GetCreatedAt()).UTC()
+// takenAt returns the point in time that a snapshot shows.
+func takenAt(snapshot *metapb.Volume) time.Time {
+	return time.Unix(0, snapshot.GetSource().GetTakenAt()).UTC()
 }
 
 // describe returns what a backup records about the source.
 func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
-	v, p, owner := s.volume, s.volume.GetPolicy(), s.volume
+	v, p, from := s.volume, s.volume.GetPolicy(), s.volume.GetSource()
+	group := from.GetGroup()
 	about := backup.Snapshot{
-		ClusterID: s.clusterID, VolumeID: v.GetId(), VolumeName: v.GetName(), SnapshotID: s.contentID(), TakenAt: s.takenAt(),
-		Size: v.GetSize(), BlockSize: int(p.GetBlockSize()), Encrypted: p.GetEncrypted(), FSType: p.GetFsType(),
-		FormatState: strings.ToLower(v.GetFormat().String()),
+		ClusterID: s.clusterID, VolumeID: from.GetVolumeId(), VolumeName: from.GetVolumeName(),
+		SnapshotID: contentID(v), SnapshotName: v.GetName(), TakenAt: takenAt(v), Flushed: from.GetFlush().Succeeded(),
+		Size: v.GetSize(), BlockSize: int(p.GetBlockSize()), Encrypted: p.GetEncrypted(),
+		FSType: p.GetFsType(), FormatState: strings.ToLower(v.GetFormat().String()),
+		GroupID: group.GetId(), GroupName: group.GetName(), GroupSize: int(group.GetSize()), GroupOmitted: len(group.GetOmitted()),
+		Place: succession.Place{Position: positionOf(v.GetCreated())},
 	}
-	if v.GetSnapshot() {
-		about.VolumeID, about.VolumeName, about.SnapshotName = v.GetSource().GetVolumeId(), v.GetSource().GetVolumeName(), v.GetName()
-		group := v.GetSource().GetGroup()
-		about.Position, about.Flushed = positionOf(v.GetCreated()), v.GetSource().GetFlush().Succeeded()
-		about.GroupID, about.GroupName, about.GroupSize = group.GetId(), group.GetName(), int(group.GetSize())
-		about.GroupOmitted = len(group.GetOmitted())
-		live, err := call(ctx, s.cluster.API.GetVolume, &metapb.GetVolumeRequest{Volume: byID(about.VolumeID), OrDeleted: true})
-		if err != nil && !errors.Is(err, block.ErrNotFound) {
-			return about, err
-		}
-		owner = live.GetVolume()
+	live, err := call(ctx, s.cluster.API.GetVolume, &metapb.GetVolumeRequest{Volume: byID(about.VolumeID), OrDeleted: true})
+	if err != nil && !errors.Is(err, block.ErrNotFound) {
+		return about, err
 	}
+	owner := live.GetVolume()
 	about.ClaimNamespace, about.ClaimName = owner.GetClaim().GetNamespace(), owner.GetClaim().GetName()
 	if state := owner.GetClaimState(); state.GetDisplaced() {
 		about.FormerClaim = state.GetFormer().Text()
@@ -114,26 +99,23 @@ func originOf(v *metapb.Volume, snapshot succession.Position) succession.Origin 
 
 // Comparable implements backup.Source.
 func (s source) Comparable(ctx context.Context, since string) (bool, error) {
-	if !s.volume.GetSnapshot() {
-		return false, nil
-	}
 	r, err := s.cluster.volume(ctx, snapshotOf(since))
 	if errors.Is(err, block.ErrNotFound) {
 		return false, nil
 	}
 	base := r.GetVolume()
-	return base.GetSnapshot() && base.GetRecovery() == nil && contentID(base.GetId(), base.GetCacheEpoch()) == since, err
+	return base.GetSnapshot() && base.GetRecovery() == nil && contentID(base) == since, err
 }
 
-// Changes implements backup.Source. If the base disappears or changes, or the cluster is too old to
-// compare snapshots, the rest of the volume counts as changed.
+// Changes implements backup.Source. If the base disappears or changes, the rest of the volume
+// counts as changed.
 func (s source) Changes(ctx context.Context, since string, from int64) iter.Seq2[backup.Change, error] {
 	return func(yield func(backup.Change, error) bool) {
 		at := from
 		if since != "" {
 			complete := true
 			for r, err := range client.Changes(ctx, differ{s, since}, snapshotOf(since), s.volume.GetId(), from) {
-				if errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported) {
+				if errors.Is(err, block.ErrNotFound) {
 					complete = false
 					break
 				}

@@ -36,7 +36,7 @@ func TestSnapshotInAnotherCacheEpochIsNoBase(t *testing.T) {
 	base := &metapb.Volume{Id: "base", Snapshot: true, CacheEpoch: 1}
 	s := source{&device{cluster: Cluster{API: oneSnapshot{snapshot: base}}, volume: &metapb.Volume{Snapshot: true}}}
 	for range 2 {
-		since := (&device{volume: base}).contentID()
+		since := contentID(base)
 		for _, want := range []error{nil, block.ErrNotFound} {
 			if want != nil {
 				base.CacheEpoch++

@@ -96,7 +96,7 @@ func (l *loader) round(ctx context.Context, repo *backup.Repository, b backup.Ba
 		return nil, err
 	}
 	round := &metapb.StandbyRound{Backup: b.ID, TakenAt: b.TakenAt.UnixNano(), Size: b.Size}
-	if l.Positions && !b.Position.IsZero() {
+	if !b.Position.IsZero() {
 		round.Position = &metapb.Position{Epoch: b.Position.Epoch, Index: b.Position.Index}
 	}
 	v, err := l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_ROUND, Round: round})

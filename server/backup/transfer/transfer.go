@@ -39,8 +39,6 @@ type Cluster struct {
 	// Notice receives remarks for the user, such as a snapshot that could not be deleted. It may be
 	// nil.
 	Notice func(string)
-	// Positions means that the cluster's feature level lets a standby store its backup's position.
-	Positions bool
 }
 
 // Options are the optional settings of a restore or an export.

@@ -3,10 +3,10 @@ package months
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"time"
 
-	repository "github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/test/chaos/internal/trial"
 )
 
@@ -144,8 +144,7 @@ func (w *world) changeBackupPolicy() {
 // startOldRepository gives the target the format of earlier releases.
 func (w *world) startOldRepository() {
 	w.Must(os.Mkdir(w.memory("backups"), 0o700))
-	_, err := repository.OpenOrCreateFirst(w.Ctx, repository.Target{URL: w.memory("backups"), Init: true})
-	w.Must(err)
+	w.Must(os.WriteFile(filepath.Join(w.memory("backups"), "gabion-backup.json"), []byte(`{"format":1}`), 0o600))
 }
 
 // upgradeRepository leaves two thirds of the run to the old format.
