@@ -11,9 +11,8 @@ import (
 // paths as in Details.
 type ListedVolume struct {
 	Volume
-	// The next four fields are absent if the leader runs an older release.
-	Health  string         `json:"health,omitempty"`
-	InSync  *uint32        `json:"replicas_in_sync,omitempty"` // and reachable, in its least protected extent group
+	Health  string         `json:"health"`
+	InSync  uint32         `json:"replicas_in_sync"` // and reachable, in its least protected extent group
 	Primary *ListedPrimary `json:"primary,omitempty"`
 	DiskIDs []string       `json:"disk_ids,omitempty"` // of its replicas
 
@@ -23,7 +22,7 @@ type ListedVolume struct {
 }
 
 func (v *ListedVolume) setHealth(h *metapb.VolumeHealth) {
-	v.Health, v.InSync, v.DiskIDs = HealthOf(h), &h.Replicas, h.GetDiskIds()
+	v.Health, v.InSync, v.DiskIDs = HealthOf(h), h.GetReplicas(), h.GetDiskIds()
 	if v.Slow = h.GetSlow(); h.GetPrimary() != "" {
 		v.Primary = &ListedPrimary{h.GetPrimary()}
 	}

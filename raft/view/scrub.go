@@ -9,7 +9,7 @@ import (
 // Checksums and scrubs as -o json shows them.
 type (
 	Integrity struct {
-		Checksums string `json:"checksums"`       // on, off, adding or pending
+		Checksums string `json:"checksums"`       // on, off or adding
 		Scrub     *Scrub `json:"scrub,omitempty"` // running
 		LastScrub *Scrub `json:"last_scrub,omitempty"`
 	}
@@ -35,10 +35,9 @@ type (
 
 // The states of a volume's checksums.
 const (
-	ChecksumsOn      = "on"
-	ChecksumsOff     = "off"
-	ChecksumsAdding  = "adding"  // older data has none until a scrub is complete
-	ChecksumsPending = "pending" // the policy wants them, but a server runs an older release
+	ChecksumsOn     = "on"
+	ChecksumsOff    = "off"
+	ChecksumsAdding = "adding" // older data has none until a scrub is complete
 )
 
 func integrityOf(r *metapb.GetVolumeResponse) Integrity {
@@ -47,8 +46,6 @@ func integrityOf(r *metapb.GetVolumeResponse) Integrity {
 	switch {
 	case !r.GetVolume().GetPolicy().WantsChecksums():
 		view.Checksums = ChecksumsOff
-	case !r.GetChecksums():
-		view.Checksums = ChecksumsPending
 	case !state.GetComplete():
 		view.Checksums = ChecksumsAdding
 	}

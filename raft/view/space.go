@@ -10,8 +10,7 @@ type Space struct {
 	Free        int64 `json:"free"`
 }
 
-// SpaceOf returns nil if the server sent none: for a failed disk, without a leader, or in an older
-// release.
+// SpaceOf returns nil if the server sent none: for a failed disk, or without a leader.
 func SpaceOf(s *metapb.Space) *Space {
 	if s == nil {
 		return nil

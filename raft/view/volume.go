@@ -224,7 +224,7 @@ func DetailsOf(r *metapb.GetVolumeResponse) Details {
 	}
 	for i, m := range r.GetMembers() {
 		view := Member{DiskID: m.GetDiskId(), State: memberStates[m.GetState()], Generation: m.GetAdmittedGeneration(), RolledBack: m.GetRolledBack()}
-		if at := r.GetPlaces(); i < len(at) { // an older server sends no places
+		if at := r.GetPlaces(); i < len(at) {
 			view.Node, view.Rack, view.Away, view.LeftAt = at[i].GetNode(), at[i].GetRack(), at[i].GetAway(), Time(at[i].GetLeftAt())
 			view.Used, view.Exclusive, view.Leaving, view.Runs = at[i].GetUsed(), at[i].Exclusive, m.GetLeaving(), at[i].GetRuns()
 			view.Latency, view.DiskLatency = LatencyOf(at[i].GetLatency()), LatencyOf(at[i].GetDiskLatency())

@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/eventlog"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/view"
 )
@@ -100,6 +101,29 @@ func (c *fakeService) Watch(r *metapb.WatchRequest, s grpc.ServerStreamingServer
 	return metapb.ToStatus(c.watch(r, s))
 }
 
+// ListEvents lists the matching events that watch sends.
+func (c *fakeService) ListEvents(_ context.Context, q *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
+	list := &eventList{query: q}
+	if c.watch == nil || c.eventsErr != nil {
+		return &list.answer, c.eventsErr
+	}
+	return &list.answer, metapb.ToStatus(c.watch(&metapb.WatchRequest{}, list))
+}
+
+type eventList struct {
+	grpc.ServerStream
+	query  *metapb.ListEventsRequest
+	answer metapb.ListEventsResponse
+}
+
+func (l *eventList) Send(e *metapb.Event) error {
+	if g := eventlog.Single(e); eventlog.Matches(l.query, g) {
+		l.answer.Groups = append(l.answer.Groups, g)
+	}
+	l.answer.Index = e.GetIndex()
+	return nil
+}
+
 func (c *fakeService) GetStatus(context.Context, *metapb.GetStatusRequest) (*metapb.GetStatusResponse, error) {
 	return &metapb.GetStatusResponse{AppliedIndex: 10, Conditions: c.conditions, Causes: c.causes, Space: c.space}, nil
 }
@@ -153,17 +177,6 @@ func TestListReadsAllPages(t *testing.T) {
 	}
 }
 
-// H81: an older server ignores the request's snapshot filter.
-func TestSnapshotsOfAnOlderServer(t *testing.T) {
-	t.Parallel()
-	c := &fakeService{list: func(*metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
-		return &metapb.ListVolumesResponse{Volumes: []*metapb.Volume{{Name: "db"}}}, nil
-	}}
-	if code, out, errs := c.gabion(t, "snapshot", "list"); code != 0 || strings.Contains(out, "db") {
-		t.Errorf("exit %d %s\n%s", code, errs, out)
-	}
-}
-
 // B062: a printed name cannot be confused with the surrounding text or with another name.
 func TestB062NamesAreShownUnambiguously(t *testing.T) {
 	t.Parallel()
@@ -186,6 +199,7 @@ func TestB062NamesAreShownUnambiguously(t *testing.T) {
 		get:        func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return v, nil },
 		detach:     func(*metapb.DetachRequest) (*metapb.DetachResponse, error) { return &metapb.DetachResponse{}, nil },
 		conditions: v.Conditions,
+		causes:     []*metapb.Cause{{Object: "volume a\nb", Problem: "It waits."}},
 		attach: func(*metapb.AttachRequest) (*metapb.AttachResponse, error) {
 			return &metapb.AttachResponse{Volume: v.Volume, Attachment: &metapb.Attachment{Id: "att", Node: "k1"}}, nil
 		},

@@ -24,6 +24,7 @@ func withTwoDisks() *fakeService {
 	return &fakeService{
 		disks:      []*metapb.Disk{{Id: diskA, Node: "n1", Path: "/mnt/a"}, {Id: diskB, Node: "n2", Path: "/mnt/a"}},
 		conditions: []*metapb.Condition{{Object: "disk " + diskA}},
+		causes:     []*metapb.Cause{{Object: "disk " + diskA}},
 		get:        func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return v, nil },
 		watch: func(_ *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
 			return errors.Join(
@@ -135,9 +136,9 @@ func TestDisksAreFoundByTheirHardware(t *testing.T) {
 func TestKindsOfSpace(t *testing.T) {
 	t.Parallel()
 	disks := []*metapb.Disk{{Id: diskA, Node: "n1", Capacity: 10, Available: 6}}
-	older, current := &fakeService{disks: disks}, &fakeService{disks: disks, space: &metapb.Space{Live: 1, Reserved: 2, Reclaimable: 3, Free: 4}}
+	unmeasured, current := &fakeService{disks: disks}, &fakeService{disks: disks, space: &metapb.Space{Live: 1, Reserved: 2, Reclaimable: 3, Free: 4}}
 	const inJSON = `"space": { "live": 1, "reserved": 2, "reclaimable": 3, "free": 4 }`
-	for _, c := range []struct{ line, current, older string }{
+	for _, c := range []struct{ line, current, unmeasured string }{
 		{"status", "1B live, 2B reserved, 3B reclaimable, 4B free", "0B free of 0B"},
 		{"status -o json", inJSON, `"used": 0`},
 		{"disk list -o json", inJSON, `"available": 6`},
@@ -145,8 +146,8 @@ func TestKindsOfSpace(t *testing.T) {
 		if _, out, errs := current.gabion(t, strings.Fields(c.line)...); !says(out, c.current) {
 			t.Errorf("%s: want %q:\n%s%s", c.line, c.current, out, errs)
 		}
-		if _, out, errs := older.gabion(t, strings.Fields(c.line)...); !says(out, c.older) || says(out, `"space"`) {
-			t.Errorf("%s, with an older leader: want %q:\n%s%s", c.line, c.older, out, errs)
+		if _, out, errs := unmeasured.gabion(t, strings.Fields(c.line)...); !says(out, c.unmeasured) || says(out, `"space"`) {
+			t.Errorf("%s, without the kinds of space: want %q:\n%s%s", c.line, c.unmeasured, out, errs)
 		}
 	}
 }

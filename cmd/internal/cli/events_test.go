@@ -28,10 +28,9 @@ const eventDisk = "3f2a9c1e-4d51-4bd9-9a51-222222222222"
 // eventService serves the events of a real state machine.
 type eventService struct {
 	metapb.UnimplementedMetadataServer
-	t        *testing.T
-	state    *metadata.State
-	now      time.Time
-	released bool // it has no ListEvents
+	t     *testing.T
+	state *metadata.State
+	now   time.Time
 	// later has a function for each Watch that follows, which records events before they are sent.
 	// The last stream ends with errEnough.
 	later []func()
@@ -79,10 +78,7 @@ func (h *eventService) ListDisks(context.Context, *metapb.ListDisksRequest) (*me
 	return &metapb.ListDisksResponse{Disks: []*metapb.Disk{{Id: eventDisk, Node: "n2", Path: "/mnt/a"}}}, nil
 }
 
-func (h *eventService) ListEvents(ctx context.Context, q *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
-	if h.released {
-		return h.UnimplementedMetadataServer.ListEvents(ctx, q)
-	}
+func (h *eventService) ListEvents(_ context.Context, q *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
 	return &metapb.ListEventsResponse{Groups: h.state.View().History(q), Index: h.state.View().Index()}, nil
 }
 
@@ -214,7 +210,7 @@ func TestASupportBundleHasTheWholeArchive(t *testing.T) {
 func TestControlCharactersDoNotReachTheTerminal(t *testing.T) {
 	t.Parallel()
 	const name = "db\n\x1b[2Jforged"
-	c := withEventsOfTwoNodes(true)
+	c := withEventsOfTwoNodes()
 	c.conditions = []*metapb.Condition{{Object: "disk " + diskA, Problem: name, Remedy: name}}
 	c.causes = []*metapb.Cause{{Object: "node n1", Problem: name, Volumes: 1, Examples: []string{name}, Activity: name, NextStep: name}}
 	c.watch = func(_ *metapb.WatchRequest, s grpc.ServerStreamingServer[metapb.Event]) error {
@@ -224,18 +220,6 @@ func TestControlCharactersDoNotReachTheTerminal(t *testing.T) {
 		if _, out, errs := c.gabion(t, strings.Fields(line)...); !strings.Contains(out, "forged") || strings.Contains(out, "\x1b") || strings.Contains(out, "db\n ") {
 			t.Errorf("%s: %q %s", line, out, errs)
 		}
-	}
-}
-
-func TestEventsOfAReleasedServer(t *testing.T) {
-	t.Parallel()
-	h := newEventService(t)
-	h.released = true
-	h.outage(100)
-	h.later = []func(){func() { h.record(&metapb.Event{Type: "NodeDown", Node: "n3"}) }}
-	_, out, errs := h.events("--type NodeDown,MemberLeft --follow")
-	if got := outline(out); got != "NodeDown -, MemberLeft (several) 100, NodeDown -" {
-		t.Errorf("%s\n%s", got, errs)
 	}
 }
 

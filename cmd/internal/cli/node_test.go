@@ -51,8 +51,8 @@ func TestNodeReadyFor(t *testing.T) {
 	}
 }
 
-func withEventsOfTwoNodes(health bool) *fakeService {
-	c := withFourVolumes(health)
+func withEventsOfTwoNodes() *fakeService {
+	c := withFourVolumes()
 	c.disks[0].State, c.disks[0].Capacity, c.disks[0].Available = metapb.Disk_ONLINE, 4<<30, 1<<30
 	c.conditions = []*metapb.Condition{
 		{Severity: metapb.Condition_WARNING, Object: "disk " + diskA, Problem: "It is slow.", Remedy: "Wait."},
@@ -68,7 +68,7 @@ func withEventsOfTwoNodes(health bool) *fakeService {
 
 func TestNodeShow(t *testing.T) {
 	t.Parallel()
-	c := withEventsOfTwoNodes(true)
+	c := withEventsOfTwoNodes()
 	_, out, errs := c.gabion(t, "node", "show", "n1")
 	if says(out, "elsewhere") || says(out, "It is down") || !says(out, "state up", "rack r1", "role leader",
 		"primary of 2 volumes: db-1, empty", "replicas of 2 volumes: db-1, team/db", "unhealthy 1 volume: team/db",
@@ -84,14 +84,5 @@ func TestNodeShow(t *testing.T) {
 	}
 	if code, _, errs := c.gabion(t, "node", "show", "n9"); code != 1 || !says(errs, "there is no node") {
 		t.Errorf("exit %d, %s", code, errs)
-	}
-}
-
-// Counts of 0 would say that the node can be stopped.
-func TestNodeShowOfAnOlderLeader(t *testing.T) {
-	t.Parallel()
-	code, out, errs := withEventsOfTwoNodes(false).gabion(t, "node", "show", "n1")
-	if code != 0 || says(out, "replicas of") || !says(out, "75% - - -", "node started") || !says(errs, "older release") {
-		t.Errorf("exit %d\n%s%s", code, out, errs)
 	}
 }

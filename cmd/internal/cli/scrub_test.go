@@ -72,13 +72,6 @@ func TestScrubCommand(t *testing.T) {
 	}
 }
 
-func (c *fakeService) ListEvents(ctx context.Context, q *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
-	if c.eventsErr != nil {
-		return nil, c.eventsErr
-	}
-	return c.UnimplementedMetadataServer.ListEvents(ctx, q)
-}
-
 func TestAScrubsResultDoesNotNeedTheEvents(t *testing.T) {
 	t.Parallel()
 	server := &fakeService{
@@ -103,7 +96,6 @@ func TestShowIntegrity(t *testing.T) {
 		state  string
 		want   []string
 	}{
-		{aVolume(), "pending", []string{"checksums off until all servers are upgraded"}},
 		{off, "off", []string{"checksums off"}},
 		{volumeWith(&metapb.VolumeIntegrity{Complete: true}), "on", []string{"checksums on last scrub none yet"}},
 		{volumeWith(&metapb.VolumeIntegrity{Running: &metapb.Scrub{BytesDone: 1, BytesTotal: 4}}), "adding", []string{"checksums being added", "scrub 25% done"}},

@@ -6,7 +6,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // H78: status must also work, and name the problem, when no leader can confirm a read.
@@ -24,14 +23,6 @@ func TestStatusWithoutLeader(t *testing.T) {
 	}
 }
 
-func TestStatusOfAReleasedServerWithoutLeader(t *testing.T) {
-	t.Parallel()
-	c := &fakeService{conditions: []*metapb.Condition{{Object: "metadata", Problem: "No leader confirms this answer, which may be old."}}}
-	if _, out, errs := c.gabion(t, "status"); !says(out, "state unknown") || says(out, "0 of") {
-		t.Errorf("%s%s", out, errs)
-	}
-}
-
 func TestTopRefusals(t *testing.T) {
 	t.Parallel()
 	for line, want := range map[string]string{
@@ -43,6 +34,6 @@ func TestTopRefusals(t *testing.T) {
 		}
 	}
 	if code, _, errs := new(fakeService).gabion(t, "top"); code != 1 || !strings.Contains(errs, "older release") {
-		t.Errorf("with an older leader: exit code %d, %q", code, errs)
+		t.Errorf("with a server that lacks the call: exit code %d, %q", code, errs)
 	}
 }

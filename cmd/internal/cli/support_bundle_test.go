@@ -38,9 +38,9 @@ func unpack(t *testing.T, archive string) map[string]string {
 	return files
 }
 
-// forBundle is a service that lacks most calls, like an older one.
+// forBundle is a service that lacks most calls.
 func forBundle() *fakeService {
-	c := withFourVolumes(true)
+	c := withFourVolumes()
 	c.get = func(r *metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) {
 		return &metapb.GetVolumeResponse{Volume: &metapb.Volume{Id: r.GetVolume().GetId()}}, nil
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/view"
 )
 
-// withFourVolumes lists its volumes on two pages. Without health it behaves like an older leader.
-func withFourVolumes(health bool) *fakeService {
+// withFourVolumes lists its volumes on two pages.
+func withFourVolumes() *fakeService {
 	pages := map[string]*metapb.ListVolumesResponse{
 		"": {
 			NextToken: "more",
@@ -40,7 +40,7 @@ func withFourVolumes(health bool) *fakeService {
 	c.get = nil // a call per volume would crash the test
 	c.list = func(r *metapb.ListVolumesRequest) (*metapb.ListVolumesResponse, error) {
 		page := proto.CloneOf(pages[r.GetStartingToken()])
-		if !health || !r.GetHealth() {
+		if !r.GetHealth() {
 			page.Health = nil
 		}
 		return page, nil
@@ -50,7 +50,7 @@ func withFourVolumes(health bool) *fakeService {
 
 func TestVolumeListColumns(t *testing.T) {
 	t.Parallel()
-	c := withFourVolumes(true)
+	c := withFourVolumes()
 	_, out, errs := c.gabion(t, "volume", "list")
 	if !says(out, "REPLICAS HEALTH PRIMARY CONSUMER CLAIM", "healthy n1 - shop/data", "degraded n2 k1,k2,+1 blog/data", "healthy n1 k1 -", "blocked - - -") || errs != "" {
 		t.Errorf("%s%s", out, errs)
@@ -71,7 +71,7 @@ func TestVolumeListFilters(t *testing.T) {
 		"--disk n1:/mnt/a": "14", "--disk 3f2b": "12", "--namespace shop": "1", "-n blog": "2", "-A --claim data": "12", "--claim data": "12", "--claim blog/data": "2",
 		"db-*": "12", "*db*": "124", "db": "", "db-[2-9]": "2", "team/*": "4", "db-? --health unhealthy --node n2": "2",
 	} {
-		code, out, errs := withFourVolumes(true).gabion(t, strings.Fields("volume list -o json "+filter)...)
+		code, out, errs := withFourVolumes().gabion(t, strings.Fields("volume list -o json "+filter)...)
 		var volumes []view.ListedVolume
 		err := json.Unmarshal([]byte(out), &volumes)
 		if got := strings.Join(view.All(func(v view.ListedVolume) string { return v.ID }, volumes), ""); code != 0 || err != nil || volumes == nil || got != want {
@@ -86,21 +86,7 @@ func TestVolumeListRefusesBadFilters(t *testing.T) {
 		"--health sick": "must be healthy or", "--health=": "must be healthy or", "--node=": "must not be empty", "db[": "not a pattern",
 		"a b": "give one pattern", "--node n9": "there is no node", "--primary n9": "there is no node", "--disk 3f2": "matches 2 disks",
 	} {
-		if code, out, errs := withFourVolumes(true).gabion(t, strings.Fields("volume list "+filter)...); code == 0 || out != "" || !says(errs, want) {
-			t.Errorf("%s: exit %d\n%s%s", filter, code, out, errs)
-		}
-	}
-}
-
-// An empty result would tell a script that no volume is unhealthy.
-func TestVolumeListOfAnOlderLeader(t *testing.T) {
-	t.Parallel()
-	c := withFourVolumes(false)
-	if code, out, errs := c.gabion(t, "volume", "list", "--consumer", "k2"); code != 0 || !says(out, "0 - - k1,k2,+1") || !says(errs, "older release") {
-		t.Errorf("exit %d\n%s%s", code, out, errs)
-	}
-	for _, filter := range []string{"--health=unhealthy", "--node=n1", "--primary=n1", "--disk=3f2a"} {
-		if code, out, errs := c.gabion(t, "volume", "list", filter); code != 1 || out != "" || !says(errs, "older release") {
+		if code, out, errs := withFourVolumes().gabion(t, strings.Fields("volume list "+filter)...); code == 0 || out != "" || !says(errs, want) {
 			t.Errorf("%s: exit %d\n%s%s", filter, code, out, errs)
 		}
 	}

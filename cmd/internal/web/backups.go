@@ -2,12 +2,14 @@ package web
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -49,7 +51,7 @@ func (s *site) backupsReader(id string) reader[backupsView] {
 		for i, name := range names {
 			if errs[i] == nil {
 				out.Targets = append(out.Targets, name)
-			} else if name == own || !unused(errs[i]) {
+			} else if name == own || !errors.Is(errs[i], block.ErrNotFound) { // another target may be undefined, or still without a repository
 				out.Problems, err = append(out.Problems, fmt.Sprintf("Cannot read target %s: %v", name, errs[i])), errs[i]
 			}
 			for _, b := range slices.Backward(lists[i]) {

@@ -2,10 +2,8 @@ package web
 
 import (
 	"context"
-	"errors"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -33,7 +31,7 @@ func (s *site) readInventory(ctx context.Context) (inventory, error) {
 		}
 	}
 	r, err := s.cluster.ListBackupPolicies(ctx, &metapb.ListBackupPoliciesRequest{})
-	if err != nil && !errors.Is(err, block.ErrUnsupported) { // an older server has no policies
+	if err != nil {
 		return inventory{}, err
 	}
 	for _, use := range r.GetPolicies() {

@@ -195,7 +195,6 @@ func TestShareNamesItsExporter(t *testing.T) {
 
 func TestTenThousandDeletedVolumes(t *testing.T) {
 	c := newFakeCluster()
-	c.deleted = []*metapb.Volume{c.addVolume("live")} // an older leader lists these instead
 	for i := range 10_000 {
 		c.deleted = append(c.deleted, &metapb.Volume{
 			Id: volumeID(1 + i), Claim: &metapb.Claim{Namespace: "shop", Name: fmt.Sprint("data-", i)},

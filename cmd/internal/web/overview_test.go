@@ -10,18 +10,18 @@ import (
 	"github.com/gabion-storage/gabion/raft/view"
 )
 
-func TestStatusShowsCausesOrElseConditions(t *testing.T) {
+func TestStatusShowsTheFirstCauses(t *testing.T) {
 	c := newFakeCluster()
 	if s := data[statusView](t, c.handler(t), "/api/status"); s.Verdict != "healthy" || s.Causes == nil {
 		t.Errorf("without problems: %+v", s)
 	}
 
 	c.disks = []*metapb.Disk{{Id: "d1", Node: "n1", Path: "/mnt/a"}}
-	conditions := slices.Repeat([]*metapb.Condition{{Severity: metapb.Condition_WARNING, Object: "volume v"}}, 1000)
-	c.status = &metapb.GetStatusResponse{Conditions: append(conditions, &metapb.Condition{Severity: metapb.Condition_ERROR, Object: "disk d1"})}
+	causes := slices.Repeat([]*metapb.Cause{{Object: "volume v"}}, 1000)
+	c.status = &metapb.GetStatusResponse{Causes: slices.Insert(causes, 0, &metapb.Cause{Error: true, Object: "disk d1"})}
 	s := data[statusView](t, c.handler(t), "/api/status")
 	if s.Verdict != "error" || s.Problems != 1001 || len(s.Causes) != maxCauses || s.Causes[0].Object != "disk n1:/mnt/a" {
-		t.Errorf("from an older leader: %s, %d of %d problems, first %+v", s.Verdict, len(s.Causes), s.Problems, s.Causes[0])
+		t.Errorf("with many causes: %s, %d of %d problems, first %+v", s.Verdict, len(s.Causes), s.Problems, s.Causes[0])
 	}
 
 	c.status.Causes = []*metapb.Cause{{Kind: "NodeDown", Object: "node n2", Volumes: 1000}}

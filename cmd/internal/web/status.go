@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"strings"
 
 	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -60,10 +59,6 @@ func (s *site) readStatus(ctx context.Context) (statusView, error) {
 		return statusView{}, err
 	}
 	causes := view.All(viewCause, r.GetCauses())
-	if len(causes) == 0 { // an older leader sends only conditions
-		causes = view.All(viewCondition, r.GetConditions())
-		slices.SortStableFunc(causes, func(a, b causeView) int { return strings.Compare(a.Severity, b.Severity) })
-	}
 	out := statusView{
 		ClusterID: r.GetClusterId(), Verdict: verdict(causes), Problems: len(causes), Causes: head(causes, maxCauses),
 		Leader: r.GetLeader(), Leaderless: apiclient.Leaderless(r), Voters: len(r.GetVoters()), Tolerance: r.GetEndurance(), TLS: r.GetTlsMode().Text(),

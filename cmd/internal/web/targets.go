@@ -3,13 +3,11 @@ package web
 import (
 	"cmp"
 	"context"
-	"errors"
 	"maps"
 	"slices"
 	"sync"
 
 	"github.com/gabion-storage/gabion/internal/backup"
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/client/remote"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/view"
@@ -86,10 +84,4 @@ func (t *targets) open(ctx context.Context) (_ *backup.Repository, err error) {
 		t.opened, err = backup.Open(ctx, t.Backups)
 	}
 	return t.opened, err
-}
-
-// unused reports whether a listing failed because the servers lack the target, or it has no
-// repository yet.
-func unused(err error) bool {
-	return errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported)
 }

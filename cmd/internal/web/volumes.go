@@ -19,8 +19,8 @@ import (
 // listingPage is how many volumes one call asks for.
 const listingPage = 2000
 
-// healthOrder lists the states of a volume, the worst first. An older leader reports none.
-var healthOrder = []string{"blocked", "damaged", "degraded", "resyncing", "slow", "healthy", "unknown"}
+// healthOrder lists the states of a volume, the worst first.
+var healthOrder = []string{"blocked", "damaged", "degraded", "resyncing", "slow", "healthy"}
 
 type volumeRow struct {
 	ID        string   `json:"id"`

@@ -66,15 +66,6 @@ func TestVolumesAreSearchedSortedAndPaged(t *testing.T) {
 	}
 }
 
-func TestAnOlderLeaderLeavesHealthUnknown(t *testing.T) {
-	c := newFakeCluster()
-	c.addVolume("db")
-	c.health = nil
-	if rows := data[volumesView](t, c.handler(t), "/api/volumes").Rows; len(rows) != 1 || rows[0].Health != "unknown" {
-		t.Errorf("got %+v", rows)
-	}
-}
-
 func TestMalformedRequestsAreExplained(t *testing.T) {
 	h := newFakeCluster().handler(t)
 	for path, want := range map[string]string{

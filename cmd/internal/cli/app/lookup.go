@@ -191,11 +191,3 @@ func ListVolumes(ctx context.Context, c metapb.MetadataClient) ([]view.ListedVol
 	})
 	return volumes, err
 }
-
-// ErrNoHealth explains a ListedVolume without Health.
-var ErrNoHealth = fmt.Errorf("%w: the leader runs an older release, which lists no health, primaries or replicas: upgrade all servers", block.ErrUnsupported)
-
-// LacksHealth reports whether a leader of an older release made the listing.
-func LacksHealth(volumes []view.ListedVolume) bool {
-	return slices.ContainsFunc(volumes, func(v view.ListedVolume) bool { return v.Health == "" })
-}

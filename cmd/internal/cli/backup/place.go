@@ -55,7 +55,7 @@ func (p *place) resolve(ctx context.Context, ids ...string) error {
 	}
 	stored := !explicit && backup.IsRepository(name)
 	location, reached, err := p.locate(ctx, name, stored)
-	switch absent := lacksTarget(err); {
+	switch absent := errors.Is(err, block.ErrNotFound); {
 	case err == nil && stored:
 		return process.Usagef("--target %s is both a target of the servers, at %s, and a directory with backups: write --target %s%[1]s for the former, or --target ./%[1]s for the latter",
 			name, location, clusterScheme)
@@ -74,11 +74,6 @@ func (p *place) resolve(ctx context.Context, ids ...string) error {
 	return app.WithAdvice(fmt.Errorf("cannot ask the cluster for target %q: %w", name, err), fmt.Sprintf("For a directory, write --target ./%s", name))
 }
 
-// lacksTarget interprets an error of locate. Servers of an older release offer no target by name.
-func lacksTarget(err error) bool {
-	return errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported)
-}
-
 // useDefault chooses the servers' default target, and never a directory of that name. Without such
 // a target, or without a cluster, the flag is missing.
 func (p *place) useDefault(ctx context.Context) error {
@@ -86,7 +81,7 @@ func (p *place) useDefault(ctx context.Context) error {
 	switch {
 	case err == nil:
 		return p.useName(metapb.DefaultBackupTarget, location)
-	case lacksTarget(err):
+	case errors.Is(err, block.ErrNotFound):
 		return p.Check()
 	case !reached && ctx.Err() == nil:
 		return process.Usagef("%v; the cluster could not be asked for its target %q: %v", p.Check(), metapb.DefaultBackupTarget, err)

@@ -8,8 +8,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/backup"
@@ -28,8 +26,6 @@ func (targetServer) RunBackupJob(job *metapb.BackupJob, stream grpc.ServerStream
 	switch name := job.GetTarget(); {
 	case name == "offsite" || name == "both":
 		return stream.Send(&metapb.BackupJobUpdate{Started: &metapb.BackupJobUpdate_Started{Location: "s3://bucket/" + name}})
-	case name == "released":
-		return status.Error(codes.Unimplemented, "unknown method")
 	case name == "refused":
 		return metapb.ToStatus(block.ErrPermission)
 	case strings.Contains(name, "down"):
@@ -67,8 +63,6 @@ func TestWhatATargetMeans(t *testing.T) {
 		{backup.Target{URL: "empty"}, true, "uses " + dir + "/empty"},
 		{backup.Target{URL: "empty/new"}, true, "uses " + dir + "/empty/new"},
 		{backup.Target{URL: "new", Init: true}, true, "uses " + dir + "/new"},
-		{backup.Target{URL: "released", Init: true}, true, "uses " + dir + "/released"},
-		{backup.Target{URL: "cluster://released"}, true, "older release"},
 		{backup.Target{URL: "new"}, true, "not found; for a directory, write --target ./new"},
 		{backup.Target{URL: "old-down"}, false, "using the directory ./old-down"},
 		{backup.Target{URL: "old-down"}, true, "cannot ask the cluster"},

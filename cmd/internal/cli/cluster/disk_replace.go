@@ -16,11 +16,9 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/remedy"
-	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/rawdisk"
 )
 
 const diskReplaceHelp = `Replace a working or failed disk with an empty one on the same running server.
@@ -82,8 +80,7 @@ func (r *replacement) run(ctx context.Context, given string) error {
 		return err
 	}
 	r.in.Disk = r.old.GetId()
-	beside := r.in.Path != "" && !r.old.IsAt(r.in.Path) && r.old.GetState() != metapb.Disk_FAILED && !r.old.Stalled()
-	if beside || r.old.GetLocation() == nil { // a cluster that cannot swap disks has no locations
+	if beside := r.in.Path != "" && !r.old.IsAt(r.in.Path); beside && r.old.GetState() != metapb.Disk_FAILED && !r.old.Stalled() {
 		return r.addAndRetire(ctx)
 	}
 	return r.WithClientFor(ctx, r.WaitLimit(r.cmd), r.swap)
@@ -93,16 +90,10 @@ func (r *replacement) run(ctx context.Context, given string) error {
 // instead of replacing the new disk.
 func diskToReplace(disks []*metapb.Disk, given string) (*metapb.Disk, error) {
 	d, err := app.MatchDisk(disks, given)
-	node, path, _ := strings.Cut(given, ":")
-	if errors.Is(err, block.ErrNotFound) && path != "" { // an older cluster forgets the node of a removed disk
-		if orphan, _ := app.MatchDisk(disks, ":"+path); orphan.GetRemoved() && orphan.LastNode() == "" {
-			orphan.Node = node
-			return orphan, nil
-		}
-	}
 	if err != nil {
 		return nil, err
 	}
+	node, path, _ := strings.Cut(given, ":")
 	earlier := slices.IndexFunc(disks, func(o *metapb.Disk) bool {
 		return o.GetRemoved() && o.LastNode() == node && o.IsAt(filepath.Clean(path))
 	})
@@ -168,60 +159,31 @@ func (r *replacement) instruction(stage metapb.SwapProgress_Stage) string {
 	return fmt.Sprintf("%s is closed. Unmount it, swap %s, and mount an empty file system at the same path.", name, drive)
 }
 
-// addAndRetire adds the new disk, drains the old one if it works, and removes it.
+// addAndRetire adds the new disk beside a working one, and then drains and removes the old disk.
 func (r *replacement) addAndRetire(ctx context.Context) error {
 	old := r.old
-	in := &metapb.AddDiskRequest{Node: old.GetNode(), Path: cmp.Or(r.in.Path, old.GetPath()), Type: *cmp.Or(r.in.Type, &old.AssignedType), Overwrite: r.in.Overwrite}
-	var added *metapb.Disk
-	err := r.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
-		added, err = addReplacement(ctx, c, old, in)
-		return err
-	})
+	in := &metapb.AddDiskRequest{Node: old.GetNode(), Path: r.in.Path, Type: *cmp.Or(r.in.Type, &old.AssignedType), Overwrite: r.in.Overwrite}
+	added, err := app.Call(ctx, r.App, metapb.MetadataClient.AddDisk, in)
 	if err != nil {
 		return err
 	}
-	if added.GetId() == old.GetId() {
+	if added.GetId() == old.GetId() { // the path is another name of the old disk
 		return printDisk(r.App, added, "works again, and was kept")
 	}
-	if err := retireDisk(ctx, r.App, r.cmd, old); err != nil {
+	if err := r.retire(ctx); err != nil {
 		return fmt.Errorf("disk %s is added, but the replacement is not finished: %w", metadata.DiskName(added), err)
 	}
-	return printDisk(r.App, added, "has replaced "+metadata.DiskName(old)+
-		app.Choose(old.GetState() == metapb.Disk_FAILED, ": `gabion rebalance` shows the rebuild", ", which "+afterRemoval(old)))
+	return printDisk(r.App, added, "has replaced "+metadata.DiskName(old)+", which "+afterRemoval(old))
 }
 
-// addReplacement adds the new disk. If it has the old one's path, the old one must go first.
-func addReplacement(ctx context.Context, c metapb.MetadataClient, old *metapb.Disk, in *metapb.AddDiskRequest) (*metapb.Disk, error) {
-	if in.GetPath() != old.GetPath() {
-		return c.AddDisk(ctx, in)
+// retire drains and removes the old disk.
+func (r *replacement) retire(ctx context.Context) error {
+	if _, err := app.Call(ctx, r.App, metapb.MetadataClient.Drain, &metapb.DrainRequest{Disk: r.old.GetId()}); err != nil {
+		return err
 	}
-	if old.GetState() != metapb.Disk_FAILED {
-		return nil, fmt.Errorf("%w: disk %s has not failed: give the PATH of a new disk beside it, or upgrade all servers", block.ErrPrecondition, metadata.DiskName(old))
+	if _, err := awaitDrain(ctx, r.App, r.cmd, []*metapb.Disk{r.old}); err != nil {
+		return err
 	}
-	if rawdisk.IsMountPoint(old.GetPath()) {
-		return nil, fmt.Errorf("%w: disk %s is a block device: name the new device as a second argument", block.ErrPrecondition, metadata.DiskName(old))
-	}
-	if _, err := c.RemoveDisk(ctx, &metapb.RemoveDiskRequest{Disk: old.GetId()}); err != nil {
-		return nil, err
-	}
-	added, err := c.AddDisk(ctx, in)
-	if err != nil {
-		return nil, fmt.Errorf("%w. The old disk is removed; finish with `gabion disk add %s %s%s`",
-			err, text.ShellWord(in.GetNode()), text.ShellWord(in.GetPath()), app.Choose(in.GetType() == "", "", " --type "+in.GetType()))
-	}
-	return added, nil
-}
-
-// retireDisk removes a disk, and drains it first if it works.
-func retireDisk(ctx context.Context, a *app.App, cmd *cobra.Command, d *metapb.Disk) error {
-	if d.GetState() != metapb.Disk_FAILED {
-		if _, err := app.Call(ctx, a, metapb.MetadataClient.Drain, &metapb.DrainRequest{Disk: d.GetId()}); err != nil {
-			return err
-		}
-		if _, err := awaitDrain(ctx, a, cmd, []*metapb.Disk{d}); err != nil {
-			return err
-		}
-	}
-	_, err := app.Call(ctx, a, metapb.MetadataClient.RemoveDisk, &metapb.RemoveDiskRequest{Disk: d.GetId()})
+	_, err := app.Call(ctx, r.App, metapb.MetadataClient.RemoveDisk, &metapb.RemoveDiskRequest{Disk: r.old.GetId()})
 	return err
 }

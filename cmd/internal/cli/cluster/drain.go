@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -148,8 +147,7 @@ const (
 		"start or repair the other servers, or start a new one with --join"
 )
 
-// standingOf returns a node's part in the quorum. It is nil if there is nothing to report, or the
-// leader is of an older release.
+// standingOf returns a node's part in the quorum. It is nil if there is nothing to report.
 func standingOf(ctx context.Context, c metapb.MetadataClient, node string) (*metapb.Standing, error) {
 	r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
 	return r.GetStandings()[node], err
@@ -229,7 +227,7 @@ func (w *drainWatch) poll(ctx context.Context, c metapb.MetadataClient) error {
 		return err
 	}
 	w.disks = slices.DeleteFunc(r.GetDisks(), func(d *metapb.Disk) bool { return !w.watches(d.GetId()) })
-	plan, _ := c.GetRebalance(ctx, &metapb.GetRebalanceRequest{}) // an older server has no plan
+	plan, _ := c.GetRebalance(ctx, &metapb.GetRebalanceRequest{}) // the plan only adds the bytes and the obstacles
 	var left drainLeft
 	for _, d := range w.disks {
 		if !placement.Leaves(d) {
@@ -247,7 +245,7 @@ func (w *drainWatch) poll(ctx context.Context, c metapb.MetadataClient) error {
 		w.display.Explain("")
 	case left.groups > 0 && time.Since(w.checkedAt) >= drainStallAfter:
 		w.checkedAt = time.Now()
-		w.display.Explain(w.obstacle(ctx, c, plan))
+		w.display.Explain(w.obstacle(plan))
 	}
 	w.left = left
 	return nil
@@ -258,20 +256,13 @@ func (w *drainWatch) watches(id string) bool {
 }
 
 // obstacle returns why the drain does not advance, or "" if the server knows no reason.
-func (w *drainWatch) obstacle(ctx context.Context, c metapb.MetadataClient, plan *metapb.GetRebalanceResponse) string {
+func (w *drainWatch) obstacle(plan *metapb.GetRebalanceResponse) string {
 	if plan.GetSettings().GetPaused() {
 		return remedy.MovesPaused
 	}
 	for _, o := range plan.GetObstacles() {
 		if w.watches(o.GetDiskId()) {
 			return fmt.Sprintf("volume %s: %s %s", text.Quote(o.GetVolumeName()), app.WithPeriod(o.GetProblem()), app.WithPeriod(o.GetRemedy()))
-		}
-	}
-	// An older server names obstacles only in its status.
-	status, _ := c.GetStatus(ctx, &metapb.GetStatusRequest{}) // the next poll reports an outage
-	for _, problem := range status.GetConditions() {
-		if _, id, _ := view.Object(problem.GetObject()).Split(); w.watches(id) && strings.Contains(problem.GetRemedy(), "cannot move") {
-			return problem.GetRemedy()
 		}
 	}
 	return ""

@@ -18,9 +18,9 @@ import (
 // drainingServer has one disk, "d", from which one of four extent groups moves every ten seconds.
 type drainingServer struct {
 	metapb.MetadataClient
-	began                  time.Time
-	old, paused, cancelled bool
-	remedy                 string
+	began                        time.Time
+	unplanned, paused, cancelled bool
+	remedy                       string
 }
 
 func (s drainingServer) groups() int64 { return 4 - int64(time.Since(s.began)/(10*time.Second)) }
@@ -30,14 +30,14 @@ func (s drainingServer) ListDisks(context.Context, *metapb.ListDisksRequest, ...
 }
 
 func (s drainingServer) GetRebalance(context.Context, *metapb.GetRebalanceRequest, ...grpc.CallOption) (*metapb.GetRebalanceResponse, error) {
-	if s.old {
-		return nil, block.ErrUnsupported
+	if s.unplanned {
+		return nil, block.ErrUnavailable
 	}
-	return &metapb.GetRebalanceResponse{Settings: &metapb.RebalanceSettings{Paused: s.paused}, LeavingBytes: map[string]int64{"d": s.groups() << 30}}, nil
-}
-
-func (s drainingServer) GetStatus(context.Context, *metapb.GetStatusRequest, ...grpc.CallOption) (*metapb.GetStatusResponse, error) {
-	return &metapb.GetStatusResponse{Conditions: []*metapb.Condition{{Object: "disk d", Remedy: s.remedy}}}, nil
+	plan := &metapb.GetRebalanceResponse{Settings: &metapb.RebalanceSettings{Paused: s.paused}, LeavingBytes: map[string]int64{"d": s.groups() << 30}}
+	if s.remedy != "" {
+		plan.Obstacles = []*metapb.Obstacle{{DiskId: "other"}, {DiskId: "d", VolumeName: "v", Problem: "No disk has room", Remedy: s.remedy}}
+	}
+	return plan, nil
 }
 
 func TestWaitingForADrain(t *testing.T) {
@@ -48,8 +48,8 @@ func TestWaitingForADrain(t *testing.T) {
 	}{
 		{drainingServer{}, true, "██████░░░░░░  75%  3GiB of 4GiB\r\x1b[K<nil>"},
 		{drainingServer{}, false, "2GiB in 2 extent groups left\ndraining: 1GiB in 1 extent group left\n<nil>"},
-		{drainingServer{old: true}, true, " 50%  2 of 4 extent groups"},
-		{drainingServer{old: true, remedy: "Volume v cannot move."}, false, "4 extent groups left\nwaiting: Volume v cannot move.\ndraining: 3"},
+		{drainingServer{unplanned: true}, true, " 50%  2 of 4 extent groups"},
+		{drainingServer{remedy: "Add one"}, false, "4 extent groups left\nwaiting: volume v: No disk has room. Add one.\ndraining: 3"},
 		{drainingServer{paused: true}, false, "gabion rebalance resume"},
 		{drainingServer{cancelled: true}, false, "was cancelled"},
 	} {

@@ -30,8 +30,8 @@ type (
 	nodeDetails struct {
 		nodeView
 		Disks      []diskView        `json:"disks"`
-		Volumes    *nodeVolumes      `json:"volumes,omitempty"` // absent: the leader runs an older release
-		Causes     []view.Cause      `json:"causes"`            // of the node and its disks, like the conditions
+		Volumes    nodeVolumes       `json:"volumes"`
+		Causes     []view.Cause      `json:"causes"` // of the node and its disks, like the conditions
 		Conditions []view.Condition  `json:"conditions"`
 		Events     []view.EventGroup `json:"events"`
 
@@ -58,9 +58,6 @@ snapshots. For the whole lists, use "gabion volume list --node NAME" and
 			d, err := readNode(ctx, c, args[0])
 			if err != nil {
 				return err
-			}
-			if d.Volumes == nil {
-				a.Notice(app.ErrNoHealth.Error())
 			}
 			diskName := app.DiskNamer(ctx, c)
 			if err := a.Print(d, func(t *app.Table) { d.show(t, diskName) }); err != nil || a.WantsJSON() {
@@ -90,20 +87,17 @@ func readNode(ctx context.Context, c *client.Client, name string) (*nodeDetails,
 	}
 	own := append(view.All(func(d *metapb.Disk) view.Object { return view.DiskObject(d.GetId()) }, disks), view.NodeObject(name))
 	d := &nodeDetails{
-		nodeView: viewNode(n), Disks: view.All(viewDisk, disks), disks: disks,
+		nodeView: viewNode(n), Disks: view.All(viewDisk, disks), disks: disks, Volumes: volumesOfNode(name, disks, volumes),
 		Causes:     slices.DeleteFunc(view.All(view.CauseOf, status.GetCauses()), func(c view.Cause) bool { return !slices.Contains(own, c.Object) }),
 		Conditions: slices.DeleteFunc(view.All(view.ConditionOf, status.GetConditions()), func(c view.Condition) bool { return !slices.Contains(own, c.Object) }),
 		Events:     view.All(view.EventGroupOf, history.GetGroups()), events: history.GetGroups(),
 	}
 	d.addDrainState(disks)
-	if !app.LacksHealth(volumes) {
-		d.Volumes = volumesOfNode(name, disks, volumes)
-	}
 	return d, nil
 }
 
-func volumesOfNode(node string, disks []*metapb.Disk, all []view.ListedVolume) *nodeVolumes {
-	n := &nodeVolumes{Primaries: []string{}, Replicas: []string{}, Unhealthy: []string{}, ByDisk: map[string]int{}}
+func volumesOfNode(node string, disks []*metapb.Disk, all []view.ListedVolume) nodeVolumes {
+	n := nodeVolumes{Primaries: []string{}, Replicas: []string{}, Unhealthy: []string{}, ByDisk: map[string]int{}}
 	for _, v := range all {
 		primary, replica := v.PrimaryNode() == node, v.HasReplicaOn(disks...)
 		if primary {
@@ -136,11 +130,9 @@ func (d *nodeDetails) show(t *app.Table, diskName func(string) string) {
 	t.Row("replica address", d.ReplicaAddress)
 	t.Row("NBD address", d.NBDAddress)
 	t.Row("NBD socket", d.NBDSocket)
-	if v := d.Volumes; v != nil {
-		t.Row("primary of", describeVolumes(v.Primaries))
-		t.Row("replicas of", describeVolumes(v.Replicas))
-		t.Row("unhealthy", describeVolumes(v.Unhealthy))
-	}
+	t.Row("primary of", describeVolumes(d.Volumes.Primaries))
+	t.Row("replicas of", describeVolumes(d.Volumes.Replicas))
+	t.Row("unhealthy", describeVolumes(d.Volumes.Unhealthy))
 	if d.Outdated > 0 {
 		t.Row("stale replicas", strconv.FormatInt(d.Outdated, 10))
 	}
@@ -158,7 +150,7 @@ func (d *nodeDetails) show(t *app.Table, diskName func(string) string) {
 }
 
 // showProblems falls back on the conditions of an object without a cause of its own. Its cause may
-// be that of a whole rack, or the leader may run an older release.
+// be that of a whole rack.
 func (d *nodeDetails) showProblems(t *app.Table, diskName func(string) string) {
 	rest := slices.Clone(d.Conditions)
 	for _, cause := range d.Causes {
@@ -182,16 +174,13 @@ func (d *nodeDetails) describeState() string {
 func (d *nodeDetails) showDisks(t *app.Table) {
 	t.Row("DISK", "STATE", "TYPE", "CAPACITY", "AVAILABLE", "FULL", "REPLICAS", "LEAVING", "DAMAGE", "ID", "DEVICE", "SERIAL")
 	for _, disk := range d.Disks {
-		var full, replicas string
+		var full string
 		if disk.Capacity > 0 {
 			full = fmt.Sprintf("%.0f%%", 100*float64(disk.Capacity-disk.Available)/float64(disk.Capacity))
 		}
-		if d.Volumes != nil {
-			replicas = strconv.Itoa(d.Volumes.ByDisk[disk.ID])
-		}
 		leaving, _ := drainColumns(disk.Drained, disk.Lost, disk.Left)
 		t.Row(text.Quote(disk.Path), app.Choose(d.Up, disk.State, "unreachable"), disk.Type, block.FormatSize(disk.Capacity), block.FormatSize(disk.Available),
-			full, replicas, leaving, disk.damage(), disk.ID, disk.Device, disk.Serial)
+			full, strconv.Itoa(d.Volumes.ByDisk[disk.ID]), leaving, disk.damage(), disk.ID, disk.Device, disk.Serial)
 	}
 }
 

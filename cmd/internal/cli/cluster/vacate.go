@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -76,9 +75,6 @@ func awaitStop(ctx context.Context, a *app.App, cmd *cobra.Command, stop *metapb
 	return a.WithClientFor(ctx, a.WaitLimit(cmd), func(ctx context.Context, c *client.Client) error {
 		return display.Follow(ctx, "preparation", func(ctx context.Context) (bool, error) {
 			r, err := c.PermitStop(ctx, stop)
-			if errors.Is(err, block.ErrUnsupported) { // an older leader records no permits
-				r, err = c.CheckStop(ctx, &metapb.CheckStopRequest{Node: stop.GetNode()})
-			}
 			if err == nil {
 				display.Explain(r.GetObstacle())
 			}

@@ -45,18 +45,14 @@ type stopAnswers struct {
 	interrupt func()
 }
 
-func (a *stopAnswers) CheckStop(ctx context.Context, in *metapb.CheckStopRequest, _ ...grpc.CallOption) (*metapb.CheckStopResponse, error) {
+func (a *stopAnswers) PermitStop(ctx context.Context, _ *metapb.PermitStopRequest, _ ...grpc.CallOption) (*metapb.CheckStopResponse, error) {
 	if len(a.left) == 0 {
 		a.interrupt()
 		return nil, block.ErrIO
 	}
 	next := a.left[0]
 	a.left = a.left[1:]
-	return next.CheckStop(ctx, in)
-}
-
-func (a *stopAnswers) PermitStop(ctx context.Context, in *metapb.PermitStopRequest, _ ...grpc.CallOption) (*metapb.CheckStopResponse, error) {
-	return a.CheckStop(ctx, &metapb.CheckStopRequest{Node: in.Node})
+	return next.CheckStop(ctx, nil)
 }
 
 func TestVacateWait(t *testing.T) {
@@ -70,7 +66,6 @@ func TestVacateWait(t *testing.T) {
 		"the obstacle stays":  {[]stopAnswer{busy, busy}, context.Canceled},
 		"the service returns": {[]stopAnswer{down, busy, down, {}}, nil},
 		"it stays down":       {[]stopAnswer{down, down}, context.Canceled},
-		"an older leader":     {[]stopAnswer{{err: block.ErrUnsupported}, busy, {err: block.ErrUnsupported}, {}}, nil},
 		"the call is refused": {[]stopAnswer{busy, {err: block.ErrPermission}}, block.ErrPermission},
 	} {
 		synctest.Test(t, func(t *testing.T) {

@@ -39,7 +39,7 @@ func CSICommand(a *app.App) *cobra.Command {
 	f.StringVar(&c.EncryptionSecretDir, "encryption-secret-dir", "", "node only: `DIR` with the passphrase files for encrypted volumes whose StorageClass names\nno secret")
 	AddCSIKubeFlags(f, &c)
 	AddPluginFlags(f, &c)
-	cmd.AddCommand(checkUninstallCommand(a), countServersCommand(a), awaitTurnCommand())
+	cmd.AddCommand(checkUninstallCommand(a), countServersCommand(a))
 	return cmd
 }
 

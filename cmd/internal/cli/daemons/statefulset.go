@@ -41,16 +41,3 @@ func countServersCommand(a *app.App) *cobra.Command {
 	})
 	return cmd
 }
-
-// awaitTurnCommand is the preStop hook of released charts. A pod now waits before its deletion.
-func awaitTurnCommand() *cobra.Command {
-	cmd := &cobra.Command{
-		Use:    "await-turn NAMESPACE/STATEFULSET POD",
-		Short:  "Do nothing; older charts call this before a server stops",
-		Args:   cobra.ExactArgs(2),
-		Hidden: true,
-		RunE:   func(*cobra.Command, []string) error { return nil },
-	}
-	cmd.Flags().String("kubeconfig", "", "ignored `FILE`")
-	return cmd
-}

@@ -213,9 +213,6 @@ func (p partRunner) printUnhealthy(ctx context.Context, a *app.App) error {
 	if err != nil {
 		return err
 	}
-	if app.LacksHealth(volumes) {
-		return app.ErrNoHealth
-	}
 	volumes = slices.DeleteFunc(volumes, func(v view.ListedVolume) bool { return v.Health == view.Healthy })
 	slices.SortStableFunc(volumes, func(x, y view.ListedVolume) int {
 		return cmp.Compare(slices.Index(view.HealthNames, y.Health), slices.Index(view.HealthNames, x.Health))

@@ -26,7 +26,7 @@ import (
 type statusView struct {
 	ClusterID       string           `json:"cluster_id"`
 	Healthy         bool             `json:"healthy"`
-	Causes          []view.Cause     `json:"causes"` // empty if the leader runs an older release
+	Causes          []view.Cause     `json:"causes"`
 	Conditions      []view.Condition `json:"conditions"`
 	Leader          string           `json:"leader"`
 	Term            uint64           `json:"term"`
@@ -51,7 +51,7 @@ type statusView struct {
 	DiskTypes       []diskTypeView   `json:"disk_types"`
 	TLS             string           `json:"tls"` // the mode
 	PlainNBD        bool             `json:"plain_nbd"`
-	DefaultReplicas uint32           `json:"default_replicas,omitempty"` // absent: the leader runs an older release
+	DefaultReplicas uint32           `json:"default_replicas,omitempty"`
 
 	leaderless bool
 }
@@ -204,9 +204,8 @@ const (
 	causesInFull, causesInBrief = 3, 7
 )
 
-// describeProblemCount counts the causes, or the conditions of a leader that reports no causes.
 func describeProblemCount(s statusView) string {
-	n := cmp.Or(len(s.Causes), len(s.Conditions))
+	n := len(s.Causes)
 	return text.Count(n, "problem") + app.Choose(n == 1, " needs", " need") + " attention"
 }
 
@@ -223,9 +222,6 @@ func showProblems(t *app.Table, s statusView, all bool, diskName func(string) st
 		ShowCause(t, c, all || i < causesInFull, diskName)
 	}
 	switch {
-	case len(s.Causes) == 0:
-		ShowConditionLines(t, s.Conditions, diskName)
-		t.Line("The leader runs an older release, which does not group problems by cause.")
 	case all:
 		t.Line("\nConditions:")
 		ShowConditionLines(t, s.Conditions, diskName)

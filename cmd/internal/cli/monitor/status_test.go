@@ -50,13 +50,6 @@ func TestStatusOfManyCausesIsShort(t *testing.T) {
 	}
 }
 
-func TestStatusOfAnOlderLeader(t *testing.T) {
-	s := statusView{Conditions: []view.Condition{{Severity: "error", Object: "node n3", Problem: "The node is down.", Remedy: "Start it."}}}
-	if got := problemsText(t, s, false); !strings.HasPrefix(got, "1 problem needs attention:\n  ERROR: node n3: The node is down. Start it.\n") || !strings.Contains(got, "older release") {
-		t.Errorf("got:\n%s", got)
-	}
-}
-
 func FuzzWrap(f *testing.F) {
 	f.Add("volume \x1b[2J\tx\n`gabion node drain n3`, and an odd ` " + strings.Repeat("wörd ", 60))
 	f.Fuzz(func(t *testing.T, text string) {

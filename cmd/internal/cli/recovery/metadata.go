@@ -116,9 +116,6 @@ func exportMetadata(ctx context.Context, c *client.Client) (file []byte, err err
 			return nil, fmt.Errorf("%w: a metadata backup has at most %s", block.ErrTooLarge, block.FormatSize(metadata.MaxBackup))
 		}
 	}
-	if errors.Is(err, block.ErrUnsupported) { // the call is not forwarded, so any upgraded server will do
-		return nil, fmt.Errorf("%w, or name an upgraded one with --server", err)
-	}
 	if !errors.Is(err, io.EOF) {
 		return nil, err
 	}

@@ -42,7 +42,7 @@ func NBDAccess(ctx context.Context, a *app.App, c metapb.MetadataClient, r *meta
 	d := nbdDir{id: &metapb.Identity{Role: metapb.Identity_NODE, Name: consumer}, own: own, chosen: dir != ""}
 	if d.chosen {
 		d.path, err = filepath.Abs(dir)
-	} else if dir, err = nbdRoot(ctx, c, r.GetClusterId()); err == nil {
+	} else if dir, err = nbdRoot(r.GetClusterId()); err == nil {
 		d.path = filepath.Join(dir, "node-"+url.PathEscape(consumer))
 	}
 	if err == nil {
@@ -96,14 +96,7 @@ func checkWritable(dir string) error {
 }
 
 // nbdRoot returns the parent of the directories that attach creates for this cluster.
-func nbdRoot(ctx context.Context, c metapb.MetadataClient, clusterID string) (string, error) {
-	if clusterID == "" { // an older server does not send it with an attachment
-		status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
-		if err != nil {
-			return "", err
-		}
-		clusterID = status.GetClusterId()
-	}
+func nbdRoot(clusterID string) (string, error) {
 	cluster, err := block.ParseUUID(clusterID)
 	if err != nil {
 		return "", err

@@ -58,10 +58,12 @@ func ownPaths(ctx context.Context, a *app.App) (paths []string, err error) {
 // attachDirs returns the directories that attach created for this user and cluster. A user who
 // cannot find or read their parent has none.
 func attachDirs(ctx context.Context, c metapb.MetadataClient) (paths []string, err error) {
-	root, err := nbdRoot(ctx, c, "")
+	status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
 	if apiclient.Transient(err) { // the directories may exist
 		return nil, err
-	} else if err != nil {
+	}
+	root, err := nbdRoot(status.GetClusterId())
+	if err != nil {
 		return nil, ctx.Err()
 	}
 	entries, _ := os.ReadDir(root)

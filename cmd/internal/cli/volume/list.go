@@ -51,12 +51,6 @@ func listCommand(a *app.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if app.LacksHealth(volumes) {
-				if filter.needsHealth() {
-					return app.ErrNoHealth
-				}
-				a.Notice(app.ErrNoHealth.Error())
-			}
 			volumes = slices.DeleteFunc(volumes, func(v view.ListedVolume) bool { return !filter.passes(&v) })
 			return a.Print(volumes, func(t *app.Table) { showVolumeList(t, volumes) })
 		}),
@@ -185,10 +179,6 @@ func (f *volumeFilter) resolve(ctx context.Context, c *client.Client) (err error
 		f.namedDisk, err = app.FindDisk(ctx, c, f.disk)
 	}
 	return err
-}
-
-func (f *volumeFilter) needsHealth() bool {
-	return f.health != nil || f.node != "" || f.primary != "" || f.disk != ""
 }
 
 func (f *volumeFilter) passes(v *view.ListedVolume) bool {

@@ -2,7 +2,6 @@ package volume
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
@@ -60,7 +59,7 @@ func scrubCommand(a *app.App) *cobra.Command {
 			q := &metapb.ListEventsRequest{Types: []string{"BlocksUnverified"}, VolumeId: v.GetId(), MaxEntries: unverifiedShown}
 			history, err := c.ListEvents(ctx, q)
 			result = scrubResult{view.ScrubOf(w.scrub), view.All(view.EventGroupOf, history.GetGroups())}
-			if err != nil && !errors.Is(err, block.ErrUnsupported) { // such a server reports no unverified blocks
+			if err != nil {
 				a.Notice(fmt.Sprintf("the result may omit unverified blocks, because the events could not be read: %v", err))
 			}
 			return nil

@@ -237,14 +237,7 @@ func describeSchedule(v *view.Schedule) string {
 }
 
 func showIntegrity(t *app.Table, v view.Integrity) {
-	switch v.Checksums {
-	case view.ChecksumsAdding:
-		t.Row("checksums", "being added: a complete scrub covers the older data")
-	case view.ChecksumsPending:
-		t.Row("checksums", "off until all servers are upgraded")
-	default:
-		t.Row("checksums", v.Checksums)
-	}
+	t.Row("checksums", app.Choose(v.Checksums == view.ChecksumsAdding, "being added: a complete scrub covers the older data", v.Checksums))
 	if s := v.Scrub; s != nil {
 		t.Row("scrub", fmt.Sprintf("%d%% done, since %s: %s", progress.Percent(s.Done, s.Total), app.LocalTime(s.StartedAt), describeFindings(s)))
 	}

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -95,8 +94,6 @@ func snapshotListCommand(a *app.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			// An older server ignores the snapshot filter and lists its volumes.
-			snapshots = slices.DeleteFunc(snapshots, func(v *metapb.Volume) bool { return !v.GetSnapshot() })
 			views := view.All(view.VolumeOf, snapshots)
 			return a.Print(views, func(t *app.Table) {
 				claimOf := app.ClaimNamer(ctx, c)

@@ -65,7 +65,6 @@ func createCommand(a *app.App) *cobra.Command {
 			if from != "" {
 				v, err = clone(ctx, a, c, cuts, from, in, flags)
 			} else if in.Size, err = policy.StoredSize(size); err == nil {
-				policy.DropRemovedLimits() // an older leader refuses the fields
 				v, err = c.CreateVolume(ctx, in)
 			}
 			return err

@@ -6,7 +6,7 @@ import * as format from "./format.js";
 const kinds = ["live", "reserved", "reclaimable", "free"];
 const highWater = 0.9;
 
-/** Returns a bar and its legend. A failed disk and an older leader report only the used space. */
+/** Returns a bar and its legend. A failed disk reports only the used space. */
 export function spaceBar(label, { capacity, used, space }) {
   const parts = space ?? { live: used };
   const tone = parts.live > highWater * capacity ? "warning" : "accent";

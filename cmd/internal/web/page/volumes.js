@@ -16,7 +16,7 @@ const columns = {
     v.claim && h("div", { class: "muted" }, v.name),
   ],
   health: (v) => badge(v.health),
-  replicas: (v) => (v.health === "unknown" ? v.replicas : `${v.in_sync}/${v.replicas}`),
+  replicas: (v) => `${v.in_sync}/${v.replicas}`,
   size: (v) => format.size(v.size),
   used: (v) => format.size(v.used),
   primary: (v) => orDash(v.primary),
@@ -33,9 +33,8 @@ export function drawVolumes(page) {
       h("span", { class: "count" }, format.number(name ? (page.counts[name] ?? 0) : all)))));
 
   const empty = page.matches === 0 && (q || health ? "No volume matches." : "There are no volumes yet.");
-  const old = page.counts.unknown > 0 && "Health and primary are unknown: the leader runs an older release.";
   render(byId("volumes"),
-    (empty || old) && h("caption", {}, note(empty || old)),
+    empty && h("caption", {}, note(empty)),
     h("thead", {}, h("tr", {}, Object.keys(columns).map(heading))),
     h("tbody", {}, page.rows.map(row)));
   render(byId("volumes-pager"), pager(page));
