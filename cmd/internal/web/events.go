@@ -8,7 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/view"
 )
@@ -37,7 +36,7 @@ func (s *site) eventsReader() reader[[]eventView] {
 	var claims map[string]string // by volume id; it keeps those of purged volumes
 	var newIDAt time.Time
 	return func(ctx context.Context) ([]eventView, error) {
-		r, err := apiclient.ListEvents(ctx, s.cluster, &metapb.ListEventsRequest{})
+		r, err := s.cluster.ListEvents(ctx, &metapb.ListEventsRequest{})
 		if err != nil {
 			return nil, err
 		}

@@ -86,7 +86,7 @@ func (a *App) CompleteSource(cmd *cobra.Command, _ []string, _ string) ([]string
 func (a *App) CompleteEventTypes(cmd *cobra.Command, _ []string, typed string) ([]string, cobra.ShellCompDirective) {
 	earlier := typed[:strings.LastIndex(typed, ",")+1]
 	return a.completions(cmd, func(ctx context.Context, c *client.Client) ([]string, error) {
-		r, err := apiclient.ListEvents(ctx, c, &metapb.ListEventsRequest{})
+		r, err := c.ListEvents(ctx, &metapb.ListEventsRequest{})
 		types := view.All(func(g *metapb.EventGroup) string { return earlier + g.GetFirst().GetType() }, r.GetGroups())
 		slices.Sort(types)
 		return slices.Compact(types), err

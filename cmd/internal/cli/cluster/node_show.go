@@ -14,7 +14,6 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/monitor"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
-	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/view"
@@ -81,7 +80,7 @@ func readNode(ctx context.Context, c *client.Client, name string) (*nodeDetails,
 	if err != nil {
 		return nil, err
 	}
-	history, err := apiclient.ListEvents(ctx, c, &metapb.ListEventsRequest{Node: name, MaxEntries: nodeEvents})
+	history, err := c.ListEvents(ctx, &metapb.ListEventsRequest{Node: name, MaxEntries: nodeEvents})
 	if err != nil {
 		return nil, err
 	}

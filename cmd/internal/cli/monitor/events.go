@@ -140,7 +140,7 @@ type eventReader struct {
 // history lists the matching events. For JSON, it also tells the printer which of them are
 // archived: those before the oldest event that can still be watched.
 func (r *eventReader) history(ctx context.Context) (*metapb.ListEventsResponse, error) {
-	history, err := apiclient.ListEvents(ctx, r.client, r.query)
+	history, err := r.client.ListEvents(ctx, r.query)
 	if err != nil || !r.printer.json {
 		return history, err
 	}
