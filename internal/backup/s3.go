@@ -7,7 +7,6 @@ import (
 	"crypto/md5"
 	"crypto/sha256"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/base64"
 	"encoding/hex"
 	"errors"
@@ -58,13 +57,8 @@ func openS3(t Target) (*s3Store, error) {
 		DisableCompression:    true,
 	}
 	if t.CAFile != "" {
-		pem, err := readSmallFile("CA file", t.CAFile)
-		if err != nil {
+		if transport.TLSClientConfig.RootCAs, err = loadCAs(t.CAFile); err != nil {
 			return nil, err
-		}
-		transport.TLSClientConfig.RootCAs = x509.NewCertPool()
-		if !transport.TLSClientConfig.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%w: CA file %s holds no PEM certificate", block.ErrInvalid, t.CAFile)
 		}
 	}
 	return newS3(t, keys, transport)

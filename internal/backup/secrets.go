@@ -2,102 +2,123 @@ package backup
 
 import (
 	"bytes"
+	"cmp"
+	"crypto/x509"
+	"errors"
 	"fmt"
-	"io"
 	"os"
 	"strings"
 
+	"gopkg.in/ini.v1"
+
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 const (
 	maxSmallFile = 1 << 20
 	minSecret    = 16 // bytes of a key or passphrase
-	byteOrder    = "\ufeff"
 )
 
-func readSmallFile(what, name string) ([]byte, error) {
-	f, err := os.Open(name)
-	if err != nil {
-		return nil, fmt.Errorf("%w: %s: %v", block.ErrInvalid, what, err)
-	}
-	defer f.Close()
-	data, err := io.ReadAll(io.LimitReader(f, maxSmallFile+1))
-	if err != nil {
-		return nil, fmt.Errorf("%w: %s: %v", block.ErrInvalid, what, err)
-	}
-	if len(data) > maxSmallFile {
-		return nil, fmt.Errorf("%w: %s %s is larger than 1 MiB", block.ErrInvalid, what, name)
-	}
-	return data, nil
-}
-
 // loadSecret reads a key file. It ignores what editors add: a byte order mark and final line ends.
+// Those rules are part of the format, and the key may be binary, so the file is not decoded as text.
 func loadSecret(name string) ([]byte, error) {
 	if name == "" {
 		return nil, nil
 	}
-	data, err := readSmallFile("key file", name)
+	data, err := text.ReadBytes(name, maxSmallFile)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("%w: key file: %v", block.ErrInvalid, err)
 	}
-	secret := bytes.TrimRight(bytes.TrimPrefix(data, []byte(byteOrder)), "\r\n")
+	secret := bytes.TrimRight(bytes.TrimPrefix(data, []byte("\ufeff")), "\r\n")
 	if len(secret) < minSecret {
 		return nil, fmt.Errorf("%w: key file %s holds fewer than %d bytes; make a key with `head -c 32 /dev/urandom | base64`", block.ErrInvalid, name, minSecret)
 	}
 	return secret, nil
 }
 
+func loadCAs(name string) (*x509.CertPool, error) {
+	content, err := text.ReadFile(name, maxSmallFile)
+	if err != nil {
+		return nil, fmt.Errorf("%w: CA file: %v", block.ErrInvalid, err)
+	}
+	roots := x509.NewCertPool()
+	if !roots.AppendCertsFromPEM([]byte(content)) {
+		return nil, fmt.Errorf("%w: CA file %s holds no PEM certificate", block.ErrInvalid, name)
+	}
+	return roots, nil
+}
+
 type accessKeys struct{ id, secret, token string }
+
+// getenv returns a variable without the final line end that a Secret made from a file gives it.
+func getenv(name string) string { return strings.TrimSpace(text.Normalize([]byte(os.Getenv(name)))) }
 
 // loadAccessKeys reads the file, or the environment if there is none. It asks no service for keys.
 func loadAccessKeys(name string) (accessKeys, error) {
 	if name == "" {
-		keys := accessKeys{os.Getenv("AWS_ACCESS_KEY_ID"), os.Getenv("AWS_SECRET_ACCESS_KEY"), os.Getenv("AWS_SESSION_TOKEN")}
-		if keys.id == "" || keys.secret == "" {
-			return accessKeys{}, fmt.Errorf("%w: no S3 credentials; give a credentials file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", block.ErrInvalid)
+		keys, err := accessKeysIn(func(setting string) []string { return []string{getenv(setting)} })
+		if err != nil {
+			return accessKeys{}, fmt.Errorf("%w: no S3 credentials: %v; give a credentials file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", block.ErrInvalid, err)
 		}
 		return keys, nil
 	}
-	data, err := readSmallFile("credentials file", name)
+	content, err := text.ReadFile(name, maxSmallFile)
 	if err != nil {
-		return accessKeys{}, err
+		return accessKeys{}, fmt.Errorf("%w: credentials file: %v", block.ErrInvalid, err)
 	}
-	keys, err := parseAccessKeys(string(data))
+	keys, err := parseAccessKeys(content)
 	if err != nil {
-		return accessKeys{}, fmt.Errorf("credentials file %s: %w", name, err)
+		return accessKeys{}, fmt.Errorf("%w: credentials file %s: %v", block.ErrInvalid, name, err)
 	}
 	return keys, nil
 }
 
 // parseAccessKeys reads the default profile of an AWS shared credentials file. Lines before the
-// first section belong to that profile. Errors quote nothing.
-func parseAccessKeys(text string) (accessKeys, error) {
-	var keys accessKeys
-	fields := map[string]*string{"aws_access_key_id": &keys.id, "aws_secret_access_key": &keys.secret, "aws_session_token": &keys.token}
-	profile := "default"
-	for i, line := range strings.Split(strings.TrimPrefix(text, byteOrder), "\n") {
-		line = strings.TrimSpace(line)
-		name, value, assigns := strings.Cut(line, "=")
-		field := fields[strings.ToLower(strings.TrimSpace(name))]
-		value = strings.Trim(strings.TrimSpace(value), `"'`)
-		switch {
-		case line == "" || line[0] == '#' || line[0] == ';':
-		case line[0] == '[' && strings.HasSuffix(line, "]"):
-			profile = strings.TrimSpace(line[1 : len(line)-1])
-		case !assigns:
-			return accessKeys{}, fmt.Errorf("%w: line %d is neither [PROFILE] nor NAME = VALUE", block.ErrInvalid, i+1)
-		case profile != "default" || field == nil:
-		case *field != "":
-			return accessKeys{}, fmt.Errorf("%w: line %d repeats a setting", block.ErrInvalid, i+1)
-		case strings.ContainsFunc(value, func(r rune) bool { return r <= ' ' || r > '~' }):
-			return accessKeys{}, fmt.Errorf("%w: the value in line %d has a space or a character that is not printable ASCII", block.ErrInvalid, i+1)
-		default:
-			*field = value
+// first section belong to that profile, and may be a shell's export lines.
+func parseAccessKeys(content string) (accessKeys, error) {
+	// A secret may contain #, ; and backquotes, and may end with a backslash. No option stops the
+	// parser from taking a backquote for a quote, so another character stands in for it.
+	const backquote = "\ue000"
+	options := ini.LoadOptions{KeyValueDelimiters: "=", SpaceBeforeInlineComment: true, IgnoreContinuation: true, AllowShadows: true}
+	file, err := ini.LoadSources(options, []byte("[default]\n"+strings.ReplaceAll(content, "`", backquote)))
+	if err != nil { // it quotes the line, which may hold a secret
+		return accessKeys{}, errors.New("a line is neither [PROFILE] nor NAME = VALUE, or the file is not text in UTF-8")
+	}
+	values := map[string][]string{}
+	for _, section := range file.Sections() {
+		if strings.TrimSpace(section.Name()) != "default" {
+			continue
+		}
+		for _, key := range section.Keys() {
+			setting := strings.ToUpper(strings.TrimSpace(strings.TrimPrefix(key.Name(), "export ")))
+			for _, value := range key.ValueWithShadows() {
+				values[setting] = append(values[setting], strings.ReplaceAll(value, backquote, "`"))
+			}
 		}
 	}
-	if keys.id == "" || keys.secret == "" {
-		return accessKeys{}, fmt.Errorf("%w: the profile [default] needs aws_access_key_id and aws_secret_access_key", block.ErrInvalid)
+	keys, err := accessKeysIn(func(setting string) []string { return values[setting] })
+	if err != nil {
+		return accessKeys{}, fmt.Errorf("in the profile [default], %w", err)
+	}
+	return keys, nil
+}
+
+// accessKeysIn checks the values that a source has for each setting. Its errors quote no value.
+func accessKeysIn(valuesOf func(setting string) []string) (keys accessKeys, _ error) {
+	for _, s := range []struct {
+		name  string
+		value *string
+	}{{"AWS_ACCESS_KEY_ID", &keys.id}, {"AWS_SECRET_ACCESS_KEY", &keys.secret}, {"AWS_SESSION_TOKEN", &keys.token}} {
+		values := valuesOf(s.name)
+		switch *s.value = cmp.Or(values...); {
+		case len(values) > 1:
+			return accessKeys{}, fmt.Errorf("%s is set more than once", s.name)
+		case *s.value == "" && s.value != &keys.token:
+			return accessKeys{}, fmt.Errorf("%s is missing", s.name)
+		case strings.ContainsFunc(*s.value, func(r rune) bool { return r <= ' ' || r > '~' }):
+			return accessKeys{}, fmt.Errorf("%s has white space or a character that is not printable ASCII", s.name)
+		}
 	}
 	return keys, nil
 }

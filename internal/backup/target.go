@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net"
 	"net/url"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -92,11 +91,11 @@ func (t Target) Validate() error {
 
 // endpoint returns "" for Amazon S3.
 func (t Target) endpoint() string {
-	return cmp.Or(t.Endpoint, os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
+	return cmp.Or(t.Endpoint, getenv("AWS_ENDPOINT_URL_S3"), getenv("AWS_ENDPOINT_URL"))
 }
 
 func (t Target) region() string {
-	return cmp.Or(t.Region, os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION"))
+	return cmp.Or(t.Region, getenv("AWS_REGION"), getenv("AWS_DEFAULT_REGION"))
 }
 
 // parseS3URL returns the bucket, and a prefix that is empty or ends in a slash. Its errors do not

@@ -10,20 +10,22 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/keytext"
-	"github.com/gabion-storage/gabion/raft/security/pki"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // minPassword is the only defence against guessing. A limit on attempts would let anyone lock the
 // page, because all users may share the address of a proxy.
 const minPassword = 16 // characters
 
+const maxPasswordFile = 1 << 20
+
 // readPassword is called for every request, so that a new password applies at once.
 func readPassword(file string) (string, error) {
-	text, err := pki.ReadFile(file)
+	content, err := text.ReadBytes(file, maxPasswordFile)
 	if err != nil {
-		return "", fmt.Errorf("--password-file: %w", err)
+		return "", fmt.Errorf("--password-file: %w: %w", block.ErrInvalid, err)
 	}
-	password, err := parsePassword(string(text))
+	password, err := parsePassword(string(content))
 	if err != nil {
 		return "", fmt.Errorf("--password-file %s: %w", file, err)
 	}
@@ -31,8 +33,8 @@ func readPassword(file string) (string, error) {
 }
 
 // parsePassword accepts only what a user can type into a browser's prompt.
-func parsePassword(text string) (string, error) {
-	password := strings.TrimRight(text, "\r\n")
+func parsePassword(content string) (string, error) {
+	password := strings.TrimRight(content, "\r\n")
 	var problem string
 	switch invisible := keytext.Invisible(password); {
 	case invisible != "":

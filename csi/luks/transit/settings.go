@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // The keys of a Secret.
@@ -51,11 +52,10 @@ func New(secret map[string]string, logins *Logins) (*Client, error) {
 			return nil, invalid(key, "is unknown: the keys for the key service are "+strings.Join(settingKeys(), ", "))
 		}
 	}
-	// Editors start a file with a byte order mark, so a bundle of certificates may have several.
-	get := func(key string) string { return strings.TrimSpace(strings.ReplaceAll(secret[key], "\ufeff", "")) }
+	get := func(key string) string { return strings.TrimSpace(text.Normalize([]byte(secret[key]))) }
 	for _, key := range settingKeys() {
 		if strings.Contains(strings.TrimRight(get(key), "\x00"), "\x00") {
-			return nil, invalid(key, "has NUL bytes, as UTF-16 does: save it as UTF-8")
+			return nil, invalid(key, "has NUL bytes, as UTF-16 without a byte order mark does: save it as UTF-8")
 		}
 	}
 	c := &Client{token: get(tokenKey), roleID: get(roleIDKey), secretID: get(secretIDKey), logins: logins, timeout: timeout}
@@ -85,13 +85,13 @@ func invalid(key, problem string) error {
 	return fmt.Errorf("%w: key %.80q of the Secret %s", block.ErrInvalid, key, problem)
 }
 
-func parseAddress(text string) (*url.URL, error) {
-	if text == "" {
+func parseAddress(address string) (*url.URL, error) {
+	if address == "" {
 		return nil, fmt.Errorf("%w: it needs Vault or OpenBao, and this node has no address for that: put one under the key %q of the Secret that the "+
 			"StorageClass names in csi.storage.k8s.io/node-stage-secret-name, or of the chart's encryption.defaultSecret if it names none",
 			block.ErrPrecondition, addressKey)
 	}
-	u, err := url.Parse(text)
+	u, err := url.Parse(address)
 	if err != nil || u.Scheme != "https" && u.Scheme != "http" || u.Hostname() == "" || u.User != nil ||
 		strings.Trim(u.Path, "/") != "" || u.RawQuery != "" || u.Fragment != "" {
 		return nil, invalid(addressKey, "must have the form https://HOST:PORT")

@@ -116,7 +116,7 @@ func TestWrongSettings(t *testing.T) {
 		{addressKey, "https://user:MARKER@vault.invalid", "https://HOST:PORT"},
 		{addressKey, "https://vault.invalid/MARKER", "https://HOST:PORT"},
 		{"VAULT_ADDR", "MARKER", "is unknown"},
-		{roleIDKey, "\xff\xfea\x00b\x00", "UTF-16"},
+		{roleIDKey, "a\x00b\x00", "UTF-16"},
 		{caKey, "MARKER", "no certificate"},
 		{mountKey, "MARKER/../sys", "must be a path"},
 		{tokenKey, "", "must have either"},
@@ -136,7 +136,7 @@ func TestByteOrderMarksAreIgnored(t *testing.T) {
 	defer server.Close()
 	const mark = "\ufeff"
 	ca := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}))
-	c, err := New(secret{addressKey: mark + server.URL, caKey: mark + ca, roleIDKey: mark + "role\r\n", secretIDKey: mark + "id"}, new(Logins))
+	c, err := New(secret{addressKey: mark + server.URL, caKey: mark + ca, roleIDKey: mark + "role\r\n", secretIDKey: "\xff\xfei\x00d\x00"}, new(Logins))
 	testkit.Check(t, err)
 	if c.roleID != "role" || c.secretID != "id" {
 		t.Errorf("got %q and %q", c.roleID, c.secretID)

@@ -11,13 +11,11 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-const (
-	certificateBlock = "CERTIFICATE"
-	byteOrderMark    = "\ufeff"
-)
+const certificateBlock = "CERTIFICATE"
 
 // Credentials are an identity's key and certificate, with the CAs that it trusts. They are
 // immutable.
@@ -104,7 +102,7 @@ func (p Parts) Parse() (*Credentials, error) {
 	if err != nil {
 		return nil, fmt.Errorf("the CA: %w", err)
 	}
-	pair, err := tls.X509KeyPair(EncodeCertificates(chain), withoutMark(p.Key))
+	pair, err := tls.X509KeyPair(EncodeCertificates(chain), []byte(text.Normalize(p.Key)))
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", block.ErrInvalid, err)
 	}
@@ -122,28 +120,27 @@ func (c *Credentials) Encode() ([]byte, error) {
 }
 
 // parseCredentials is the inverse of Encode.
-func parseCredentials(text []byte) (*Credentials, error) {
-	text = withoutMark(text)
-	for b, rest := pem.Decode(text); b != nil; b, rest = pem.Decode(rest) {
+func parseCredentials(file []byte) (*Credentials, error) {
+	for b, rest := pem.Decode(file); b != nil; b, rest = pem.Decode(rest) {
 		if strings.HasSuffix(b.Type, keyBlock) {
-			return Parts{text[:len(text)-len(rest)], pem.EncodeToMemory(b), rest}.Parse()
+			return Parts{file[:len(file)-len(rest)], pem.EncodeToMemory(b), rest}.Parse()
 		}
 	}
 	return nil, fmt.Errorf("%w: not a credentials file: expected a certificate, its private key and a CA in PEM form", block.ErrInvalid)
 }
 
 // EncodeCertificates returns certificates as PEM.
-func EncodeCertificates(certificates []*x509.Certificate) (text []byte) {
+func EncodeCertificates(certificates []*x509.Certificate) (file []byte) {
 	for _, c := range certificates {
-		text = append(text, pem.EncodeToMemory(&pem.Block{Type: certificateBlock, Bytes: c.Raw})...)
+		file = append(file, pem.EncodeToMemory(&pem.Block{Type: certificateBlock, Bytes: c.Raw})...)
 	}
-	return text
+	return file
 }
 
 // ParseCertificates returns the certificates in a PEM text, of which there must be at least one.
-func ParseCertificates(text []byte) ([]*x509.Certificate, error) {
+func ParseCertificates(file []byte) ([]*x509.Certificate, error) {
 	var der []byte
-	for b, rest := pem.Decode(withoutMark(text)); b != nil; b, rest = pem.Decode(rest) {
+	for b, rest := pem.Decode([]byte(text.Normalize(file))); b != nil; b, rest = pem.Decode(rest) {
 		if b.Type == certificateBlock {
 			der = append(der, b.Bytes...)
 		}
@@ -157,5 +154,3 @@ func ParseCertificates(text []byte) ([]*x509.Certificate, error) {
 	}
 	return certificates, nil
 }
-
-func withoutMark(text []byte) []byte { return bytes.TrimPrefix(text, []byte(byteOrderMark)) }

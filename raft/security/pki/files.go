@@ -2,12 +2,12 @@ package pki
 
 import (
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 
 	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // maxFile bounds a file of certificates, keys or a token.
@@ -38,11 +38,11 @@ func load(path string) (*Credentials, error) {
 		}
 		return CertManagerLayout.load(path)
 	}
-	text, err := ReadFile(path)
+	content, err := ReadFile(path)
 	if err != nil {
 		return nil, err
 	}
-	return parseCredentials(text)
+	return parseCredentials(content)
 }
 
 func (l Layout) load(dir string) (_ *Credentials, err error) {
@@ -77,26 +77,18 @@ func (l Layout) Save(dir string, c *Credentials) error {
 
 // Save writes a credentials file.
 func (c *Credentials) Save(path string) error {
-	text, err := c.Encode()
+	content, err := c.Encode()
 	if err != nil {
 		return err
 	}
-	return atomicfile.Write(path, text)
+	return atomicfile.Write(path, content)
 }
 
-// ReadFile reads a file of certificates, keys or a token.
+// ReadFile reads a text file of certificates, keys or a token.
 func ReadFile(path string) ([]byte, error) {
-	f, err := os.Open(path)
+	content, err := text.ReadFile(path, maxFile)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", block.ErrInvalid, err)
 	}
-	defer f.Close()
-	text, err := io.ReadAll(io.LimitReader(f, maxFile+1))
-	if err == nil && len(text) > maxFile {
-		err = fmt.Errorf("%s is larger than 1 MiB", path)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", block.ErrInvalid, err)
-	}
-	return text, nil
+	return []byte(content), nil
 }

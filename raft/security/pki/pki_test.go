@@ -77,10 +77,11 @@ func TestOnlyItsServerUnsealsTheCAKey(t *testing.T) {
 func TestSavedCredentialsArePrivateAndLoad(t *testing.T) {
 	c := issue(testkit.Must(NewCA()), "read-only:a b", time.Now())
 	file, windows := filepath.Join(t.TempDir(), "c.pem"), filepath.Join(t.TempDir(), "c.pem")
-	nbd, manager := t.TempDir(), t.TempDir()
+	nbd, manager, wide := t.TempDir(), t.TempDir(), filepath.Join(t.TempDir(), "c.pem")
 	for path, err := range map[string]error{
 		file: c.Save(file), nbd: NBDLayout.Save(nbd, c), manager: CertManagerLayout.Save(manager, c),
-		windows: atomicfile.Write(windows, []byte(byteOrderMark+strings.ReplaceAll(string(testkit.Must(c.Encode())), "\n", "\r\n"))),
+		wide:    atomicfile.Write(wide, []byte(testkit.UTF16(string(testkit.Must(c.Encode()))))),
+		windows: atomicfile.Write(windows, []byte("\ufeff"+strings.ReplaceAll(string(testkit.Must(c.Encode())), "\n", "\r\n"))),
 	} {
 		if err != nil || !bytes.Equal(testkit.Must(testkit.Must(Load(path)).Encode()), testkit.Must(c.Encode())) {
 			t.Errorf("%s does not hold the credentials: %v", path, err)
@@ -104,7 +105,7 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 }
 
 func FuzzParseJoinToken(f *testing.F) {
-	f.Add(byteOrderMark + JoinToken{Fingerprint(nil), make([]byte, secretSize)}.Reveal() + "\r\n")
+	f.Add("\ufeff" + JoinToken{Fingerprint(nil), make([]byte, secretSize)}.Reveal() + "\r\n")
 	f.Add("gabion1..")
 	f.Fuzz(func(t *testing.T, text string) {
 		if token, err := ParseJoinToken(text); err == nil && testkit.Must(ParseJoinToken(token.Reveal())).Reveal() != token.Reveal() {

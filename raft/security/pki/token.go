@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 const (
@@ -33,8 +34,8 @@ func NewJoinToken() JoinToken {
 
 // ParseJoinToken is the inverse of Reveal. It ignores surrounding white space and a byte order
 // mark. An error does not repeat the text.
-func ParseJoinToken(text string) (JoinToken, error) {
-	parts := strings.Split(strings.TrimSpace(strings.TrimPrefix(text, byteOrderMark)), ".")
+func ParseJoinToken(line string) (JoinToken, error) {
+	parts := strings.Split(strings.TrimSpace(text.Normalize([]byte(line))), ".")
 	if len(parts) == 3 && parts[0] == tokenPrefix {
 		pin, pinErr := base64.RawURLEncoding.DecodeString(parts[1])
 		secret, secretErr := base64.RawURLEncoding.DecodeString(parts[2])

@@ -10,6 +10,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -21,11 +22,11 @@ var namespaceSyntax = regexp.MustCompile(`^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$`)
 // ReadPolicies parses a file of backup policies. Each request has all settings, so it also resets
 // those that the file omits.
 func ReadPolicies(path string) ([]*metapb.SetBackupPolicyRequest, error) {
-	data, err := readLimited(path)
+	content, err := text.ReadRegularFile(path, maxFileSize)
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot read the backup policies: %w", block.ErrInvalid, err)
 	}
-	list, err := parsePolicies(data)
+	list, err := parsePolicies([]byte(content))
 	if err != nil {
 		return nil, fmt.Errorf("%w: backup policies in %s: %v", block.ErrInvalid, path, err)
 	}

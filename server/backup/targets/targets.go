@@ -4,9 +4,7 @@ package targets
 
 import (
 	"fmt"
-	"io"
 	"maps"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -14,6 +12,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // defaultMinAge is the MinAge of a target that sets none.
@@ -33,31 +32,15 @@ type Set map[string]Target
 
 // Read parses a targets file. It does not open the targets, or the files that they name.
 func Read(path string) (Set, error) {
-	data, err := readLimited(path)
+	content, err := text.ReadRegularFile(path, maxFileSize)
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot read the backup targets: %w", block.ErrInvalid, err)
 	}
-	set, err := parse(data, filepath.Dir(path))
+	set, err := parse([]byte(content), filepath.Dir(path))
 	if err != nil {
 		return nil, fmt.Errorf("%w: backup targets in %s: %s", block.ErrInvalid, path, strings.Replace(err.Error(), block.ErrInvalid.Error()+": ", "", 1))
 	}
 	return set, nil
-}
-
-func readLimited(path string) ([]byte, error) {
-	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // a pipe would block
-		return nil, fmt.Errorf("%s is not a regular file", path)
-	}
-	f, err := os.Open(path)
-	if err != nil {
-		return nil, err
-	}
-	defer f.Close()
-	data, err := io.ReadAll(io.LimitReader(f, maxFileSize+1))
-	if len(data) > maxFileSize {
-		return nil, fmt.Errorf("%s is larger than %s", path, block.FormatSize(maxFileSize))
-	}
-	return data, err
 }
 
 // Get returns the target of a name, or ErrNotFound.

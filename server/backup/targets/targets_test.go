@@ -50,6 +50,7 @@ func TestRead(t *testing.T) {
 	for name, text := range map[string]string{
 		"plain":            sample,
 		"from Windows":     "\ufeff" + strings.ReplaceAll(sample, "\n", "\r\n"),
+		"UTF-16":           testkit.UTF16(sample),
 		"document markers": "---\n" + sample + "---\n",
 	} {
 		if got, err := read(t, dir, text); err != nil || !maps.Equal(got, want) {

@@ -141,6 +141,7 @@ func foreignFooter(tail []byte) string {
 // foreignText recognises descriptors, and what a failed download leaves. Other text passes if it
 // could be whole sectors, because test patterns are text.
 func foreignText(head []byte) string {
+	// Not text.Normalize: any disk that starts like a UTF-16 mark would decode as printable text.
 	text := strings.TrimSpace(strings.TrimPrefix(string(head[:min(len(head), block.SizeQuantum)]), "\ufeff"))
 	lines := strings.TrimRight(text, "\x00") // VMware pads descriptors
 	switch {

@@ -3,7 +3,6 @@ package app
 import (
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/netip"
 	"os"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/security/credentials"
 	"github.com/gabion-storage/gabion/raft/security/trust"
 )
@@ -69,19 +69,11 @@ func findServersFile() string {
 }
 
 func readServers(path string) (string, error) {
-	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0) // a pipe must not hang the command
+	content, err := text.ReadRegularFile(path, maxServersFile)
 	if err != nil {
-		return "", errors.Unwrap(err)
+		return "", errors.Unwrap(err) // the caller names the file
 	}
-	defer f.Close()
-	content, err := io.ReadAll(io.LimitReader(f, maxServersFile+1))
-	switch {
-	case err != nil:
-		return "", errors.Unwrap(err)
-	case len(content) > maxServersFile:
-		return "", errors.New("it is too large for a list of servers")
-	}
-	return parseServers(string(content))
+	return parseServers(content)
 }
 
 // parseServers reads addresses between commas or white space, and comments from # to the end of a
@@ -91,8 +83,7 @@ func parseServers(content string) (string, error) {
 		return "", errors.New("it is not text in UTF-8")
 	}
 	var all []string
-	lines := strings.NewReplacer("\ufeff", "", "\r\n", "\n", "\r", "\n").Replace(content)
-	for i, line := range strings.Split(lines, "\n") {
+	for i, line := range strings.Split(content, "\n") {
 		line, _, _ = strings.Cut(line, "#")
 		for _, word := range strings.FieldsFunc(line, func(r rune) bool { return r == ',' || unicode.IsSpace(r) }) {
 			address := withDefaultPorts(word)

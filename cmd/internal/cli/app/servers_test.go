@@ -8,20 +8,24 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // serverFiles maps a file's content to its servers, or to "" if it is refused.
 var serverFiles = map[string]string{
 	"n1,n2:1\n": "n1:7400,n2:1", "\ufeff# a, b\r\n n1 , n2:1 # c\r\n\r\n": "n1:7400,n2:1", "n1\rn2\u00a0n3,": "n1:7400,n2:7400,n3:7400",
+	"\xff\xfen\x001\x00\r\x00\n\x00": "n1:7400", "\xfe\xff\x00n\x001": "n1:7400",
 	"10.0.0.1\tfd00::1 [fd00::2] [fd00::3]:1": "10.0.0.1:7400,[fd00::1]:7400,[fd00::2]:7400,[fd00::3]:1",
 
 	"": "", "n1 7400": "", "n1:": "", ":7400": "", "n1:0": "", "10.0.0": "", "https://n1": "", "GABION_SERVER=n1:7400": "", "- n1": "",
-	"servers: n1": "", `"n1:7400"`: "", "n1;n2": "", "\xff\xfen\x001\x00": "",
+	"servers: n1": "", `"n1:7400"`: "", "n1;n2": "", "n\x001\x00": "",
 }
 
 func TestParseServers(t *testing.T) {
 	for content, want := range serverFiles {
-		if got, err := parseServers(content); got != want || (err == nil) != (want != "") {
+		path := filepath.Join(t.TempDir(), "servers")
+		testkit.Check(t, os.WriteFile(path, []byte(content), 0o600))
+		if got, err := readServers(path); got != want || (err == nil) != (want != "") {
 			t.Errorf("%q: got %q, %v; want %q", content, got, err, want)
 		}
 	}
