@@ -11,13 +11,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/backup/succession"
 )
 
-// The versions of the repository format. This package reads and writes all of them.
-const (
-	FirstFormat  = 1
-	patchFormat  = 2 // adds patches, summaries and the lookup
-	NewestFormat = patchFormat
-)
-
 // chunkSize is the unit in which a full backup reads and stores data.
 const chunkSize = 1 << 20
 

@@ -64,7 +64,7 @@ func (b *builder) applyChanges(ctx context.Context, since string) error {
 		}
 	}
 	p := planner{size: b.snapshot.Size, relative: since != "", next: b.next, do: func(s step) error { return b.apply(ctx, s) }}
-	if b.patching = p.relative && b.backup.Format >= patchFormat; b.patching {
+	if b.patching = p.relative && b.backup.mayPatch(); b.patching {
 		p.touch = b.touch
 	}
 	if from := b.next * chunkSize; from < p.size {

@@ -20,7 +20,7 @@ func TestCatalogReadsOnlyNewBackups(t *testing.T) {
 	})
 	g.create(0)
 	last := g.create(1)
-	for n, wantReads := range map[int][]int{FirstFormat: {3, 1}, patchFormat: {2, 1}}[formatOf(t)] {
+	for n, wantReads := range map[int][]int{firstFormat: {3, 1}, patchFormat: {2, 1}}[formatOf(t)] {
 		b := g.create(n + 2)
 		reads = 0
 		err := catalog.Refresh(t.Context(), r, nil)

@@ -20,14 +20,6 @@ type checkpoint struct {
 	open           shardIndex // replaces root[shard], unless its chunks are nil
 }
 
-// checkpointUnit returns the unit in which a checkpoint states the size of the open shard's index.
-func checkpointUnit(format int) int {
-	if format < patchFormat {
-		return entrySize
-	}
-	return 1
-}
-
 func (c checkpoint) encode(format int) []byte {
 	shard, open := c.shard, c.open.encode()
 	if c.open.chunks == nil {

@@ -86,8 +86,8 @@ func checkFormat(key string, data []byte) error {
 	if err := json.Unmarshal(data, &header); err != nil || header.Format < 1 {
 		return damaged(key, "is not JSON with a format version")
 	}
-	if header.Format > NewestFormat {
-		return fmt.Errorf("%w: object %s has backup format %d, and this program reads formats up to %d; use a newer gabion", block.ErrFormat, key, header.Format, NewestFormat)
+	if header.Format > newestFormat {
+		return fmt.Errorf("%w: object %s has backup format %d, and this program reads formats up to %d; use a newer gabion", block.ErrFormat, key, header.Format, newestFormat)
 	}
 	return nil
 }

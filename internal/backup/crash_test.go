@@ -60,7 +60,7 @@ func TestKilledBackupResumes(t *testing.T) {
 		testkit.Check(t, err)
 		// Three chunks changed, and the kill may lose the one in flight. A patch of one block
 		// before it is too little for a checkpoint.
-		if reads := first.reads.Load() + second.reads.Load(); first.reads.Load() > 0 && reads > map[int]int64{FirstFormat: 4, patchFormat: 5}[formatOf(t)] {
+		if reads := first.reads.Load() + second.reads.Load(); first.reads.Load() > 0 && reads > map[int]int64{firstFormat: 4, patchFormat: 5}[formatOf(t)] {
 			t.Fatalf("the two attempts read %d chunks", reads)
 		}
 		g.check(b.ID)

@@ -61,7 +61,7 @@ func (c creation) attempt(ctx context.Context) (known, error) {
 	if err != nil {
 		return known{}, err
 	}
-	c.snapshot.Follows, c.catalog = c.follows(all), slices.Clone(all)
+	c.snapshot.Follows, c.catalog = c.snapshot.follows(all), slices.Clone(all)
 	slices.Reverse(all)
 	all = slices.DeleteFunc(all, func(k known) bool {
 		return k.suspect || k.VolumeID != c.snapshot.VolumeID || k.Size > c.snapshot.Size
@@ -93,19 +93,9 @@ func (c creation) attempt(ctx context.Context) (known, error) {
 	return c.run(ctx, k, saved)
 }
 
-// follows returns the succession.Place.Follows of the new backup.
-func (c creation) follows(all []known) (latest time.Time) {
-	for _, k := range all {
-		if !c.snapshot.Position.IsZero() && k.Position.IsZero() && k.VolumeID == c.snapshot.VolumeID && k.TakenAt.After(c.snapshot.TakenAt) {
-			latest = k.TakenAt
-		}
-	}
-	return latest
-}
-
 func (c creation) same(k known) bool {
 	return k.SnapshotID == c.snapshot.SnapshotID && k.Schedule == c.snapshot.Schedule && k.Size == c.snapshot.Size &&
-		(c.snapshot.GroupID == "" || k.GroupID == c.snapshot.GroupID) // an older release records no group
+		c.snapshot.groupRecordedIn(k)
 }
 
 // reuse checks that a finished backup of the snapshot is still complete.
@@ -181,7 +171,7 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 	if base != nil {
 		k.Chain, k.Base, k.BaseSnapshotID, k.Root = base.Chain, base.ID, base.SnapshotID, base.Root
 		k.Format = max(k.Format, base.Format) // an older configuration may have been restored
-		if k.Format >= patchFormat {
+		if k.mayPatch() {
 			k.BaseRoot = base.Root
 		}
 	}
@@ -266,7 +256,7 @@ func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, er
 // publish writes the manifest, unless another process has finished the backup. With patches, the two
 // indexes may need different objects of the base, and a collection may have kept only the other's.
 func (c creation) publish(ctx context.Context, k known) (known, error) {
-	if k.Format >= patchFormat {
+	if k.mayPatch() {
 		first, err := c.r.readRecord(ctx, k.id, manifestRecord)
 		if isDamage(err) && !isMissing(err) {
 			return known{}, errAgain

@@ -40,7 +40,7 @@ func FuzzIndex(f *testing.F) {
 	f.Add(entries.encode())
 	patched := shardIndex{entries, []patch{{entry{bytes: 2 * patchedSize}, []uint32{0, chunkBlocks}}}}
 	f.Add(patched.encode())
-	f.Add(checkpoint{next: 3, root: entries, shard: 2, open: shardIndex{chunks: entries}}.encode(FirstFormat))
+	f.Add(checkpoint{next: 3, root: entries, shard: 2, open: shardIndex{chunks: entries}}.encode(firstFormat))
 	f.Add(checkpoint{next: 3, root: entries, shard: 2, open: patched}.encode(patchFormat))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		if parsed, err := parseTable("key", data, shardSize, testSize); err == nil && (!bytes.Equal(parsed.encode(), data) || parsed.bytes() > testSize) {
@@ -49,7 +49,7 @@ func FuzzIndex(f *testing.F) {
 		if parsed, err := parseShard("key", data, shardSize); err == nil && !bytes.Equal(parsed.encode(), data) {
 			t.Fatalf("accepted shard %v", parsed)
 		}
-		for format := FirstFormat; format <= NewestFormat; format++ {
+		for format := firstFormat; format <= newestFormat; format++ {
 			if parsed, err := parseCheckpoint("key", data, testSize, format); err == nil && !bytes.Equal(parsed.encode(format), data) {
 				t.Fatalf("accepted checkpoint %v", parsed)
 			}
@@ -69,7 +69,7 @@ func FuzzPatch(f *testing.F) {
 
 func FuzzSummary(f *testing.F) {
 	id := backupID{group: groupOf("volume")}
-	manifest := testkit.Must(json.Marshal(record{Format: NewestFormat, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}}))
+	manifest := testkit.Must(json.Marshal(record{Format: newestFormat, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}}))
 	f.Add(testkit.Must(json.Marshal([]summarized{{id.String(), "1", manifest}})))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		for found, k := range parseSummary(data, recordSet{{id: id, record: manifestRecord}: "1"}) {
@@ -82,11 +82,11 @@ func FuzzSummary(f *testing.F) {
 
 func FuzzRecords(f *testing.F) {
 	id := backupID{group: groupOf("volume")}
-	c, err := newConfig([]byte(testSecret), 1, NewestFormat)
+	c, err := newConfig([]byte(testSecret), 1, newestFormat)
 	testkit.Check(f, err)
 	configuration, err := json.Marshal(c)
 	testkit.Check(f, err)
-	manifest, err := json.Marshal(record{Format: NewestFormat, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}})
+	manifest, err := json.Marshal(record{Format: newestFormat, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}})
 	testkit.Check(f, err)
 	f.Add(configuration)
 	f.Add(manifest)
@@ -96,7 +96,7 @@ func FuzzRecords(f *testing.F) {
 			t.Fatalf("accepted %+v", rec)
 		}
 		c, configErr := parseConfig(data)
-		if configErr == nil && (c.Format > NewestFormat || c.Encryption != nil && c.Encryption.Cost > maxCost) {
+		if configErr == nil && (c.Format > newestFormat || c.Encryption != nil && c.Encryption.Cost > maxCost) {
 			t.Fatalf("accepted %+v", c)
 		}
 		for _, err := range []error{recordErr, configErr} {

@@ -181,7 +181,7 @@ func TestRangesMergeAndStayBounded(t *testing.T) {
 
 func FuzzIncompleteRecord(f *testing.F) {
 	id := backupID{group: groupOf("volume")}
-	seed, err := json.Marshal(salvage{record{Format: NewestFormat, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}}, Ranges{{0, 1}, {4096, 4096}}})
+	seed, err := json.Marshal(salvage{record{Format: newestFormat, ID: id.String(), Chain: id.String(), Snapshot: snapshotOf(0), Root: &ref{}}, Ranges{{0, 1}, {4096, 4096}}})
 	testkit.Check(f, err)
 	f.Add(seed)
 	f.Fuzz(func(t *testing.T, data []byte) {

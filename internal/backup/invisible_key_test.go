@@ -31,7 +31,7 @@ func TestExistingRepositoryOpensWithInvisibleBytes(t *testing.T) {
 	testkit.Check(t, err)
 	e.Check = k.check
 	e.Checksum = e.sum()
-	data, err := json.Marshal(config{Format: NewestFormat, Encryption: e})
+	data, err := json.Marshal(config{Format: newestFormat, Encryption: e})
 	testkit.Check(t, err)
 	target := Target{URL: t.TempDir(), KeyFile: writeFile(t, testSecret+" \r\n")}
 	testkit.Check(t, os.WriteFile(filepath.Join(target.URL, configKey), data, 0o600))

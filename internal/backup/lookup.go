@@ -43,7 +43,7 @@ func (r *Repository) linkDir(t term) string {
 
 // linksOf returns the keys of a backup's links.
 func (r *Repository) linksOf(k known) (keys []string) {
-	if r.format < patchFormat || k.state == "" {
+	if !r.hasLookup() || k.state == "" {
 		return nil
 	}
 	for _, t := range k.terms() {

@@ -83,7 +83,7 @@ func (m *marking) mark(ctx context.Context, k known) error {
 // objects, k refers only to objects of that index.
 func (m *marking) coveredByBase(k known) bool {
 	root, live := m.finished[k.Base]
-	return live && (k.Format < patchFormat || k.BaseRoot != nil && *k.BaseRoot == root)
+	return live && k.builtOn(root)
 }
 
 // unreadableFunc is as handleUnreadable.

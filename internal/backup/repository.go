@@ -59,7 +59,7 @@ func openTarget(ctx context.Context, t Target, create bool) (*Repository, error)
 		s, err = openS3(t)
 	}
 	if err == nil && create {
-		err = initialize(ctx, s, secret, defaultCost, NewestFormat)
+		err = initialize(ctx, s, secret, defaultCost, newestFormat)
 	}
 	var r *Repository
 	if err == nil {
@@ -119,7 +119,7 @@ func open(ctx context.Context, s store, secret []byte) (*Repository, error) {
 		return nil, err
 	}
 	r := &Repository{
-		store: s, config: data, id: c.identify(data), format: c.Format, linked: c.Format >= patchFormat && !c.Upgrading,
+		store: s, config: data, id: c.identify(data), format: c.Format, linked: c.allLinked(),
 		upkeep: defaultUpkeep(), now: time.Now, workers: defaultWorkers, checkpointEvery: 16 << 20, collectBatch: 50_000,
 	}
 	r.codec, err = newCodec(k)
@@ -128,9 +128,6 @@ func open(ctx context.Context, s store, secret []byte) (*Repository, error) {
 
 // ID returns 16 hexadecimal digits that identify the repository, wherever it is moved or mounted.
 func (r *Repository) ID() string { return r.id }
-
-// Format returns the version of the format in which new backups are written.
-func (r *Repository) Format() int { return r.format }
 
 // checkConfig fails if the repository was upgraded or replaced. Two first backups can replace each
 // other's on a server that ignores conditional writes.

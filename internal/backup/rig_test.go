@@ -135,9 +135,9 @@ type rig struct {
 // formatOf returns the format of a test's new repositories.
 func formatOf(t *testing.T) int {
 	if strings.HasPrefix(t.Name(), "TestFirstFormat/") {
-		return FirstFormat
+		return firstFormat
 	}
-	return NewestFormat
+	return newestFormat
 }
 
 func newRig(t *testing.T, secret []byte) *rig { return newRigOf(t, secret, formatOf(t)) }

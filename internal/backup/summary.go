@@ -46,7 +46,7 @@ func parseSummary(data []byte, listed recordSet) map[backupID]known {
 func (r *Repository) describeFromSummaries(ctx context.Context, listed recordSet, ids []backupID, all []known) error {
 	work := newPipeline(ctx, r.workers)
 	defer work.stop()
-	for first, end := 0, 0; first < len(ids) && r.format >= patchFormat; first = end {
+	for first, end := 0, 0; first < len(ids) && r.hasSummaries(); first = end {
 		for end < len(ids) && ids[end].group == ids[first].group {
 			end++
 		}
@@ -88,7 +88,7 @@ func (r *Repository) summarize(ctx context.Context, g group, oldestFirst []known
 		}
 		entries, outdated = append(entries, k.copy), outdated || !k.copied
 	}
-	if r.format < patchFormat || !outdated {
+	if !r.hasSummaries() || !outdated {
 		return nil
 	}
 	data, err := json.Marshal(entries)
@@ -102,7 +102,7 @@ func (r *Repository) summarize(ctx context.Context, g group, oldestFirst []known
 // the backup finished in listings.
 func (r *Repository) loadChecked(ctx context.Context, id backupID) (known, error) {
 	k, err := r.load(ctx, id)
-	if err == nil && isDamage(k.problem) && r.format >= patchFormat {
+	if err == nil && isDamage(k.problem) && r.hasSummaries() {
 		_ = r.store.remove(ctx, id.group.summary()) // the credentials may be read-only
 	}
 	return k, err

@@ -10,7 +10,7 @@ import (
 // tidyEmptyGroup removes the summary of a group without backups, and the links that killed
 // processes have left. It looks for those beside the links of the last backup, unless that is zero.
 func (r *Repository) tidyEmptyGroup(ctx context.Context, g group, last known) error {
-	if r.format < patchFormat {
+	if !r.hasSummaries() && !r.hasLookup() {
 		return nil
 	}
 	summaries := map[string]bool{} // with temporary files

@@ -16,7 +16,7 @@ type Upgraded struct {
 // neither reads nor writes volume data. Repeating it completes an interrupted call, and restores
 // missing links. Progress counts volumes in Offset and Size. Open the repository again afterwards.
 func (r *Repository) Upgrade(ctx context.Context, progress ProgressFunc) (Upgraded, error) {
-	result := Upgraded{From: r.format, To: NewestFormat}
+	result := Upgraded{From: r.format, To: newestFormat}
 	if r.linked {
 		return result, r.linkAll(ctx, progress)
 	}
@@ -25,12 +25,12 @@ func (r *Repository) Upgrade(ctx context.Context, progress ProgressFunc) (Upgrad
 		return result, err
 	}
 	// This comes first: a backup that the listing then misses cannot finish without its links.
-	c.Format, c.ID, c.Upgrading = NewestFormat, r.ID(), true
+	c.Format, c.ID, c.Upgrading = newestFormat, r.ID(), true
 	if err := c.write(ctx, r.store, r.store.put); err != nil {
 		return result, err
 	}
 	next := *r
-	next.format = NewestFormat
+	next.format = newestFormat
 	if err := next.linkAll(ctx, progress); err != nil {
 		return result, err
 	}

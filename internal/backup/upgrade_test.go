@@ -19,13 +19,13 @@ func (g *rig) reopen(secret []byte) *Repository {
 	return g.process(nil)
 }
 
-func newFirstRig(t *testing.T, secret []byte) *rig { return newRigOf(t, secret, FirstFormat) }
+func newFirstRig(t *testing.T, secret []byte) *rig { return newRigOf(t, secret, firstFormat) }
 
 func TestUpgradeMovesNoData(t *testing.T) {
 	secret := []byte(testSecret)
 	g := newFirstRig(t, secret)
 	first, id := g.create(0), g.template.ID()
-	if second := g.create(1); second.Format != FirstFormat || len(g.keys(lookupRoot)) > 0 {
+	if second := g.create(1); second.Format != firstFormat || len(g.keys(lookupRoot)) > 0 {
 		t.Fatalf("before the upgrade, there are %+v and %v", second, g.keys(""))
 	}
 	everyRequest(g, kill, func(g *rig, h hook) {
@@ -45,7 +45,7 @@ func TestUpgradeMovesNoData(t *testing.T) {
 			t.Fatalf("the upgraded repository %s, formerly %s, has %v", r.ID(), id, g.keys(""))
 		}
 		next := g.create(3)
-		if next.Format != NewestFormat || next.Read != 2*blockSize+2*chunkSize {
+		if next.Format != newestFormat || next.Read != 2*blockSize+2*chunkSize {
 			t.Fatalf("the next backup is %+v", next)
 		}
 		g.check(first.ID, next.ID)
@@ -74,7 +74,7 @@ func TestRestoredConfigurationKeepsTheFormatOfAChain(t *testing.T) {
 	g.create(0)
 	g.objects[configKey] = []byte(`{"format":1}`)
 	g.reopen(nil)
-	if b := g.create(1); b.Format != NewestFormat {
+	if b := g.create(1); b.Format != newestFormat {
 		t.Errorf("got %+v", b)
 	}
 }
