@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/keytext"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // The keys of a Secret. Every key that starts with previousPrefix holds a previous passphrase.
@@ -26,6 +27,8 @@ const (
 	maxPassphrase = 4096
 	// maxPrevious bounds the key derivations of one Unlock.
 	maxPrevious = 8
+	// maxSetting is the size limit of a Kubernetes Secret.
+	maxSetting = 1 << 20
 )
 
 // passphrase is never empty.
@@ -35,15 +38,15 @@ type passphrase string
 func (passphrase) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, "(secret)") }
 
 // parsePassphrase drops trailing line ends, which editors and echo add unnoticed. source names the
-// text's origin in errors.
-func parsePassphrase(source, text string) (passphrase, error) {
-	if len(text) > maxPassphrase {
+// value's origin in errors.
+func parsePassphrase(source, value string) (passphrase, error) {
+	if len(value) > maxPassphrase {
 		return "", fmt.Errorf("%w: %s is too long: a passphrase has at most %d bytes", block.ErrInvalid, source, maxPassphrase)
 	}
-	if text = strings.TrimRight(text, "\r\n"); text == "" {
+	if value = strings.TrimRight(value, "\r\n"); value == "" {
 		return "", fmt.Errorf("%w: %s is empty: put a passphrase there", block.ErrInvalid, source)
 	}
-	return passphrase(text), nil
+	return passphrase(value), nil
 }
 
 // flaw says why a passphrase must not get a new key slot, or returns "". Existing slots still open.
@@ -121,10 +124,15 @@ func ReadKeyFiles(current string, previous []string) (map[string]string, error) 
 	for i, path := range previous {
 		files[fmt.Sprint(previousPrefix, i)] = path
 	}
-	secret, err := readSecret(files)
-	if err == nil {
-		_, err = parseKeys(secret)
+	secret := map[string]string{}
+	for key, path := range files {
+		p, err := readKeyFile(path)
+		if err != nil {
+			return nil, err
+		}
+		secret[key] = string(p)
 	}
+	_, err := parseKeys(secret)
 	return secret, err
 }
 
@@ -145,38 +153,23 @@ func readSecretDir(dir string) (map[string]string, error) {
 			}
 			secret[key] = string(p)
 		case configuresKMS(key):
-			text, err := os.ReadFile(path)
-			if err != nil {
+			if secret[key], err = text.ReadFile(path, maxSetting); err != nil {
 				return nil, fmt.Errorf("%w: --encryption-secret-dir: %w", block.ErrPrecondition, err)
 			}
-			secret[key] = string(text)
 		}
-	}
-	return secret, nil
-}
-
-// readSecret reads the file of each key.
-func readSecret(files map[string]string) (map[string]string, error) {
-	secret := map[string]string{}
-	for key, path := range files {
-		p, err := readKeyFile(path)
-		if err != nil {
-			return nil, err
-		}
-		secret[key] = string(p)
 	}
 	return secret, nil
 }
 
 func readKeyFile(path string) (passphrase, error) {
-	var text []byte
+	var value []byte
 	f, err := os.Open(path)
 	if err == nil {
 		defer f.Close()
-		text, err = io.ReadAll(io.LimitReader(f, maxPassphrase+1))
+		value, err = io.ReadAll(io.LimitReader(f, maxPassphrase+1))
 	}
 	if err != nil {
 		return "", fmt.Errorf("%w: cannot read a key file: %w", block.ErrPrecondition, err)
 	}
-	return parsePassphrase("key file "+path, string(text))
+	return parsePassphrase("key file "+path, string(value))
 }
