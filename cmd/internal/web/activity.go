@@ -21,16 +21,16 @@ type activityView struct {
 
 // movesView is the planner's work: rebuilds, drains and rebalancing.
 type movesView struct {
-	Paused    bool        `json:"paused"`
-	Rate      int64       `json:"rate"` // the limit, in bytes per second; 0: none
-	Kind      string      `json:"kind"` // of the first planned move
-	Done      int64       `json:"done"`
-	Total     int64       `json:"total"`
-	Running   int64       `json:"running"`
-	Queued    int64       `json:"queued"`
-	Blocked   int64       `json:"blocked"`
-	Transfers []taskView  `json:"transfers"` // running
-	Obstacles []causeView `json:"obstacles"`
+	Paused    bool         `json:"paused"`
+	Rate      int64        `json:"rate"` // the limit, in bytes per second; 0: none
+	Kind      string       `json:"kind"` // of the first planned move
+	Done      int64        `json:"done"`
+	Total     int64        `json:"total"`
+	Running   int64        `json:"running"`
+	Queued    int64        `json:"queued"`
+	Blocked   int64        `json:"blocked"`
+	Transfers []taskView   `json:"transfers"` // running
+	Obstacles []view.Cause `json:"obstacles"`
 }
 
 type taskView struct {
@@ -61,7 +61,7 @@ func (s *site) activity() reading[activityView] {
 	return reading[activityView]{&out, servers.ReadAt, cmp.Or(servers.Error, moves.Error, scrubs.Error)}
 }
 
-func viewResync(server serverView, causes []causeView) taskView {
+func viewResync(server serverView, causes []view.Cause) taskView {
 	task := taskView{Kind: "resync", Name: server.Name, Done: server.mostOutdated - server.Outdated, Total: server.mostOutdated}
 	for _, c := range causes {
 		if c.Kind == "Resync" && c.Object == view.NodeObject(server.Name) {
@@ -95,6 +95,6 @@ func (s *site) readMoves(ctx context.Context) (movesView, error) {
 	return out, nil
 }
 
-func viewObstacle(o *metapb.Obstacle) causeView {
-	return causeView{Severity: "warning", Object: view.VolumeObject(o.GetVolumeName()), Problem: o.GetProblem(), NextStep: o.GetRemedy()}
+func viewObstacle(o *metapb.Obstacle) view.Cause {
+	return view.Cause{Severity: "warning", Object: view.VolumeObject(o.GetVolumeName()), Problem: o.GetProblem(), NextStep: o.GetRemedy()}
 }

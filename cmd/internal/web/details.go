@@ -26,8 +26,8 @@ type detailsView struct {
 	IsSnapshot bool          `json:"is_snapshot"`
 	SourceID   string        `json:"source_id,omitempty"`
 	SourceName string        `json:"source_name,omitempty"`
-	Policy     policyView    `json:"policy"`
-	Conditions []causeView   `json:"conditions"`
+	Policy     view.Policy   `json:"policy"`
+	Conditions []view.Cause  `json:"conditions"`
 	Members    []replicaView `json:"members"`
 
 	Preallocation string `json:"preallocation,omitempty"` // its progress
@@ -37,19 +37,8 @@ type detailsView struct {
 	SnapshotSchedule *scheduleView  `json:"snapshot_schedule"`
 	BackupSchedule   *scheduleView  `json:"backup_schedule"`
 
-	Scrub     *scrubView `json:"scrub"` // running
-	LastScrub *scrubView `json:"last_scrub"`
-}
-
-type policyView struct {
-	Spread     string `json:"spread"`
-	Durability string `json:"durability"`
-	DiskType   string `json:"disk_type,omitempty"`
-	Encrypted  bool   `json:"encrypted"`
-	Checksums  bool   `json:"checksums"` // in effect
-	Locality   string `json:"locality,omitempty"`
-	IOPS       uint64 `json:"iops,omitempty"`
-	Throughput uint64 `json:"throughput,omitempty"`
+	Scrub     *view.Scrub `json:"scrub"` // running
+	LastScrub *view.Scrub `json:"last_scrub"`
 }
 
 type replicaView struct {
@@ -95,16 +84,6 @@ type scheduleView struct {
 	Failure  string    `json:"failure,omitempty"`
 }
 
-type scrubView struct {
-	Done       int64     `json:"done"`
-	Total      int64     `json:"total"`
-	Checked    int64     `json:"checked"`
-	Repaired   int64     `json:"repaired"`
-	Damaged    int64     `json:"damaged"` // lost or conflicting blocks
-	Partial    bool      `json:"partial"`
-	FinishedAt time.Time `json:"finished_at,omitzero"`
-}
-
 // serveDetails adds the health, which only a listing reports. It does not wait for a slow one.
 func (s *site) serveDetails(r *http.Request) (reading[detailsView], error) {
 	details, err := s.details.get(r.PathValue("id"))
@@ -143,15 +122,12 @@ func viewDetails(r *metapb.GetVolumeResponse) detailsView {
 		volumeRow: *viewRow(v, &metapb.VolumeHealth{Primary: r.GetGrant().GetNode()}, r.GetAttachments()),
 		CreatedAt: view.Time(v.GetCreatedAt()), IsSnapshot: v.GetSnapshot(), membership: membershipOf(v),
 		SourceID: v.GetSource().GetVolumeId(), SourceName: v.GetSource().GetVolumeName(),
-		Policy: policyView{
-			Spread: p.Text("spread"), Durability: p.Text("durability"), DiskType: p.GetDiskType(), Encrypted: p.GetEncrypted(),
-			Checksums: r.GetChecksums(), Locality: p.Text("locality"), IOPS: p.GetIops(), Throughput: p.GetThroughput(),
-		},
+		Policy:        view.VolumeOf(v).Policy,
 		Preallocation: view.PreallocationOf(r).String(),
 		Conditions:    view.All(viewCondition, r.GetConditions()), Members: []replicaView{},
 		SnapshotSchedule: viewSchedule(p.GetSnapshotSchedule(), v.GetSchedules().GetSnapshot()),
 		BackupSchedule:   viewSchedule(p.GetBackupSchedule(), v.GetSchedules().GetBackup()),
-		Scrub:            viewScrub(v.GetIntegrity().GetRunning()), LastScrub: viewScrub(v.GetIntegrity().GetLast()),
+		Scrub:            view.ScrubOf(v.GetIntegrity().GetRunning()), LastScrub: view.ScrubOf(v.GetIntegrity().GetLast()),
 	}
 	out.Used = 0
 	for i, m := range r.GetMembers() {
@@ -192,16 +168,5 @@ func viewSchedule(schedule string, s *metapb.ScheduleState) *scheduleView {
 	return &scheduleView{
 		Schedule: schedule, Target: s.GetTarget(), DueAt: view.Time(s.GetTiming().GetDueAt()), Running: s.GetRunning() != nil, Overdue: s.GetMissed(),
 		Last: cmp.Or(s.GetLast().GetBackupId(), s.GetLast().GetName()), LastAt: view.Time(s.GetLast().GetStartedAt()), Failure: s.GetFailure().GetMessage(),
-	}
-}
-
-func viewScrub(scrub *metapb.Scrub) *scrubView {
-	s := view.ScrubOf(scrub)
-	if s == nil {
-		return nil
-	}
-	return &scrubView{
-		Done: s.Done, Total: s.Total, Checked: s.Checked, Repaired: s.Repaired,
-		Damaged: s.Lost + s.Conflicts, Partial: s.Partial, FinishedAt: s.FinishedAt,
 	}
 }

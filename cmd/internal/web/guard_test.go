@@ -1,7 +1,6 @@
 package web
 
 import (
-	"context"
 	"encoding/base64"
 	"errors"
 	"io/fs"
@@ -52,13 +51,7 @@ func TestWithoutALoginOnlyThePrintedURLIsServed(t *testing.T) {
 	other, err := Listen(Access{Address: "127.0.0.1:0"})
 	testkit.Check(t, err)
 	defer other.Close()
-	ctx, stop := context.WithCancel(t.Context())
-	served := make(chan error)
-	go func() { served <- Serve(ctx, l, Config{Cluster: newFakeCluster()}) }()
-	defer func() {
-		stop()
-		testkit.Check(t, <-served)
-	}()
+	serveUntilCleanup(t, l)
 
 	root, printed := "http://"+l.Addr().String(), strings.TrimSuffix(l.URL, "/")
 	otherSecret := strings.TrimSuffix(testkit.Must(url.Parse(other.URL)).Path, "/")

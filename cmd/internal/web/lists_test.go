@@ -214,3 +214,10 @@ func TestTenThousandDeletedVolumes(t *testing.T) {
 		}
 	}
 }
+
+// paginate is the model of find. It returns a page of rows, or the last one if the list has shrunk.
+func paginate[T any](rows []T, page int) pageView[T] {
+	page = max(1, min(page, (len(rows)+pageSize-1)/pageSize))
+	offset := (page - 1) * pageSize
+	return pageView[T]{append([]T{}, head(rows[offset:], pageSize)...), page, offset, len(rows)}
+}

@@ -1,7 +1,6 @@
 package web
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
@@ -128,15 +127,9 @@ func TestLoginOverTLSWithARenewedCertificate(t *testing.T) {
 	browser := issue(t, dir)
 	l, err := Listen(Access{Address: "127.0.0.1:0", PasswordFile: passwordFile(t, password), TLSDir: dir})
 	testkit.Check(t, err)
-	ctx, stop := context.WithCancel(t.Context())
-	served := make(chan error)
-	go func() { served <- Serve(ctx, l, Config{Cluster: newFakeCluster()}) }()
-	defer func() {
-		stop()
-		testkit.Check(t, <-served)
-	}()
+	serveUntilCleanup(t, l)
 	for given, want := range map[string]int{"wrong": http.StatusUnauthorized, password: http.StatusOK} {
-		r, err := http.NewRequestWithContext(ctx, http.MethodGet, l.URL, nil)
+		r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, l.URL, nil)
 		testkit.Check(t, err)
 		r.SetBasicAuth("", given)
 		answer, err := browser.Do(r)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -191,4 +192,11 @@ func endpoints(id string) []string {
 		"/api/status", "/api/servers", "/api/activity", "/api/traffic", "/api/events", "/api/volumes", "/api/groups", "/api/backups",
 		"/api/deleted", "/api/volumes/" + id, "/api/volumes/" + id + "/backups", "/api/traffic?volume=" + id,
 	}
+}
+
+// serveUntilCleanup serves the page of an empty cluster until the test ends.
+func serveUntilCleanup(t *testing.T, l *Listener) {
+	served := make(chan error)
+	go func() { served <- Serve(t.Context(), l, Config{Cluster: newFakeCluster()}) }()
+	t.Cleanup(func() { testkit.Check(t, <-served) })
 }

@@ -57,14 +57,8 @@ type pageView[T any] struct {
 	Matches int `json:"matches"` // on all pages
 }
 
-// paginate returns a page of rows, or the last one if the list has shrunk.
-func paginate[T any](rows []T, page int) pageView[T] {
-	page = max(1, min(page, (len(rows)+pageSize-1)/pageSize))
-	offset := (page - 1) * pageSize
-	return pageView[T]{append([]T{}, head(rows[offset:], pageSize)...), page, offset, len(rows)}
-}
-
-// find is paginate for the rows that match. It holds only one page of them at a time.
+// find returns a page of the rows that match, or the last page if the list has shrunk. It holds only
+// one page of rows at a time.
 func find[T any](all []T, page int, match func(T) bool) pageView[T] {
 	out := pageView[T]{Rows: make([]T, 0, pageSize), Page: 1}
 	for _, row := range all {

@@ -13,44 +13,27 @@ import (
 const maxCauses = 20
 
 type statusView struct {
-	ClusterID   string      `json:"cluster_id"`
-	Verdict     string      `json:"verdict"` // healthy, warning or error
-	Problems    int         `json:"problems"`
-	Causes      []causeView `json:"causes"` // the most urgent of the problems
-	Leader      string      `json:"leader"`
-	Leaderless  bool        `json:"leaderless"` // ServersUp, DisksOnline, Capacity and Used are unknown
-	Voters      int         `json:"voters"`
-	Tolerance   string      `json:"tolerance"` // of the metadata service, as a sentence
-	TLS         string      `json:"tls"`
-	Servers     int64       `json:"servers"`
-	ServersUp   int64       `json:"servers_up"`
-	Disks       int64       `json:"disks"`
-	DisksOnline int64       `json:"disks_online"`
-	Volumes     int64       `json:"volumes"`
-	Snapshots   int64       `json:"snapshots"`
-	Deleted     int64       `json:"deleted"`
-	Attachments int64       `json:"attachments"`
-	Capacity    int64       `json:"capacity"`
-	Used        int64       `json:"used"`
-	Space       *view.Space `json:"space,omitempty"`
-	Provisioned int64       `json:"provisioned"`
-}
-
-// causeView is a view.Cause with the page's JSON names. It also stands for a single condition.
-type causeView struct {
-	Severity       string      `json:"severity"` // warning or error
-	Kind           string      `json:"kind,omitempty"`
-	Object         view.Object `json:"object"`
-	Problem        string      `json:"problem"`
-	Volumes        int64       `json:"volumes,omitempty"`
-	BlockedVolumes int64       `json:"blocked,omitempty"`
-	Examples       []string    `json:"examples,omitempty"`
-	Activity       string      `json:"activity,omitempty"`
-	SecondsLeft    *int64      `json:"seconds_left,omitempty"`
-	NextStep       string      `json:"next_step"`
-
-	Snapshots int64             `json:"snapshots,omitempty"` // among Volumes
-	Claims    map[string]string `json:"claims,omitempty"`    // of Object and Examples, by volume name
+	ClusterID   string       `json:"cluster_id"`
+	Verdict     string       `json:"verdict"` // healthy, warning or error
+	Problems    int          `json:"problems"`
+	Causes      []view.Cause `json:"causes"` // the most urgent of the problems
+	Leader      string       `json:"leader"`
+	Leaderless  bool         `json:"leaderless"` // ServersUp, DisksOnline, Capacity and Used are unknown
+	Voters      int          `json:"voters"`
+	Tolerance   string       `json:"tolerance"` // of the metadata service, as a sentence
+	TLS         string       `json:"tls"`
+	Servers     int64        `json:"servers"`
+	ServersUp   int64        `json:"servers_up"`
+	Disks       int64        `json:"disks"`
+	DisksOnline int64        `json:"disks_online"`
+	Volumes     int64        `json:"volumes"`
+	Snapshots   int64        `json:"snapshots"`
+	Deleted     int64        `json:"deleted"`
+	Attachments int64        `json:"attachments"`
+	Capacity    int64        `json:"capacity"`
+	Used        int64        `json:"used"`
+	Space       *view.Space  `json:"space,omitempty"`
+	Provisioned int64        `json:"provisioned"`
 }
 
 func (s *site) readStatus(ctx context.Context) (statusView, error) {
@@ -58,7 +41,7 @@ func (s *site) readStatus(ctx context.Context) (statusView, error) {
 	if err != nil {
 		return statusView{}, err
 	}
-	causes := view.All(viewCause, r.GetCauses())
+	causes := view.All(view.CauseOf, r.GetCauses())
 	out := statusView{
 		ClusterID: r.GetClusterId(), Verdict: verdict(causes), Problems: len(causes), Causes: head(causes, maxCauses),
 		Leader: r.GetLeader(), Leaderless: apiclient.Leaderless(r), Voters: len(r.GetVoters()), Tolerance: r.GetEndurance(), TLS: r.GetTlsMode().Text(),
@@ -78,19 +61,18 @@ func (s *site) readStatus(ctx context.Context) (statusView, error) {
 	return out, nil
 }
 
-func verdict(causes []causeView) string {
+func verdict(causes []view.Cause) string {
 	switch {
 	case len(causes) == 0:
 		return "healthy"
-	case slices.ContainsFunc(causes, func(c causeView) bool { return c.Severity == view.SeverityError }):
+	case slices.ContainsFunc(causes, func(c view.Cause) bool { return c.Severity == view.SeverityError }):
 		return view.SeverityError
 	}
 	return view.SeverityWarning
 }
 
-func viewCause(c *metapb.Cause) causeView { return causeView(view.CauseOf(c)) }
-
-func viewCondition(condition *metapb.Condition) causeView {
+// viewCondition gives a condition the form of a cause, which the page draws alike.
+func viewCondition(condition *metapb.Condition) view.Cause {
 	c := view.ConditionOf(condition)
-	return causeView{Severity: cmp.Or(c.Severity, "unknown"), Object: c.Object, Problem: c.Problem, NextStep: c.Remedy}
+	return view.Cause{Severity: cmp.Or(c.Severity, "unknown"), Object: c.Object, Problem: c.Problem, NextStep: c.Remedy}
 }

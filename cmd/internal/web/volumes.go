@@ -138,7 +138,7 @@ func (q volumeQuery) apply(all []*volumeRow) volumesView {
 		}
 	}
 	slices.SortStableFunc(rows, q.compare)
-	return volumesView{paginate(rows, q.page), counts}
+	return volumesView{find(rows, q.page, func(*volumeRow) bool { return true }), counts}
 }
 
 func (s *site) serveVolumes(r *http.Request) (reading[volumesView], error) {

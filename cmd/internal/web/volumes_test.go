@@ -120,7 +120,7 @@ func TestDetailsOfAVolume(t *testing.T) {
 	if d.SnapshotSchedule != nil || *d.BackupSchedule != (scheduleView{Schedule: "6h", Overdue: true, Last: "b1"}) {
 		t.Errorf("schedules %+v and %+v", d.SnapshotSchedule, d.BackupSchedule)
 	}
-	if d.Scrub != nil || d.LastScrub.Damaged != 3 {
+	if d.Scrub != nil || d.LastScrub.Lost+d.LastScrub.Conflicts != 3 {
 		t.Errorf("scrubs %+v and %+v", d.Scrub, d.LastScrub)
 	}
 }

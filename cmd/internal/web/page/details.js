@@ -76,7 +76,7 @@ function summary({ policy, ...v }) {
     "Schedule group": v.schedule_group && searchLink("volumes", v.schedule_group),
     "Group snapshot": v.group && searchLink("groups", v.group, groupOf(v)),
     Policy: list(format.count(v.replicas, "replica"), `spread by ${policy.spread}`,
-      policy.disk_type && `on ${policy.disk_type}`, policy.encrypted && "encrypted",
+      policy.type && `on ${policy.type}`, policy.encrypted && "encrypted",
       policy.locality === "consumer" && "one replica on the consumer's node"),
     Durability: policy.durability,
     Preallocation: v.preallocation,
@@ -174,7 +174,7 @@ function scrubs({ scrub, last_scrub: last, policy }) {
   if (!policy.checksums) return note("Checksums are off, so this volume is not scrubbed.");
   const findings = (s) =>
     `${format.size(s.checked)} checked, ${format.count(s.repaired, "block")} repaired, ` +
-    `${format.number(s.damaged)} damaged.`;
+    `${format.number(s.lost + s.conflicts)} damaged.`;
   return [
     scrub && h("div", { class: "task" },
       h("p", {}, `Running: ${findings(scrub)}`, muted(`${format.percent(scrub.done, scrub.total)}%`)),

@@ -46,7 +46,7 @@ export function cause(c) {
     h("div", {},
       h("p", {}, problem(c)),
       h("dl", {}, facts({
-        Affects: c.volumes && affected(c),
+        Affects: c.volumes > 0 && affected(c),
         "Under way": c.activity && [prose(c.activity), left],
         "Next step": c.next_step && prose(c.next_step),
       }))));
@@ -63,12 +63,12 @@ function problem({ object, problem, claims }) {
   return [h("strong", {}, subject), claim && ` (${claim})`, rest];
 }
 
-function affected({ volumes, snapshots = 0, blocked, examples = [], claims }) {
+function affected({ volumes, snapshots = 0, blocked_volumes: blocked, examples = [], claims }) {
   const counts = [volumes > snapshots && format.count(volumes - snapshots, "volume"), snapshots && format.count(snapshots, "snapshot")];
   const names = examples.map((name) => claimOf(name, claims) ?? name);
   return [
     counts.filter(Boolean).join(" and "),
-    blocked && h("strong", {}, `, ${format.number(blocked)} of them blocked`),
+    blocked > 0 && h("strong", {}, `, ${format.number(blocked)} of them blocked`),
     examples.length > 0 && muted(` (${names.join(", ")}${volumes > examples.length ? ", …" : ""})`),
   ];
 }
