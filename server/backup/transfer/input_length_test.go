@@ -109,12 +109,7 @@ func TestTruncatedImageIsRefusedHoweverItArrives(t *testing.T) {
 	whole := testkit.Must(os.ReadFile(made(t, size, "mkfs.ext4 $f")))
 	for _, length := range []int{4096, 6<<20 + 7, size - 1, size} {
 		p := whole[:length]
-		for how, open := range map[string]func() (*Input, error){
-			"file":            func() (*Input, error) { return OpenInput(t.Context(), file(t, p), false) },
-			"compressed file": func() (*Input, error) { return OpenInput(t.Context(), file(t, gzipped(p)), false) },
-			"pipe":            func() (*Input, error) { return piped(t, p, false) },
-			"compressed pipe": func() (*Input, error) { return piped(t, gzipped(p), false) },
-		} {
+		for how, open := range waysToOpen(t, p) {
 			in, err := open()
 			if err == nil && in.isStream() {
 				_, err = fillFromStream(t.Context(), in, size)
@@ -154,6 +149,12 @@ func TestTrailingBytesAreNamed(t *testing.T) {
 					testkit.Check(t, err)
 				} else if !errors.Is(err, block.ErrFormat) || !strings.Contains(err.Error(), "trailing bytes after complete "+tool+" data, which holds 4096 bytes") {
 					t.Errorf("%s: %v", name, err)
+				}
+			}
+			for n := 1; n <= 12; n++ {
+				_, err := io.ReadAll(newStream(t.Context(), "image", strings.NewReader(whole+strings.Repeat("\n", n)), false))
+				if !strings.Contains(fmt.Sprint(err), "trailing bytes") {
+					t.Errorf("%d line ends: %v", n, err)
 				}
 			}
 		})

@@ -106,8 +106,12 @@ func (s *stream) explain(err error) error {
 			"or more data with a damaged start; if the file matches its published checksum, decompress it first with `%s -dc`",
 			block.ErrFormat, s.name, s.compression, s.length, s.compression)
 	}
-	return fmt.Errorf("%w: %s is truncated or damaged (%v): get it again, or, if `%s -t` accepts it, decompress it first",
-		block.ErrCorrupt, s.name, err, s.compression)
+	doubt := ""
+	if s.compression != "gzip" && errors.Is(err, io.ErrUnexpectedEOF) { // the other decoders report both alike
+		doubt = ", or has trailing bytes that are too few to start a stream"
+	}
+	return fmt.Errorf("%w: %s is truncated or damaged (%v)%s: get it again, or, if `%s -t` accepts it, decompress it first",
+		block.ErrCorrupt, s.name, err, doubt, s.compression)
 }
 
 // errOverflow reports that a stream has more bytes than its volume.

@@ -50,6 +50,16 @@ func piped(t *testing.T, p []byte, raw bool) (*Input, error) {
 	return newInput(t.Context(), r, standardInput, raw)
 }
 
+// waysToOpen returns an opener for each form in which an image can arrive.
+func waysToOpen(t *testing.T, p []byte) map[string]func() (*Input, error) {
+	return map[string]func() (*Input, error){
+		"file":            func() (*Input, error) { return OpenInput(t.Context(), file(t, p), false) },
+		"compressed file": func() (*Input, error) { return OpenInput(t.Context(), file(t, gzipped(p)), false) },
+		"pipe":            func() (*Input, error) { return piped(t, p, false) },
+		"compressed pipe": func() (*Input, error) { return piped(t, gzipped(p), false) },
+	}
+}
+
 type memoryVolume []byte
 
 func (m memoryVolume) WriteAt(_ context.Context, p []byte, offset int64) error {
@@ -83,12 +93,7 @@ func TestContainersAreRefusedHoweverTheyArrive(t *testing.T) {
 		"HTML error page": []byte("\n<!DOCTYPE html><title>Not found</title>" + strings.Repeat(" ", 984)),
 		"text":            []byte("404: Not Found"),
 	} {
-		for how, open := range map[string]func() (*Input, error){
-			"file":            func() (*Input, error) { return OpenInput(t.Context(), file(t, p), false) },
-			"compressed file": func() (*Input, error) { return OpenInput(t.Context(), file(t, gzipped(p)), false) },
-			"pipe":            func() (*Input, error) { return piped(t, p, false) },
-			"compressed pipe": func() (*Input, error) { return piped(t, gzipped(p), false) },
-		} {
+		for how, open := range waysToOpen(t, p) {
 			in, err := open()
 			if err == nil && in.isStream() {
 				_, err = fillFromStream(t.Context(), in, roundUp(int64(len(p))))
