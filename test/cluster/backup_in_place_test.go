@@ -50,14 +50,14 @@ func TestRestoreInPlaceKilledAtEveryStep(t *testing.T) {
 	c := newChangedVolume(t)
 	repo, err := backup.Open(t.Context(), backup.Target{URL: c.dir})
 	testkit.Check(t, err)
-	deaths := map[string]int{}
+	b, deaths := testkit.Must(transfer.Restorable(t.Context(), repo, c.backupID)), map[string]int{}
 	for n := 1; deaths[""] == 0 && !t.Failed(); n++ {
 		for _, resumes := range []bool{false, true} {
 			t.Run(fmt.Sprintf("step %d, resumed %t", n, resumes), func(t *testing.T) {
 				m, notices := newMortal(t, c.Server, n), ""
 				m.Notice = func(text string) { notices += text + "\n" }
 				before, options := c.state(t), transfer.OverwriteOptions{Progress: func(backup.Progress) error { return nil }}
-				if _, err := m.Overwrite(m.ctx, repo, c.backupID, before, options); (err != nil) != (m.death() != "") {
+				if _, err := m.Overwrite(m.ctx, repo, b, before, options); (err != nil) != (m.death() != "") {
 					t.Fatalf("the restore died at %q, and returned %v", m.death(), err)
 				}
 				deaths[m.death()]++

@@ -1,7 +1,6 @@
 package transfer
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -35,18 +34,18 @@ func discarding(v *metapb.Volume) bool {
 	return v.GetOverwrite().GetRunning() && v.GetOverwrite().GetDiscarded()
 }
 
-// Overwrite restores a backup into an existing, detached volume, if that can finish; see
+// Overwrite restores a result of Restorable into an existing, detached volume, if that can finish; see
 // raft/metadata/LOADS.md. Repeating the call resumes an unfinished restore.
-func (c Cluster) Overwrite(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
-	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Origin: "backup " + id + " in place"}, Discard: o.Discard}
-	v, err := c.beginOverwrite(ctx, repo, id, v, in, func(discard, sample bool) error {
-		return c.CheckOverwrite(ctx, repo, id, v.GetId(), OverwriteOptions{discard, sample, o.Progress})
+func (c Cluster) Overwrite(ctx context.Context, repo *backup.Repository, b backup.Backup, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
+	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Origin: "backup " + b.ID + " in place"}, Discard: o.Discard}
+	v, err := c.beginOverwrite(ctx, repo, b, v, in, func(discard, sample bool) error {
+		return c.CheckOverwrite(ctx, repo, b.ID, v.GetId(), OverwriteOptions{discard, sample, o.Progress})
 	})
 	if err != nil {
 		return nil, err
 	}
 	if v.Loading() && !v.GetLoad().GetPermanent() {
-		_, err = c.Fill(ctx, repo, id, v, o.Progress)
+		_, err = c.Fill(ctx, repo, b.ID, v, o.Progress)
 	}
 	switch {
 	case err == nil, permanent(err), errors.Is(err, block.ErrNoSpace) && !discarding(v):
@@ -62,10 +61,10 @@ func (c Cluster) Overwrite(ctx context.Context, repo *backup.Repository, id stri
 
 // OverwriteFrom is like Overwrite for a target of the servers. They run the restore, and continue
 // when the caller goes away.
-func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, id string, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
-	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Target: target.Name, Backup: id}, Discard: o.Discard}
-	v, err := c.beginOverwrite(ctx, target, id, v, in, func(discard, sample bool) error {
-		return target.Check(ctx, &metapb.BackupJob_Check{VolumeId: v.GetId(), BackupId: id, Discard: discard, Sample: sample}, o.Progress)
+func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, b backup.Backup, v *metapb.Volume, o OverwriteOptions) (*metapb.Volume, error) {
+	in := &metapb.OverwriteVolumeRequest{Load: &metapb.Load{Target: target.Name, Backup: b.ID}, Discard: o.Discard}
+	v, err := c.beginOverwrite(ctx, target, b, v, in, func(discard, sample bool) error {
+		return target.Check(ctx, &metapb.BackupJob_Check{VolumeId: v.GetId(), BackupId: b.ID, Discard: discard, Sample: sample}, o.Progress)
 	})
 	if err != nil {
 		return nil, err
@@ -74,11 +73,11 @@ func (c Cluster) OverwriteFrom(ctx context.Context, target remote.Target, id str
 }
 
 // beginOverwrite completes a request, and sends it if check passes or the restore is running already.
-func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, v *metapb.Volume, in *metapb.OverwriteVolumeRequest,
+func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, b backup.Backup, v *metapb.Volume, in *metapb.OverwriteVolumeRequest,
 	check func(discard, sample bool) error,
 ) (*metapb.Volume, error) {
-	b, err := restorable(ctx, repo, id, Options{})
-	if err = cmp.Or(err, fits(b, v.GetSize(), v.GetPolicy())); err != nil {
+	err := fits(b, v.GetSize(), v.GetPolicy())
+	if err != nil {
 		return nil, err
 	}
 	resumes := v.GetOverwrite().GetRunning() && v.GetLoad().Content() == in.GetLoad().Content()
@@ -90,7 +89,7 @@ func (c Cluster) beginOverwrite(ctx context.Context, repo catalogue, id string, 
 			}
 		}
 		if in.GetDiscard() { // retention spares a backup only once its restore has begun
-			if _, err = restorable(ctx, repo, id, Options{}); err != nil {
+			if _, err = Restorable(ctx, repo, b.ID); err != nil {
 				break
 			}
 		}

@@ -79,7 +79,7 @@ func (c Cluster) checkKeeping(ctx context.Context, repo *backup.Repository, id s
 
 // checkDiscarding always reads chunks, because no rollback can follow if the backup is damaged.
 func (c Cluster) checkDiscarding(ctx context.Context, repo *backup.Repository, id string, v *metapb.GetVolumeResponse, o OverwriteOptions) error {
-	b, err := restorable(ctx, repo, id, Options{})
+	b, err := Restorable(ctx, repo, id)
 	if err != nil {
 		return err
 	}

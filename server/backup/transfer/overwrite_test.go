@@ -68,7 +68,7 @@ func (s *overwriteCounter) OverwriteVolume(context.Context, *metapb.OverwriteVol
 func TestNothingIsDiscardedForABackupThatExpiresDuringItsCheck(t *testing.T) {
 	for _, expires := range []bool{false, true} {
 		api, repo := new(overwriteCounter), new(expiringBackup)
-		_, err := Cluster{API: api}.beginOverwrite(t.Context(), repo, "b", new(metapb.Volume), &metapb.OverwriteVolumeRequest{Discard: true}, func(_, _ bool) error {
+		_, err := Cluster{API: api}.beginOverwrite(t.Context(), repo, backup.Backup{ID: "b"}, new(metapb.Volume), &metapb.OverwriteVolumeRequest{Discard: true}, func(_, _ bool) error {
 			repo.expired = expires
 			return nil
 		})

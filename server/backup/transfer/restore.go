@@ -17,8 +17,8 @@ import (
 // unset of size, block size, encryption and file system; a requested size excludes the encryption
 // header. Repeating the call resumes, or returns the finished volume if that still has the content.
 func (c Cluster) Restore(ctx context.Context, repo *backup.Repository, id string, in *metapb.CreateVolumeRequest, o Options) (*metapb.Volume, error) {
-	b, err := restorable(ctx, repo, id, o)
-	if err != nil {
+	b, err := Restorable(ctx, repo, id)
+	if err != nil && !o.accepts(b) {
 		return nil, err
 	}
 	if in, err = requestFor(b, in); err != nil {
@@ -79,7 +79,7 @@ func (c Cluster) create(ctx context.Context, in *metapb.CreateVolumeRequest) (*m
 // Fill restores a backup into a volume that has an unfinished load, or resumes that. It records any
 // failure in the load, unless ctx has ended.
 func (c Cluster) Fill(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error) {
-	b, err := restorable(ctx, repo, id, Options{})
+	b, err := Restorable(ctx, repo, id)
 	if err == nil {
 		err = fits(b, v.GetSize(), v.GetPolicy())
 	}
@@ -100,8 +100,8 @@ func (c Cluster) Fill(ctx context.Context, repo *backup.Repository, id string, v
 
 // RestoreFile writes a backup as a raw image. It needs no cluster. Repeating the call resumes.
 func RestoreFile(ctx context.Context, repo *backup.Repository, id string, to Destination, o Options) (backup.Backup, Written, error) {
-	b, err := restorable(ctx, repo, id, o)
-	if err != nil {
+	b, err := Restorable(ctx, repo, id)
+	if err != nil && !o.accepts(b) {
 		return b, Written{}, err
 	}
 	out, err := to.openFor(o)
@@ -119,13 +119,9 @@ type catalogue interface {
 	Get(ctx context.Context, id string) (backup.Backup, error)
 }
 
-// Restorable returns a backup that can be restored whole.
+// Restorable returns a backup that can be restored whole. It returns an incomplete backup together
+// with its error.
 func Restorable(ctx context.Context, repo catalogue, id string) (backup.Backup, error) {
-	return restorable(ctx, repo, id, Options{})
-}
-
-// restorable returns a finished backup, or an incomplete one if that is allowed.
-func restorable(ctx context.Context, repo catalogue, id string, o Options) (backup.Backup, error) {
 	b, err := repo.Get(ctx, id)
 	switch {
 	case errors.Is(err, block.ErrNotFound):
@@ -134,7 +130,7 @@ func restorable(ctx context.Context, repo catalogue, id string, o Options) (back
 		return b, err
 	case b.State == backup.Unreadable:
 		return b, fmt.Errorf("%w: backup %s is unreadable: %s", block.ErrCorrupt, id, b.Problem)
-	case b.State == backup.Incomplete && !o.AllowIncomplete:
+	case b.State == backup.Incomplete:
 		return b, b.CheckWhole()
 	case b.State == backup.Unfinished:
 		return b, fmt.Errorf("%w: backup %s is unfinished: choose a finished one from `gabion backup list --target TARGET`", block.ErrPrecondition, id)

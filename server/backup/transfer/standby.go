@@ -69,7 +69,7 @@ func (f Follow) newest(backups []backup.Backup) (backup.Backup, error) {
 
 // Apply runs one round of a standby; see raft/metadata/STANDBY.md. Its caller records a failure.
 func (c Cluster) Apply(ctx context.Context, repo *backup.Repository, id string, v *metapb.Volume, report backup.ProgressFunc) (*metapb.Volume, error) {
-	b, err := restorable(ctx, repo, id, Options{})
+	b, err := Restorable(ctx, repo, id)
 	if err != nil {
 		return nil, err
 	}

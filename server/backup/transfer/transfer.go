@@ -49,6 +49,11 @@ type Options struct {
 	Progress        backup.ProgressFunc
 }
 
+// accepts reports whether the options overrule a refusal of Restorable.
+func (o Options) accepts(b backup.Backup) bool {
+	return o.AllowIncomplete && b.State == backup.Incomplete
+}
+
 // failed reports whether an error means that there is no result, not even an incomplete one.
 func failed(err error) bool { return err != nil && backup.MissingIn(err) == nil }
 

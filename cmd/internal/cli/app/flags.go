@@ -1,7 +1,6 @@
 package app
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -211,12 +210,4 @@ func (t *TargetFlags) Check(ids ...string) error {
 		}
 	}
 	return nil
-}
-
-// Open is Check, and then opens the existing repository.
-func (t *TargetFlags) Open(ctx context.Context, ids ...string) (*backup.Repository, error) {
-	if err := t.Check(ids...); err != nil {
-		return nil, err
-	}
-	return backup.Open(ctx, t.Target)
 }

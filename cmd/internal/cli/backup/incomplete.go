@@ -18,30 +18,20 @@ func addIncompleteFlag(cmd *cobra.Command, allow *bool) {
 	cmd.Flags().BoolVar(allow, "allow-incomplete", false, "skip damaged ranges instead of stopping; if there are any, list them and exit with 1")
 }
 
-// listMissing adds the table of the ranges that a result lacks, if there are any.
-func listMissing(t *app.Table, missing backup.Ranges) {
-	if len(missing) > 0 {
-		t.Row("OFFSET", "LENGTH", "PROBLEM")
-	}
-	for _, r := range missing {
-		t.Row(fmt.Sprint(r.Offset), fmt.Sprint(r.Length), "missing")
-	}
-}
-
 // printResult prints what a command made. If that lacks some ranges, it lists them and returns an
 // error that names the result and ends with the advice.
-func printResult[View result](a *app.App, v View, line string, missing backup.Ranges, name, advice string) error {
+func printResult(a *app.App, v any, line string, missing backup.Ranges, name, advice string) error {
 	err := a.Print(v, func(t *app.Table) {
 		t.Line(line)
-		listMissing(t, missing)
+		if len(missing) > 0 {
+			t.Row("OFFSET", "LENGTH", "PROBLEM")
+		}
+		for _, r := range missing {
+			t.Row(fmt.Sprint(r.Offset), fmt.Sprint(r.Length), "missing")
+		}
 	})
 	if err != nil || missing == nil {
 		return err
 	}
 	return fmt.Errorf("%w: %s lacks %v, and has zeros there: %s", block.ErrCorrupt, name, missing, advice)
-}
-
-// result is the JSON of something that a command made.
-type result interface {
-	createdView | imageView | restoredView
 }

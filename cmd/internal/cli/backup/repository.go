@@ -22,7 +22,7 @@ type repository interface {
 	// RestoreTo is transfer.Cluster.Restore.
 	RestoreTo(ctx context.Context, c transfer.Cluster, id string, in *metapb.CreateVolumeRequest, o transfer.Options) (*metapb.Volume, error)
 	// Overwrite is transfer.Cluster.Overwrite.
-	Overwrite(ctx context.Context, c transfer.Cluster, id string, v *metapb.Volume, o transfer.OverwriteOptions) (*metapb.Volume, error)
+	Overwrite(ctx context.Context, c transfer.Cluster, b backup.Backup, v *metapb.Volume, o transfer.OverwriteOptions) (*metapb.Volume, error)
 }
 
 // repositoryAction is longAction for a command that needs only a repository. Its arguments are the
@@ -81,8 +81,8 @@ func (d direct) RestoreTo(ctx context.Context, c transfer.Cluster, id string, in
 	return c.Restore(ctx, d.Repository, id, in, o)
 }
 
-func (d direct) Overwrite(ctx context.Context, c transfer.Cluster, id string, v *metapb.Volume, o transfer.OverwriteOptions) (*metapb.Volume, error) {
-	return c.Overwrite(ctx, d.Repository, id, v, o)
+func (d direct) Overwrite(ctx context.Context, c transfer.Cluster, b backup.Backup, v *metapb.Volume, o transfer.OverwriteOptions) (*metapb.Volume, error) {
+	return c.Overwrite(ctx, d.Repository, b, v, o)
 }
 
 // named is the repository in a target of the servers.
@@ -93,6 +93,6 @@ func (n named) RestoreTo(ctx context.Context, _ transfer.Cluster, id string, in 
 	return n.Restore(ctx, job, o.Progress)
 }
 
-func (n named) Overwrite(ctx context.Context, c transfer.Cluster, id string, v *metapb.Volume, o transfer.OverwriteOptions) (*metapb.Volume, error) {
-	return c.OverwriteFrom(ctx, n.Target, id, v, o)
+func (n named) Overwrite(ctx context.Context, c transfer.Cluster, b backup.Backup, v *metapb.Volume, o transfer.OverwriteOptions) (*metapb.Volume, error) {
+	return c.OverwriteFrom(ctx, n.Target, b, v, o)
 }

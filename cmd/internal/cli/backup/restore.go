@@ -100,7 +100,7 @@ func restoreFile(ctx context.Context, from *place, id string, file transfer.Dest
 		return process.Usagef("--file cannot read a target of the servers: give its URL and credentials, or restore into a volume and run `gabion volume export NAME %s`",
 			text.ShellWord(file.Path))
 	}
-	repo, err := from.Open(ctx)
+	repo, err := backup.Open(ctx, from.Target)
 	if err != nil {
 		return err
 	}
@@ -124,7 +124,7 @@ func restoreVolume(ctx context.Context, from *place, id, name string, flags *new
 				return err
 			}
 		}
-		return restoreFrom(ctx, from.app, from.meter, repo, id, in, options)
+		return restoreFrom(ctx, from, repo, id, in, options)
 	})
 }
 
@@ -135,10 +135,14 @@ func restoreInPlace(ctx context.Context, from *place, id, name string, discard b
 	return from.withRepository(ctx, func(ctx context.Context, repo repository) error {
 		return withCluster(ctx, from.app, from.meter, name, func(ctx context.Context, c transfer.Cluster, v *metapb.Volume) error {
 			from.meter.Clear()
-			if err := confirmOtherVolume(ctx, from.app, repo, id, v, yes); err != nil {
+			b, err := transfer.Restorable(ctx, repo, id)
+			if err != nil {
 				return err
 			}
-			restored, err := repo.Overwrite(ctx, c, id, v, transfer.OverwriteOptions{Discard: discard, Progress: from.meter.report})
+			if err := confirmOtherVolume(from.app, b, v, yes); err != nil {
+				return err
+			}
+			restored, err := repo.Overwrite(ctx, c, b, v, transfer.OverwriteOptions{Discard: discard, Progress: from.meter.report})
 			from.meter.Clear()
 			if _, ok := errors.AsType[transfer.DiscardableError](err); ok {
 				return fmt.Errorf("%w; or give up the old content for good with `gabion backup restore %s %s --in-place --discard --target %s%s`",
@@ -154,14 +158,13 @@ func restoreInPlace(ctx context.Context, from *place, id, name string, discard b
 }
 
 // confirmOtherVolume asks before a volume gets the backup of another, unless both are of one claim.
-func confirmOtherVolume(ctx context.Context, a *app.App, repo repository, id string, v *metapb.Volume, yes string) error {
-	b, err := transfer.Restorable(ctx, repo, id)
+func confirmOtherVolume(a *app.App, b backup.Backup, v *metapb.Volume, yes string) error {
 	theirs, ours := cmp.Or(b.Claim(), b.FormerClaim), v.GetClaim().Text()
-	if err != nil || b.VolumeID == v.GetId() || ours != "" && theirs == ours {
-		return err
+	if b.VolumeID == v.GetId() || ours != "" && theirs == ours {
+		return nil
 	}
-	warning := fmt.Sprintf("backup %s is of another volume, %s, and will replace the content of %s", id, text.Quote(cmp.Or(theirs, b.VolumeName)), app.Label(v))
-	return a.Confirm(backupConfirmation(id, warning), yes)
+	warning := fmt.Sprintf("backup %s is of another volume, %s, and will replace the content of %s", b.ID, text.Quote(cmp.Or(theirs, b.VolumeName)), app.Label(v))
+	return a.Confirm(backupConfirmation(b.ID, warning), yes)
 }
 
 func (v *newVolumeFlags) checkEncryption(b backup.Backup) error {
@@ -171,15 +174,15 @@ func (v *newVolumeFlags) checkEncryption(b backup.Backup) error {
 	return nil
 }
 
-func restoreFrom(ctx context.Context, a *app.App, m *meter, repo repository, id string, in *metapb.CreateVolumeRequest, options transfer.Options) error {
-	return withCluster(ctx, a, m, "", func(ctx context.Context, c transfer.Cluster, _ *metapb.Volume) error {
+func restoreFrom(ctx context.Context, from *place, repo repository, id string, in *metapb.CreateVolumeRequest, options transfer.Options) error {
+	return withCluster(ctx, from.app, from.meter, "", func(ctx context.Context, c transfer.Cluster, _ *metapb.Volume) error {
 		v, err := repo.RestoreTo(ctx, c, id, in, options)
 		missing := backup.MissingIn(err)
-		if m.Clear(); err != nil && missing == nil {
+		if from.meter.Clear(); err != nil && missing == nil {
 			return err
 		}
 		line := app.Label(v) + app.Choose(missing == nil, " is ready", " can be attached, but is incomplete")
-		return printResult(a, restoredView{view.VolumeOf(v), missing}, line, missing, "volume "+text.Quote(in.GetName()), checkFileSystem)
+		return printResult(from.app, restoredView{view.VolumeOf(v), missing}, line, missing, "volume "+text.Quote(in.GetName()), checkFileSystem)
 	})
 }
 

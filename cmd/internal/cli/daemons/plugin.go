@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/csi/kube/claimevents"
 	"github.com/gabion-storage/gabion/csi/plugin"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 )
 
 const csiHelp = `Run the CSI controller, the node plugin, or both. The controller creates volumes
@@ -53,11 +54,8 @@ if the Kubernetes API does not answer. The chart runs this before it is
 uninstalled. It needs permission to list PersistentVolumes, and no server.`,
 		Args: cobra.NoArgs,
 		RunE: a.Action(func(ctx context.Context, _ []string) error {
-			if a.Timeout > 0 {
-				var cancel context.CancelFunc
-				ctx, cancel = context.WithTimeout(ctx, a.Timeout)
-				defer cancel()
-			}
+			ctx, cancel := apiclient.WithLimit(ctx, a.Timeout)
+			defer cancel()
 			if err := plugin.CheckUninstall(ctx, kubeconfig); err != nil {
 				return err
 			}
