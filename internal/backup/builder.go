@@ -194,7 +194,8 @@ func (b *builder) advance(ctx context.Context, read, uploaded int64) error {
 	b.uploaded += uploaded
 	b.progress.Data += read
 	b.progress.Stored += uploaded
-	// A large volume has large checkpoints. They stay below 1 % of the data.
+	// A large volume has large checkpoints. They stay below 1 % of the data. After a kill, a backup
+	// rereads at most 24 MiB, or 5 KiB for each GiB of a volume with more than 3 TiB of data.
 	due := b.read-b.savedAt >= max(b.r.checkpointEvery, 100*entrySize*int64(len(b.root)))
 	if due && time.Since(b.savedOn) >= b.r.checkpointPause {
 		if err := b.save(ctx); err != nil {

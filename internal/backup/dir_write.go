@@ -26,7 +26,8 @@ func (d *dirStore) putNew(ctx context.Context, key string, data []byte) error {
 	return d.write(ctx, key, data, publishNew)
 }
 
-// publishNew leaves an existing file as it is, except in the window that FORMAT.md describes.
+// publishNew leaves an existing file as it is. Without hard links and RENAME_NOREPLACE, it checks
+// the name and then renames, so a process that stalls in between can replace a newer file.
 func publishNew(dir *os.Root, from, to string) error {
 	err := dir.Link(from, to)
 	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, syscall.EPERM) {

@@ -7,7 +7,7 @@ import (
 )
 
 // overlay holds the patched blocks of one segment, from the download of their patches until their
-// chunks take them.
+// chunks take them. The upkeep limits those blocks to 40 MiB.
 type overlay struct {
 	within  shardRange
 	wanted  []uint32 // ascending

@@ -10,6 +10,7 @@ import (
 
 const (
 	// clonedPerMinute is the slowest expected cloning, in bytes: 57 µs for each fragment of 4 KiB.
+	// Servers report no progress of a clone, so a wait assumes the worst fragmentation.
 	clonedPerMinute = 4 << 30
 	// requestEvery is how often a wait repeats its request. The leader removes a pending snapshot
 	// that nobody has requested for an hour.
