@@ -89,16 +89,9 @@ func interrupted(dir string) error {
 	return fmt.Errorf("%w: the recovery of %s was interrupted: run `gabion metadata recover` again", block.ErrPrecondition, dir)
 }
 
-// Enter prepares a blank directory for joining a cluster and returns the directory id. The
-// application must register that id before Open, because an empty directory must never listen under
-// an existing voter's name. Enter is idempotent.
-//
-// Deprecated: use EnterEpoch, because a recovered cluster refuses a directory without its epoch.
-func Enter(dir, node string, cluster block.ClusterID) (directory block.UUID, err error) {
-	return EnterEpoch(dir, node, cluster, block.MetadataEpoch{})
-}
-
-// EnterEpoch is Enter for a cluster that may have been recovered.
+// EnterEpoch prepares a blank directory for joining a cluster in its current epoch, and returns the
+// directory id. The application must register that id before Open, because an empty directory must
+// never listen under an existing voter's name. It is idempotent.
 func EnterEpoch(dir, node string, cluster block.ClusterID, epoch block.MetadataEpoch) (directory block.UUID, err error) {
 	lock, err := lockDir(dir)
 	if err != nil {
@@ -112,7 +105,7 @@ func EnterEpoch(dir, node string, cluster block.ClusterID, epoch block.MetadataE
 	return id.Directory, errors.Join(err, lock.Close())
 }
 
-// Withdraw makes a directory blank again after Enter, when the cluster refused it.
+// Withdraw makes a directory blank again after EnterEpoch, when the cluster refused it.
 func Withdraw(dir string) error {
 	if err := os.Remove(filepath.Join(dir, identityFile)); err != nil {
 		return err

@@ -240,7 +240,6 @@ func TestNonVoterKeepsAQuietLeader(t *testing.T) {
 	awaitLeader(t, patient, "") // the connection closes
 }
 
-// Older releases do not declare patience.
 func TestOnlyPatientFollowersWaitForHeartbeats(t *testing.T) {
 	var f followers
 	beat := &hraft.AppendEntriesRequest{Term: 2}

@@ -56,15 +56,16 @@ const (
 )
 
 func (s *Server) findLost(disk block.DiskID, img replica.InSyncImage, off, end int64) (*metapb.DiffImagesResponse, error) {
-	r := new(metapb.DiffImagesResponse)
-	for began := time.Now(); off < end && time.Since(began) < findLostTime; off += findLostStep {
-		lost, err := s.store.HasLostBlocks(disk, img, off, min(findLostStep, end-off))
+	r, step := new(metapb.DiffImagesResponse), min(findLostStep, s.geometry.ExtentSize)
+	for began := time.Now(); off < end && time.Since(began) < findLostTime; {
+		length := min(step-off%step, end-off) // within one extent
+		lost, err := s.store.HasLostBlocks(disk, img, off, length)
 		if err != nil {
 			return nil, err
 		}
-		r.Lost = r.Lost || lost
+		r.Lost, off = r.Lost || lost, off+length
 	}
-	r.Unchecked = max(0, end-off)
+	r.Unchecked = end - off
 	return r, nil
 }
 

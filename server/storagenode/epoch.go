@@ -33,21 +33,13 @@ import (
 // epochInterval is the pause between two searches for a newer epoch.
 const epochInterval = 2 * time.Second
 
-// epochAt returns the epoch of the cluster that a server is joining.
-func epochAt(ctx context.Context, c *client.Client, cluster block.ClusterID) (block.MetadataEpoch, error) {
-	r, err := c.GetEpoch(ctx, &metapb.GetEpochRequest{ClusterId: cluster.String()})
-	if errors.Is(err, block.ErrUnsupported) { // a release without epochs
-		err = nil
-	}
-	return r.Epoch(), err
-}
-
 // epochAnswer is what the server at an address says about itself. It is not authenticated.
 type epochAnswer struct {
 	*metapb.GetEpochResponse
 	address string
 	leaf    *x509.Certificate // the server has this certificate's key; nil without TLS
 	earlier bool              // it runs a release without epochs, and told nothing else
+	foreign bool              // it belongs to another cluster
 }
 
 // askEpochs asks several addresses at once, and returns the answers of the cluster's servers.
@@ -62,21 +54,16 @@ func askEpochs(ctx context.Context, cluster block.ClusterID, addresses []string,
 	return slices.DeleteFunc(answers, func(a epochAnswer) bool { return a.GetEpochResponse == nil })
 }
 
-// askEpoch accepts any certificate, because every epoch has its own CA. It returns the zero value
-// if no server of the cluster answers.
+// askEpoch accepts any certificate, because every epoch has its own CA. The answer has no response
+// unless a server of the cluster gave one.
 func askEpoch(ctx context.Context, cluster block.ClusterID, address string, useTLS bool) epochAnswer {
 	var leaf atomic.Pointer[x509.Certificate]
-	var policy socket.DialPolicy
-	if useTLS {
-		policy = socket.Fixed(pki.DialTLS(pki.ServerName, func(chain []*x509.Certificate) error {
-			if !leaf.CompareAndSwap(nil, chain[0]) && !leaf.Load().Equal(chain[0]) {
-				return errCertificateChanged
-			}
-			return nil
-		}))
-	}
-	// Unlike a client.Client, this connection does not retry a server that is down.
-	c, err := grpc.NewClient("passthrough:///"+address, append(client.DialOptions(), client.WithTLS(policy))...)
+	c, err := dialUnauthenticated(address, useTLS, func(chain []*x509.Certificate) error {
+		if !leaf.CompareAndSwap(nil, chain[0]) && !leaf.Load().Equal(chain[0]) {
+			return errCertificateChanged
+		}
+		return nil
+	})
 	if err != nil {
 		return epochAnswer{}
 	}
@@ -86,9 +73,19 @@ func askEpoch(ctx context.Context, cluster block.ClusterID, address string, useT
 		return epochAnswer{GetEpochResponse: &metapb.GetEpochResponse{}, address: address, earlier: true}
 	}
 	if err != nil {
-		return epochAnswer{}
+		return epochAnswer{foreign: status.Code(err) == codes.NotFound}
 	}
 	return epochAnswer{GetEpochResponse: r, address: address, leaf: leaf.Load()}
+}
+
+// dialUnauthenticated connects without a certificate. Unlike a client.Client, the connection does not
+// retry a server that is down.
+func dialUnauthenticated(address string, useTLS bool, verify func([]*x509.Certificate) error) (*grpc.ClientConn, error) {
+	var policy socket.DialPolicy
+	if useTLS {
+		policy = socket.Fixed(pki.DialTLS(pki.ServerName, verify))
+	}
+	return grpc.NewClient("passthrough:///"+address, append(client.DialOptions(), client.WithTLS(policy))...)
 }
 
 // errCertificateChanged keeps an answer from being credited to the peer of another connection.

@@ -127,8 +127,7 @@ func (r *remoteFollower) list(ctx context.Context) (uint64, error) {
 	return s.GetAppliedIndex(), nil
 }
 
-// scanPage reports this node's volumes on a page as changed, and adds all volumes to live. A leader
-// of an older release lists no primaries, so any of its volumes may be this node's.
+// scanPage reports this node's volumes on a page as changed, and adds all volumes to live.
 func (r *remoteFollower) scanPage(page *metapb.ListVolumesResponse, live map[block.VolumeID]bool) {
 	health := page.GetHealth()
 	for i, v := range page.GetVolumes() {
@@ -137,7 +136,7 @@ func (r *remoteFollower) scanPage(page *metapb.ListVolumesResponse, live map[blo
 			continue
 		}
 		live[id] = true
-		if i >= len(health) || health[i].GetPrimary() == r.node {
+		if i < len(health) && health[i].GetPrimary() == r.node {
 			r.named[id] = true
 		}
 		if r.tracks(id) {

@@ -40,7 +40,7 @@ func newFollowed(t *testing.T) *followed {
 	}}})
 	for _, node := range []string{"here", "there"} {
 		c.apply(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{
-			Node:  &metapb.Node{Name: node, Rack: node, Process: node, FeatureLevel: 1},
+			Node:  &metapb.Node{Name: node, Rack: node, Process: node, FeatureLevel: metadata.Level},
 			Disks: []*metapb.Disk{{Id: block.NewUUID().String(), Capacity: 1 << 40, Available: 1 << 40, State: metapb.Disk_ONLINE}},
 		}}})
 	}
@@ -49,7 +49,7 @@ func newFollowed(t *testing.T) *followed {
 
 func (c *followed) apply(command *metapb.Command) {
 	c.t.Helper()
-	command.Level = 1
+	command.Level = metadata.Level
 	testkit.Check(c.t, c.state.Apply(c.state.View().Index()+1, command).Err)
 }
 
@@ -181,14 +181,11 @@ func TestFollowerTellsOfDisks(t *testing.T) {
 // A server whose state stands still learns of its grants from the leader.
 func TestRemoteFollower(t *testing.T) {
 	for name, test := range map[string]struct {
-		missed, olderLeader bool
-		want                []string
+		missed bool
+		want   []string
 	}{
 		"continuing from the local state": {want: []string{"own", "own", "gained", "gained", "gone", "gone", "deleted gone"}},
 		"after missing events":            {missed: true, want: []string{"own", "own", "gained", "gone", "gone", "deleted gone"}},
-		"after missing an older leader's events": {
-			missed: true, olderLeader: true, want: []string{"own", "own", "gained", "gone", "gone", "deleted gone", "other", "new"},
-		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newFollowed(t)
@@ -206,7 +203,7 @@ func TestRemoteFollower(t *testing.T) {
 			}
 			ctx, stop := context.WithCancel(t.Context())
 			defer stop()
-			leader := &leaderAPI{view: c.state.View(), older: test.olderLeader, caughtUp: stop}
+			leader := &leaderAPI{view: c.state.View(), caughtUp: stop}
 			remote := c.at(leader)
 			remote.run(ctx)
 			c.expect(test.want...)
@@ -223,7 +220,6 @@ func TestRemoteFollower(t *testing.T) {
 type leaderAPI struct {
 	metapb.MetadataClient
 	view     *metadata.View
-	older    bool   // it reports no health
 	caughtUp func() // called when a watcher has received all events
 	listed   bool
 }
@@ -236,7 +232,7 @@ func (l *leaderAPI) ListVolumes(_ context.Context, in *metapb.ListVolumesRequest
 	l.listed = true
 	out := &metapb.ListVolumesResponse{Volumes: l.view.Select(metadata.Position{}, 0, func(v *metapb.Volume) bool { return v.GetSnapshot() == in.GetSnapshots() })}
 	for _, v := range out.GetVolumes() {
-		if id, _ := parseVolumeID(v.GetId()); in.GetHealth() && !l.older {
+		if id, _ := parseVolumeID(v.GetId()); in.GetHealth() {
 			out.Health = append(out.Health, &metapb.VolumeHealth{VolumeId: v.GetId(), Primary: l.view.Grant(id).GetNode()})
 		}
 	}

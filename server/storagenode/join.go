@@ -15,7 +15,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/security/trust"
 )
@@ -47,18 +46,14 @@ func (s *Server) discoverCluster(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		// The leader must support membership changes. A cluster with no nodes is still
-		// bootstrapping.
-		if level := r.GetFeatureLevel(); level < metadata.LevelServers && r.GetNodes() > 0 {
-			return fmt.Errorf("%w: the cluster is at feature level %d, but joining requires level %d: upgrade its servers first",
-				block.ErrUnavailable, level, metadata.LevelServers)
-		}
 		if s.cluster, err = clusterIn(r); err != nil {
 			return err
 		}
-		epoch, err := epochAt(ctx, c, s.cluster)
+		answer, err := c.GetEpoch(ctx, &metapb.GetEpochRequest{ClusterId: s.cluster.String()})
 		if err == nil {
-			s.epoch = epoch
+			s.epoch = answer.Epoch()
+		} else if errors.Is(err, block.ErrUnsupported) { // checkClusterToJoin names that server
+			return nil
 		}
 		return err
 	})
@@ -93,6 +88,9 @@ func (s *Server) joinCluster(ctx context.Context) error {
 		return nil
 	}
 	s.WaitFor("the cluster has not accepted this server yet")
+	if err := s.checkClusterToJoin(ctx); err != nil {
+		return err
+	}
 	directory, err := consensus.EnterEpoch(s.raftDir(), s.Node, s.cluster, s.epoch)
 	if err != nil {
 		return err

@@ -120,6 +120,8 @@ type Server struct {
 // refuse to start come before any step that writes.
 func (s *Server) steps() []daemon.Step {
 	return []daemon.Step{
+		// Even the lock is a write, and a bound port would make another starting server wait.
+		{Name: "upgrade check", Start: s.checkUpgrade},
 		// The lock excludes a second server, even while the first is suspended (H39).
 		{Name: "data directory", Start: s.lockData, Stop: s.unlockData},
 		{Name: "identity check", Start: s.readOrigin},
@@ -146,6 +148,7 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("TLS catch-up", s.catchUpTLS),
 		daemon.Loop("trust publication", s.publishTrust),
 		{Name: "metadata service", Start: s.startService, Stop: s.stopService},
+		{Name: "second upgrade check", Start: s.recheckUpgrade},
 		{Name: "disks", Start: s.openDisks, Stop: s.closeDisks},
 		{Name: "former disks", Start: s.reopenFormerDisks},
 		// Remote primaries keep using local replicas while this server's volumes close.
@@ -167,7 +170,6 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("leader watch", s.followLeader),
 		daemon.Loop("recheck", s.recheckRestartedDisks),
 		daemon.Loop("copy order", func(ctx context.Context) { s.order.Run(ctx) }),
-		daemon.Loop("stamps", s.enableStamps),
 		daemon.Loop("resignation", func(ctx context.Context) { s.resigner().run(ctx) }),
 		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},
 		{Name: "handover", Stop: s.handOverAll},

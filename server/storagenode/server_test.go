@@ -47,6 +47,8 @@ func TestStepOrder(t *testing.T) {
 		place[s.Name] = i
 	}
 	for _, c := range []struct{ first, then, why string }{
+		{"upgrade check", "data directory", "a server that is refused beside an old one has written nothing"},
+		{"second upgrade check", "disks", "an old leader's cluster gets no disk of a new server"},
 		{"data directory", "listeners", "a server without the lock must not bind ports"},
 		{"data directory", "consensus", "a second server beside a stopped first writes nothing (H39)"},
 		{"listeners", "consensus", "a port in use is found before anything is written"},

@@ -41,7 +41,7 @@ func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, 
 
 // reportDamagedReplica implements replica.Config.ImageDamaged.
 func (s *Server) reportDamagedReplica(ctx context.Context, disk block.DiskID, id block.VolumeID) error {
-	if view := s.machine.View(); !repairable(view, view.Volume(id)) || !inSyncOn(view, id, disk) {
+	if view := s.machine.View(); !repairable(view.Volume(id)) || !inSyncOn(view, id, disk) {
 		return fmt.Errorf("%w: no primary can repair volume %s on disk %s", block.ErrPrecondition, id, disk)
 	}
 	ctx, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
@@ -54,8 +54,8 @@ func (s *Server) reportDamagedReplica(ctx context.Context, disk block.DiskID, id
 
 // repairable reports whether a primary would act on a report of bad blocks. It needs checksums, and
 // cannot open a clone or a reverted volume until that is complete.
-func repairable(view *metadata.View, v *metapb.Volume) bool {
-	return view.Checksums(v) && !v.GetSource().GetPending() && !v.GetRevert().GetPending()
+func repairable(v *metapb.Volume) bool {
+	return v.GetPolicy().WantsChecksums() && !v.GetSource().GetPending() && !v.GetRevert().GetPending()
 }
 
 func inSyncOn(view *metadata.View, id block.VolumeID, disk block.DiskID) bool {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -19,8 +18,7 @@ func (s *Server) announceStop(ctx context.Context) error {
 	default:
 		return nil // it has failed
 	}
-	// An older leader would take the call for a heartbeat.
-	if leader, _ := s.consensus.Leader(); s.machine.View().Node(leader).GetFeatureLevel() < metadata.LevelReplacement {
+	if !s.knowsLeader() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, announceTimeout)

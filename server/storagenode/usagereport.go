@@ -27,8 +27,6 @@ type usageReport struct {
 	version uint64
 	more    bool // not all changes fitted
 	room    int  // bytes left in the heartbeat being built
-	// The leader knows no versions, and so no details. They would only displace other entries.
-	olderLeader bool
 }
 
 type usageEntry struct {
@@ -88,7 +86,7 @@ func (u *usageReport) diff(d replica.Report) *metapb.DiskContent {
 	}
 	for id, bytes := range d.Used {
 		old, now := sent[id], usageEntry{used: bytes}
-		if bytes != 0 && !u.olderLeader {
+		if bytes != 0 {
 			now.space, now.preallocation = d.Spaces[id], d.Preallocations[id]
 		}
 		if (old.used != now.used || old.preallocation != now.preallocation || !old.space.Equal(now.space)) && u.add(c, id, now) {
@@ -140,7 +138,6 @@ func imageSpaceTo(s *replica.ImageSpace) *metapb.ImageUsage {
 // answered takes the version that the leader has, and reports whether the next heartbeat should
 // follow at once. Any other version than the one sent restarts the report.
 func (u *usageReport) answered(version uint64) (more bool) {
-	u.olderLeader = u.base == 0 && version == 0
 	u.changes, u.base = nil, 0
 	if version != u.version {
 		return false

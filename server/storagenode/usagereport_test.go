@@ -22,7 +22,6 @@ import (
 // usageLeader is the leader's side of usage reports, for images with distinct ids.
 type usageLeader struct {
 	metapb.MetadataClient
-	older      bool // it knows no versions
 	loseAnswer bool
 	version    uint64
 	used       map[string]int64
@@ -34,7 +33,7 @@ func (l *usageLeader) ReportDisks(_ context.Context, in *metapb.ReportDisksReque
 	if l.size = proto.Size(in); l.size > 1<<20 {
 		return nil, block.ErrTooLarge
 	}
-	replace := l.older || in.UsageBase == 0
+	replace := in.UsageBase == 0
 	if replace {
 		l.used, l.details = map[string]int64{}, map[string]*metapb.ImageUsage{}
 	}
@@ -44,9 +43,7 @@ func (l *usageLeader) ReportDisks(_ context.Context, in *metapb.ReportDisksReque
 			maps.Copy(l.details, c.Details)
 		}
 		maps.DeleteFunc(l.used, func(_ string, bytes int64) bool { return bytes == 0 })
-		if !l.older {
-			l.version = in.UsageVersion
-		}
+		l.version = in.UsageVersion
 	}
 	if l.loseAnswer {
 		l.loseAnswer = false
@@ -109,10 +106,6 @@ func TestUsageOfManyImages(t *testing.T) {
 	if heartbeats(t, r); len(l.used) != images-1 {
 		t.Errorf("a new leader has %d images", len(l.used))
 	}
-	*l = usageLeader{older: true}
-	if n := heartbeats(t, r) + heartbeats(t, r); n != 2 || len(l.used) < 20_000 {
-		t.Errorf("an older leader has %d images after %d heartbeats", len(l.used), n)
-	}
 }
 
 func TestUsageDetails(t *testing.T) {
@@ -140,17 +133,10 @@ func TestUsageDetails(t *testing.T) {
 	if n := heartbeats(t, r); n != 1 || l.size > 1024 || l.details[imageID(1).String()].Exclusive != 7 {
 		t.Errorf("one change took %d heartbeats, the last of %d bytes", n, l.size)
 	}
-	*l = usageLeader{older: true}
-	for range 3 {
-		heartbeats(t, r)
-	}
-	if len(l.used) != images {
-		t.Errorf("an older leader has %d images", len(l.used))
-	}
 	*l = usageLeader{}
 	heartbeats(t, r)
 	if heartbeats(t, r); len(l.details) != images {
-		t.Errorf("an upgraded leader has %d details", len(l.details))
+		t.Errorf("a new leader has %d details", len(l.details))
 	}
 }
 

@@ -86,6 +86,6 @@ func scrubsCleanly(v *metadata.View, id block.VolumeID, since int64) bool {
 	vol := v.Volume(id)
 	state := vol.GetIntegrity()
 	keepsUp := max(vol.GetCreatedAt(), state.GetLast().GetFinishedAt(), state.GetRunning().GetStartedAt()) >= since
-	return keepsUp && v.Checksums(vol) && !damaged(vol) && state.GetLast().GetRepaired() == state.GetLast().GetProven() &&
+	return keepsUp && vol.GetPolicy().WantsChecksums() && !damaged(vol) && state.GetLast().GetRepaired() == state.GetLast().GetProven() &&
 		state.GetPartials() == 0 && state.GetCancelledAt() == 0 && !slices.ContainsFunc(v.Copies(id), isOut)
 }
