@@ -68,19 +68,19 @@ func (c *Config) declaredPolicies() []*metapb.SetBackupPolicyRequest {
 }
 
 // backupConditions reports invalid files on followers too, before one of them becomes the leader.
-func (s *Server) backupConditions() (list []*metapb.Condition) {
+func (e *environment) backupConditions() (list []*metapb.Condition) {
 	report := func(cannot, flag string, err error) {
 		if err != nil {
 			list = append(list, &metapb.Condition{
-				Severity: metapb.Condition_WARNING, Object: "node " + s.Node,
+				Severity: metapb.Condition_WARNING, Object: "node " + e.Node,
 				Problem: metapb.TruncateText("It cannot " + cannot + ": " + err.Error() + "."),
 				Remedy:  "Correct the file of " + flag + ". The server reads it again without a restart.",
 			})
 		}
 	}
-	_, err := s.readBackupTargets()
+	_, err := e.readBackupTargets()
 	report("run backups or restores", "--backup-targets", err)
-	_, err = s.readBackupPolicies()
+	_, err = e.readBackupPolicies()
 	report("set the declared backup policies", "--backup-policies", err)
 	return list
 }
@@ -91,10 +91,10 @@ func (s *Server) newSurveyor() *schedule.Surveyor {
 
 func (s *Server) newBackupJobs() *jobs.Server {
 	return jobs.NewServer(jobs.Config{
-		Node: s.Node, Address: s.ownAddress(), TLS: s.trust, NBD: s.trust.Policy(trust.NBD), Dial: s.dial,
+		Node: s.Node, Address: s.ownAddress(), TLS: s.identity.trust, NBD: s.identity.trust.Policy(trust.NBD), Dial: s.identity.dial,
 		View: s.machine.View, Targets: s.readBackupTargets, Rate: s.BackupRate, Log: s.log.With("component", "backups"),
 		Leader: func() string {
-			leader, _ := s.consensus.Leader()
+			leader, _ := s.control.consensus.Leader()
 			return leader
 		},
 	})
@@ -107,9 +107,9 @@ func (s *Server) stopBackupJobs(ctx context.Context) error {
 
 // runBackups directs scheduled jobs and restores during each term in which this server leads.
 func (s *Server) runBackups(ctx context.Context) {
-	s.registry.MustRegister(scheduleMetrics(s.volumesIfLeader, time.Now), standbyMetrics(s.volumesIfLeader, time.Now))
+	s.registry.MustRegister(scheduleMetrics(s.control.volumesIfLeader, time.Now), standbyMetrics(s.control.volumesIfLeader, time.Now))
 	for ctx.Err() == nil {
-		state, changed := s.consensus.Leadership()
+		state, changed := s.control.consensus.Leadership()
 		if state.Leads {
 			if err := s.leadBackups(ctx, state); err != nil {
 				s.group.Fail(err)
@@ -131,7 +131,7 @@ func (s *Server) leadBackups(ctx context.Context, term consensus.Leadership) err
 	defer cancel()
 	watch.Go(func() {
 		defer cancel()
-		for now, changed := s.consensus.Leadership(); now == term && ctx.Err() == nil; now, changed = s.consensus.Leadership() {
+		for now, changed := s.control.consensus.Leadership(); now == term && ctx.Err() == nil; now, changed = s.control.consensus.Leadership() {
 			select {
 			case <-changed:
 			case <-ctx.Done():
@@ -144,6 +144,6 @@ func (s *Server) leadBackups(ctx context.Context, term consensus.Leadership) err
 	if err != nil {
 		return err
 	}
-	schedule.Run(ctx, schedule.Config{View: s.machine.View, Metadata: s.service, Transfers: transfers, Targets: s.readBackupTargets, Clock: time.Now, Log: log})
+	schedule.Run(ctx, schedule.Config{View: s.machine.View, Metadata: s.control.service, Transfers: transfers, Targets: s.readBackupTargets, Clock: time.Now, Log: log})
 	return transfers.Close()
 }

@@ -11,7 +11,7 @@ import (
 
 func TestInvalidBackupTargetsStopOnlyTheFirstStart(t *testing.T) {
 	dir := t.TempDir()
-	s := &Server{Config: Config{Data: dir, BackupTargets: filepath.Join(dir, "targets.yaml")}}
+	s := &environment{Config: Config{Data: dir, BackupTargets: filepath.Join(dir, "targets.yaml")}}
 	write := func(text string) {
 		testkit.Check(t, os.WriteFile(s.BackupTargets, []byte(text), 0o600))
 	}

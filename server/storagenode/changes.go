@@ -11,7 +11,7 @@ import (
 )
 
 // diffImages answers the leader's request to compare two images on a local disk.
-func (s *Server) diffImages(ctx context.Context, in *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error) {
+func (s *diskSet) diffImages(ctx context.Context, in *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error) {
 	if err := s.Readiness(); err != nil { // the service starts before the disks
 		return nil, err
 	}
@@ -55,8 +55,8 @@ const (
 	findLostTime = 5 * time.Second
 )
 
-func (s *Server) findLost(disk block.DiskID, img replica.InSyncImage, off, end int64) (*metapb.DiffImagesResponse, error) {
-	r, step := new(metapb.DiffImagesResponse), min(findLostStep, s.geometry.ExtentSize)
+func (s *diskSet) findLost(disk block.DiskID, img replica.InSyncImage, off, end int64) (*metapb.DiffImagesResponse, error) {
+	r, step := new(metapb.DiffImagesResponse), min(findLostStep, s.control.geometry.ExtentSize)
 	for began := time.Now(); off < end && time.Since(began) < findLostTime; {
 		length := min(step-off%step, end-off) // within one extent
 		lost, err := s.store.HasLostBlocks(disk, img, off, length)

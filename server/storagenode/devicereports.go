@@ -18,7 +18,7 @@ import (
 const maxLocations = 32
 
 // deviceAt returns the block device that Gabion mounts at a path.
-func (s *Server) deviceAt(path string) (rawdisk.Disk, bool) {
+func (s *diskSet) deviceAt(path string) (rawdisk.Disk, bool) {
 	for _, d := range s.knownDevices() {
 		if d.Directory() == filepath.Base(path) {
 			return d, true
@@ -28,7 +28,7 @@ func (s *Server) deviceAt(path string) (rawdisk.Disk, bool) {
 }
 
 // diskReports gives a failed disk the problem of its device. The store sees only an empty directory.
-func (s *Server) diskReports() []replica.Report {
+func (s *diskSet) diskReports() []replica.Report {
 	reports := s.store.Reports()
 	for i, r := range reports {
 		if d, _ := s.deviceAt(r.Path); !r.Online && d.Problem != "" {
@@ -39,7 +39,7 @@ func (s *Server) diskReports() []replica.Report {
 }
 
 // changedLocations returns the locations that the metadata lacks, by disk id. It accesses no disk.
-func (s *Server) changedLocations(disks []replica.Report) map[string]*metapb.DiskLocation {
+func (s *diskSet) changedLocations(disks []replica.Report) map[string]*metapb.DiskLocation {
 	changed, view := map[string]*metapb.DiskLocation{}, s.machine.View()
 	for _, r := range disks {
 		stored := view.Disk(r.ID).GetLocation()
@@ -61,7 +61,7 @@ func (s *Server) changedLocations(disks []replica.Report) map[string]*metapb.Dis
 }
 
 // hardwareBelow names no drive for a directory beside the operating system, which must not be pulled.
-func (s *Server) hardwareBelow(r replica.Report) rawdisk.Hardware {
+func (s *diskSet) hardwareBelow(r replica.Report) rawdisk.Hardware {
 	s.devices.mu.Lock()
 	defer s.devices.mu.Unlock()
 	known := s.devices.hardware[r.ID]
@@ -76,7 +76,7 @@ func (s *Server) hardwareBelow(r replica.Report) rawdisk.Hardware {
 }
 
 // deviceConditions reports the keeper's warnings, and the problems of devices that are no disk.
-func (s *Server) deviceConditions() (list []*metapb.Condition) {
+func (s *diskSet) deviceConditions() (list []*metapb.Condition) {
 	add := func(w rawdisk.Warning) {
 		list = append(list, &metapb.Condition{
 			Severity: metapb.Condition_WARNING, Object: "node " + s.Node, Problem: metapb.TruncateText(w.Problem), Remedy: metapb.TruncateText(w.Remedy),
@@ -98,7 +98,7 @@ func (s *Server) deviceConditions() (list []*metapb.Condition) {
 	return list[:min(len(list), maxConditions)]
 }
 
-func (s *Server) deviceRemedy(d rawdisk.Disk) string {
+func (s *diskSet) deviceRemedy(d rawdisk.Disk) string {
 	node, device := text.ShellWord(s.Node), text.ShellWord(d.Names[0])
 	if fingerprint := rawdisk.FingerprintIn(d.Problem); fingerprint != "" {
 		return fmt.Sprintf("To destroy that data and use the device, run `gabion disk add %s %s --overwrite %s`. Otherwise take it off the server's list of devices.",

@@ -53,7 +53,7 @@ type openedOn struct {
 
 // prepareDevices replaces the block devices in Disks by their mount points. A server that may not
 // mount uses what `gabion disk prepare` has mounted.
-func (s *Server) prepareDevices(ctx context.Context) (err error) {
+func (s *diskSet) prepareDevices(ctx context.Context) (err error) {
 	var dirs []string
 	for _, path := range s.Disks {
 		if rawdisk.IsDevice(path) {
@@ -62,13 +62,13 @@ func (s *Server) prepareDevices(ctx context.Context) (err error) {
 			dirs = append(dirs, path)
 		}
 	}
-	host, isNew := rawdisk.Recorded(s.Data), s.origin == consensus.Blank
+	host, isNew := rawdisk.Recorded(s.Data), s.identity.origin == consensus.Blank
 	s.devices.hardware = map[block.DiskID]openedOn{}
 	if rawdisk.Privileged() {
 		host.Overwrite, host.Unrestricted = s.Overwrite, true
 		s.devices.keeper = rawdisk.NewKeeper(rawdisk.KeeperConfig{Host: host, Listed: s.devices.listed, TrimInterval: s.TrimInterval, Log: s.log})
 	}
-	if len(s.devices.listed) == 0 && !host.HasRecord() || isNew && !s.Bootstrap && !s.joining() { // checkData refuses the latter
+	if len(s.devices.listed) == 0 && !host.HasRecord() || isNew && !s.Bootstrap && !s.identity.joining() { // checkData refuses the latter
 		return nil
 	}
 	if s.devices.keeper != nil {
@@ -100,7 +100,7 @@ func (s *Server) prepareDevices(ctx context.Context) (err error) {
 }
 
 // readDevices updates the known devices from the record.
-func (s *Server) readDevices() ([]rawdisk.Disk, error) {
+func (s *diskSet) readDevices() ([]rawdisk.Disk, error) {
 	s.devices.reading.Lock()
 	defer s.devices.reading.Unlock()
 	disks, err := rawdisk.Recorded(s.Data).Disks(s.devices.listed)
@@ -111,14 +111,14 @@ func (s *Server) readDevices() ([]rawdisk.Disk, error) {
 }
 
 // knownDevices returns the state of the block devices without any I/O.
-func (s *Server) knownDevices() []rawdisk.Disk {
+func (s *diskSet) knownDevices() []rawdisk.Disk {
 	if disks := s.devices.disks.Load(); disks != nil {
 		return *disks
 	}
 	return nil
 }
 
-func (s *Server) askKeeper(ctx context.Context, in rawdisk.Request) (rawdisk.Reply, error) {
+func (s *diskSet) askKeeper(ctx context.Context, in rawdisk.Request) (rawdisk.Reply, error) {
 	if s.devices.keeper != nil {
 		return s.devices.keeper.Handle(ctx, in)
 	}
@@ -127,7 +127,7 @@ func (s *Server) askKeeper(ctx context.Context, in rawdisk.Request) (rawdisk.Rep
 
 // followDevices runs the server's own keeper, and keeps the known devices and their warnings
 // current. It does no I/O in a server without block devices.
-func (s *Server) followDevices(ctx context.Context) {
+func (s *diskSet) followDevices(ctx context.Context) {
 	for s.devices.disks.Load() == nil {
 		if !wait.Sleep(ctx, deviceInterval) {
 			return
@@ -153,7 +153,7 @@ func (s *Server) followDevices(ctx context.Context) {
 }
 
 // keeperWarning returns what keeps the keeper from working for this server, or nil.
-func (s *Server) keeperWarning(status rawdisk.Reply, err error) *rawdisk.Warning {
+func (s *diskSet) keeperWarning(status rawdisk.Reply, err error) *rawdisk.Warning {
 	for _, d := range s.knownDevices() {
 		switch absent := errors.Is(err, rawdisk.ErrNoKeeper); {
 		case d.UUID == "" || absent && slices.Contains(s.AcceptedRisks, noKeeper):
@@ -176,7 +176,7 @@ const propagationRemedy = "Let mounts propagate: run `mount --make-rshared /` on
 
 // mountDevice returns the mount point of a block device that is being added. It outlasts the
 // request, so that a slow format is not restarted by every retry.
-func (s *Server) mountDevice(ctx context.Context, device string, in *metapb.ChangeDiskRequest) (string, error) {
+func (s *diskSet) mountDevice(ctx context.Context, device string, in *metapb.ChangeDiskRequest) (string, error) {
 	add := rawdisk.Request{Operation: rawdisk.Add, Device: device, Overwrite: in.GetOverwrite()}
 	if old, err := block.ParseUUID(in.GetOldDisk()); err == nil {
 		add.Directory = filepath.Base(s.machine.View().Disk(block.DiskID{UUID: old}).GetPath())
@@ -192,7 +192,7 @@ func (s *Server) mountDevice(ctx context.Context, device string, in *metapb.Chan
 }
 
 // unmountDevice releases the block device that Gabion mounts at a path, unless it is in service.
-func (s *Server) unmountDevice(ctx context.Context, path string) error {
+func (s *diskSet) unmountDevice(ctx context.Context, path string) error {
 	if s.devices.disks.Load() == nil || !rawdisk.IsMountPoint(path) || s.inService(path) {
 		return nil
 	}
@@ -205,7 +205,7 @@ func (s *Server) unmountDevice(ctx context.Context, path string) error {
 
 // releaseDevices asks the keeper to release the devices of disks that have left this server. A
 // device stays known until the keeper has recorded that, so the attempts outlast a restart.
-func (s *Server) releaseDevices(ctx context.Context) {
+func (s *diskSet) releaseDevices(ctx context.Context) {
 	for _, device := range s.knownDevices() {
 		for _, d := range s.machine.View().Disks() {
 			if filepath.Base(d.GetPath()) != device.Directory() || s.inService(cmp.Or(device.Path, d.GetPath())) {
@@ -219,7 +219,7 @@ func (s *Server) releaseDevices(ctx context.Context) {
 	}
 }
 
-func (s *Server) releaseDevice(ctx context.Context, d *metapb.Disk, path string) {
+func (s *diskSet) releaseDevice(ctx context.Context, d *metapb.Disk, path string) {
 	if id, err := block.ParseUUID(d.GetId()); err == nil {
 		closing, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 		defer cancel()
@@ -241,12 +241,12 @@ func (s *Server) releaseDevice(ctx context.Context, d *metapb.Disk, path string)
 	}
 }
 
-func (s *Server) inService(path string) bool {
+func (s *diskSet) inService(path string) bool {
 	return slices.ContainsFunc(s.store.Reports(), func(r replica.Report) bool { return r.Path == path })
 }
 
 // awaitReopening gives the store the time to reopen a failed disk that was just mounted again.
-func (s *Server) awaitReopening(ctx context.Context, path string) {
+func (s *diskSet) awaitReopening(ctx context.Context, path string) {
 	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	for slices.ContainsFunc(s.store.Reports(), func(r replica.Report) bool { return r.Path == path && !r.Online }) {

@@ -8,7 +8,7 @@ import (
 )
 
 func TestAServerWarnsOfDevicesThatNothingWillMount(t *testing.T) {
-	s := &Server{Config: Config{Data: t.TempDir()}}
+	s := &diskSet{environment: &environment{Config: Config{Data: t.TempDir()}}}
 	s.devices.disks.Store(&[]rawdisk.Disk{{UUID: "a"}})
 	status, absent := s.askKeeper(t.Context(), rawdisk.Request{Operation: rawdisk.Status})
 	if w := s.keeperWarning(status, absent); w == nil || !strings.Contains(w.Remedy, "--accept-risk "+noKeeper) {

@@ -63,7 +63,7 @@ func resolved(path string) string {
 }
 
 // checkMount refuses to format an empty directory whose mount seems to be missing.
-func (s *Server) checkMount(path string) error {
+func (s *diskSet) checkMount(path string) error {
 	device, err := deviceOf(path)
 	if err != nil || !onDevice(path+"/..", device) {
 		return nil //nolint:nilerr // formatting reports the error

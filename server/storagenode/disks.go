@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -19,8 +20,22 @@ import (
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
+// diskSet is a server's disks, and the block devices below them.
+type diskSet struct {
+	*environment
+	identity *identity
+	control  *controlPlane
+
+	store        *replica.Store
+	releasing    sync.Mutex // held by releaseDisks
+	localDevices localDevices
+	devices      blockDevices
+}
+
+func (s *diskSet) closeDisks(context.Context) error { return s.store.Close() }
+
 // changeDisk carries out one step of the leader's AddDisk, RemoveDisk or SwapDisk.
-func (s *Server) changeDisk(ctx context.Context, in *metapb.ChangeDiskRequest) (block.DiskID, error) {
+func (s *diskSet) changeDisk(ctx context.Context, in *metapb.ChangeDiskRequest) (block.DiskID, error) {
 	if err := s.Readiness(); err != nil {
 		return block.DiskID{}, err
 	}
@@ -50,7 +65,7 @@ func (s *Server) changeDisk(ctx context.Context, in *metapb.ChangeDiskRequest) (
 type opener func(directory string) (block.DiskID, error)
 
 // openPath calls open if the path may become a disk. It abandons a disk that hangs.
-func (s *Server) openPath(ctx context.Context, path string, in *metapb.ChangeDiskRequest, open opener) (_ block.DiskID, err error) {
+func (s *diskSet) openPath(ctx context.Context, path string, in *metapb.ChangeDiskRequest, open opener) (_ block.DiskID, err error) {
 	if in.GetOldDisk() != "" {
 		if path, err = s.findSuccessor(ctx, path, in); err != nil {
 			return block.DiskID{}, err
@@ -80,7 +95,7 @@ func (s *Server) openPath(ctx context.Context, path string, in *metapb.ChangeDis
 }
 
 // openDevice mounts a block device, and calls open with its mount point.
-func (s *Server) openDevice(ctx context.Context, device string, in *metapb.ChangeDiskRequest, open opener) (block.DiskID, error) {
+func (s *diskSet) openDevice(ctx context.Context, device string, in *metapb.ChangeDiskRequest, open opener) (block.DiskID, error) {
 	s.devices.adding.RLock()
 	defer s.devices.adding.RUnlock()
 	defer func() { s.devices.addedAt.Store(new(time.Now())) }()
@@ -88,7 +103,7 @@ func (s *Server) openDevice(ctx context.Context, device string, in *metapb.Chang
 	if err != nil {
 		return block.DiskID{}, err
 	}
-	if found, err := image.Probe(s.fs, point); err == nil && found.Cluster != s.cluster { // mounted, it would fail the chart's next start
+	if found, err := image.Probe(s.fs, point); err == nil && found.Cluster != s.identity.cluster { // mounted, it would fail the chart's next start
 		return block.DiskID{}, errors.Join(fmt.Errorf("%w: %s belongs to cluster %s: use another device or, if its data is not needed, erase it with `wipefs --all %s`",
 			block.ErrPrecondition, device, found.Cluster, text.ShellWord(device)), s.unmountDevice(context.WithoutCancel(ctx), point))
 	}
@@ -100,7 +115,7 @@ func (s *Server) openDevice(ctx context.Context, device string, in *metapb.Chang
 }
 
 // finishRemoval waits until a removed disk is closed, and unmounts it if Gabion has mounted it.
-func (s *Server) finishRemoval(ctx context.Context, id block.DiskID) error {
+func (s *diskSet) finishRemoval(ctx context.Context, id block.DiskID) error {
 	if err := s.store.AwaitClosed(ctx, id); err != nil {
 		return err
 	}
@@ -108,7 +123,7 @@ func (s *Server) finishRemoval(ctx context.Context, id block.DiskID) error {
 }
 
 // followRemovals releases the disks whose removal this server missed, until ctx ends.
-func (s *Server) followRemovals(ctx context.Context) {
+func (s *diskSet) followRemovals(ctx context.Context) {
 	for ; ctx.Err() == nil; wait.Sleep(ctx, heartbeatInterval) {
 		view := s.machine.View()
 		if slices.ContainsFunc(s.store.Reports(), func(r replica.Report) bool { return s.disowned(r, view.Disk(r.ID)) }) {
@@ -121,19 +136,19 @@ func (s *Server) followRemovals(ctx context.Context) {
 }
 
 // disowned reports whether a local disk was removed, or has failed here and moved to another node.
-func (s *Server) disowned(local replica.Report, d *metapb.Disk) bool {
+func (s *diskSet) disowned(local replica.Report, d *metapb.Disk) bool {
 	return d.GetRemoved() || !local.Online && cmp.Or(d.GetNode(), s.Node) != s.Node
 }
 
 // releaseDisks takes the disowned disks out of service. It relies on a linearizable read, because
 // the local state may show a removal that was revoked since.
-func (s *Server) releaseDisks(ctx context.Context) error {
+func (s *diskSet) releaseDisks(ctx context.Context) error {
 	s.releasing.Lock()
 	defer s.releasing.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	disks, view := s.store.Reports(), s.machine.View()
-	r, err := s.client.ListDisks(ctx, &metapb.ListDisksRequest{})
+	r, err := s.control.client.ListDisks(ctx, &metapb.ListDisksRequest{})
 	if err != nil {
 		return err
 	}

@@ -16,43 +16,43 @@ import (
 )
 
 // enroll registers this server's keys at the --join servers, and adopts the cluster's TLS state.
-func (s *Server) enroll(ctx context.Context) error {
-	request := &metapb.EnrollRequest{Identity: &metapb.Identity{Role: metapb.Identity_SERVER, Name: s.Node}}
-	request.Readmit = s.Readmit && s.joining()
-	if s.consensus != nil {
-		request.Directory = s.consensus.Directory().String()
-	} else if s.tlsLost { // the directory's id shows that this is still the same server
-		directory, err := consensus.EnterEpoch(s.raftDir(), s.Node, s.cluster, s.epoch)
+func (i *identity) enroll(ctx context.Context) error {
+	request := &metapb.EnrollRequest{Identity: &metapb.Identity{Role: metapb.Identity_SERVER, Name: i.Node}}
+	request.Readmit = i.Readmit && i.joining()
+	if !i.directory.IsZero() {
+		request.Directory = i.directory.String()
+	} else if i.tlsLost { // the directory's id shows that this is still the same server
+		directory, err := consensus.EnterEpoch(i.raftDir(), i.Node, i.cluster, i.epoch)
 		if err != nil {
 			return err
 		}
 		request.Directory = directory.String()
 	}
-	return s.retryJoin(ctx, func() error {
-		config, err := s.addEnrollmentProof(ctx, request)
+	return i.retryJoin(ctx, func() error {
+		config, err := i.addEnrollmentProof(ctx, request)
 		if err != nil {
 			return err
 		}
 		if config == nil {
-			return s.checkPlain()
+			return i.checkPlain()
 		}
-		return s.enrollWith(ctx, config, request)
+		return i.enrollWith(ctx, config, request)
 	})
 }
 
 // enrolled runs a step of joining. It enrolls first if this server has no TLS state, and again if
 // the cluster has dropped its key, as after a removal or a long interruption.
-func (s *Server) enrolled(ctx context.Context, step func(context.Context) error) error {
-	if !s.canEnroll() || s.trust.Stored() == nil && !s.joining() {
+func (i *identity) enrolled(ctx context.Context, step func(context.Context) error) error {
+	if !i.canEnroll() || i.trust.Stored() == nil && !i.joining() {
 		return step(ctx)
 	}
 	var refusal error
-	if s.trust.Stored() != nil {
+	if i.trust.Stored() != nil {
 		if refusal = step(ctx); !errors.Is(refusal, block.ErrPermission) {
 			return refusal
 		}
 	}
-	if err := s.enroll(ctx); isRetired(err) {
+	if err := i.enroll(ctx); isRetired(err) {
 		return err
 	} else if err != nil {
 		return errors.Join(refusal, err)
@@ -62,31 +62,31 @@ func (s *Server) enrolled(ctx context.Context, step func(context.Context) error)
 
 // addEnrollmentProof adds this server's proof to a request, and returns the configuration that
 // authenticates the cluster. That is nil if Kubernetes says that the cluster's TLS is off.
-func (s *Server) addEnrollmentProof(ctx context.Context, request *metapb.EnrollRequest) (*tls.Config, error) {
+func (i *identity) addEnrollmentProof(ctx context.Context, request *metapb.EnrollRequest) (*tls.Config, error) {
 	switch {
-	case s.hasJoinToken():
-		token, err := s.joinToken()
+	case i.hasJoinToken():
+		token, err := i.joinToken()
 		request.Proof = &metapb.EnrollRequest_JoinSecret{JoinSecret: token.Secret}
 		return token.ClientTLS(), err
-	case s.KubeTrust.Enabled():
-		cas, token, err := s.kubeEnrollment(ctx)
+	case i.KubeTrust.Enabled():
+		cas, token, err := i.kubeEnrollment(ctx)
 		if len(cas) == 0 {
 			return nil, err
 		}
 		request.Proof = &metapb.EnrollRequest_KubernetesToken{KubernetesToken: token}
 		return pki.AnonymousTLS(cas), err
 	}
-	external, err := s.trust.External()
+	external, err := i.trust.External()
 	return external.ClientTLS(), err
 }
 
-func (s *Server) enrollWith(ctx context.Context, config *tls.Config, request *metapb.EnrollRequest) error {
-	keys, err := s.trust.Keys()
+func (i *identity) enrollWith(ctx context.Context, config *tls.Config, request *metapb.EnrollRequest) error {
+	keys, err := i.trust.Keys()
 	if err != nil {
 		return err
 	}
 	request.PublicKey, request.SealingKey = keys.PublicDER, keys.SealingKey()
-	c, err := client.Dial(s.joinAddresses(), client.WithTLS(socket.Fixed(config)), client.InEpoch(s.epoch))
+	c, err := client.Dial(i.joinAddresses(), client.WithTLS(socket.Fixed(config)), client.InEpoch(i.epoch))
 	if err != nil {
 		return err
 	}
@@ -100,5 +100,5 @@ func (s *Server) enrollWith(ctx context.Context, config *tls.Config, request *me
 	if r.GetSecurity().GetVersion() == 0 {
 		return fmt.Errorf("%w: the cluster accepted this server, but sent no TLS state", block.ErrInvalid)
 	}
-	return s.trust.Adopt(r.GetSecurity())
+	return i.trust.Adopt(r.GetSecurity())
 }

@@ -93,34 +93,34 @@ var errCertificateChanged = errors.New("the server presented another certificate
 
 // watchEpoch stops this server when it learns that the cluster was recovered without it. If the
 // source of that news is not authenticated, it only reports it.
-func (s *Server) watchEpoch(ctx context.Context) {
+func (p *controlPlane) watchEpoch(ctx context.Context) {
 	warnings := rate.Sometimes{Interval: time.Minute}
 	for ctx.Err() == nil {
 		wait.Sleep(ctx, epochInterval)
-		useTLS := s.trust.Mode() >= metapb.TLSMode_TLS_OPTIONAL
+		useTLS := p.identity.trust.Mode() >= metapb.TLSMode_TLS_OPTIONAL
 		round, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
-		answers := askEpochs(round, s.cluster, s.silentPeers(), useTLS)
+		answers := askEpochs(round, p.identity.cluster, p.silentPeers(), useTLS)
 		cancel()
 		var condition *metapb.Condition
 		for _, a := range answers {
-			if a.GetNumber() <= s.epoch.Number {
+			if a.GetNumber() <= p.identity.epoch.Number {
 				continue
 			}
-			err := service.Superseded(s.epoch, a.Epoch(), a.GetNode())
-			if !useTLS || s.trust.IsServerKey(a.leaf) {
-				s.group.Fail(errors.Join(err, atomicfile.Write(s.supersededFile(), []byte(a.Epoch().String()+"\n"))))
+			err := service.Superseded(p.identity.epoch, a.Epoch(), a.GetNode())
+			if !useTLS || p.identity.trust.IsServerKey(a.leaf) {
+				p.group.Fail(errors.Join(err, atomicfile.Write(p.supersededFile(), []byte(a.Epoch().String()+"\n"))))
 				return
 			}
 			warnings.Do(func() {
-				s.log.Error("an unauthenticated server reports a newer metadata epoch", "address", a.address, "err", err)
+				p.log.Error("an unauthenticated server reports a newer metadata epoch", "address", a.address, "err", err)
 			})
 			condition = &metapb.Condition{
-				Severity: metapb.Condition_ERROR, Object: "node " + s.Node,
+				Severity: metapb.Condition_ERROR, Object: "node " + p.Node,
 				Problem: "An unauthenticated server at " + a.address + " reports that the cluster was recovered into metadata epoch " + a.Epoch().String() + ".",
 				Remedy:  "If so, stop this server, move raft/ out of its --data, and start it with --join and a new join token.",
 			}
 		}
-		s.newerEpoch.Store(condition)
+		p.newerEpoch.Store(condition)
 	}
 }
 
@@ -139,26 +139,26 @@ func (c *Config) checkNotSuperseded() error {
 
 // silentPeers returns the metadata addresses of the servers that may be in another epoch: all known
 // ones without a leader, those that do not answer Raft on the leader, and none on a follower.
-func (s *Server) silentPeers() (addresses []string) {
-	leader, _ := s.consensus.Leader()
-	if leader != "" && leader != s.Node {
+func (p *controlPlane) silentPeers() (addresses []string) {
+	leader, _ := p.consensus.Leader()
+	if leader != "" && leader != p.Node {
 		return nil
 	}
-	for _, n := range s.machine.View().Nodes() {
-		if n.GetName() != s.Node && time.Since(s.consensus.LastAnswer(n.GetName())) > epochInterval {
+	for _, n := range p.machine.View().Nodes() {
+		if n.GetName() != p.Node && time.Since(p.consensus.LastAnswer(n.GetName())) > epochInterval {
 			addresses = append(addresses, n.GetMetadataAddress())
 		}
 	}
 	if leader != "" {
 		return addresses
 	}
-	remembered, _ := s.trust.Peers() // catchUpTLS reports the error
-	return slices.Concat(addresses, s.joinAddresses(), remembered)
+	remembered, _ := p.identity.trust.Peers() // catchUpTLS reports the error
+	return slices.Concat(addresses, p.joinAddresses(), remembered)
 }
 
 // epochConditions returns what watchEpoch has to report.
-func (s *Server) epochConditions() []*metapb.Condition {
-	if c := s.newerEpoch.Load(); c != nil {
+func (p *controlPlane) epochConditions() []*metapb.Condition {
+	if c := p.newerEpoch.Load(); c != nil {
 		return []*metapb.Condition{c}
 	}
 	return nil

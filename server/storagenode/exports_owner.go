@@ -71,10 +71,10 @@ func nodeWithToken(list []*metapb.Attachment, digest [32]byte) string {
 
 func (s *Server) guardOwners(exports nbd.Exports) nbd.Exports {
 	return ownerGuard{
-		Exports: exports, identify: s.trust.Identify,
+		Exports: exports, identify: s.identity.trust.Identify,
 		known: func(id block.VolumeID) []*metapb.Attachment { return s.machine.View().Attachments(id) },
 		current: func(ctx context.Context, id block.VolumeID) ([]*metapb.Attachment, error) {
-			v, err := s.client.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id.String()}})
+			v, err := s.control.client.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id.String()}})
 			return v.GetAttachments(), err
 		},
 	}

@@ -57,7 +57,7 @@ func (localClient) RemoteAddr() net.Addr { return &net.UnixAddr{Net: "unix"} }
 
 func TestLocalDevicesAndNewBufferedDisksExcludeEachOther(t *testing.T) {
 	const export = "volume/token/1/1"
-	var s Server
+	s := diskSet{environment: &environment{}}
 	guard := localDeviceGuard{anyExport{}, func() []replica.Report { return nil }, &s.localDevices}
 	d, err := guard.Open(t.Context(), export, localClient{})
 	testkit.Check(t, err)

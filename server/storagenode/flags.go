@@ -58,14 +58,14 @@ func (c *Config) ineffectiveFlags() (list []string) {
 	return list
 }
 
-func (s *Server) logIneffectiveFlags() {
-	for _, problem := range s.ineffectiveFlags() {
-		s.log.Warn("ignoring a flag", "err", problem)
+func (e *environment) logIneffectiveFlags() {
+	for _, problem := range e.ineffectiveFlags() {
+		e.log.Warn("ignoring a flag", "err", problem)
 	}
 }
 
-func (s *Server) bootstrapFlagConditions() []*metapb.Condition {
-	return s.compareBootstrapFlags(s.geometry, s.trust.Stored())
+func (p *controlPlane) bootstrapFlagConditions() []*metapb.Condition {
+	return p.compareBootstrapFlags(p.geometry, p.identity.trust.Stored())
 }
 
 // compareBootstrapFlags warns of each flag that only a new cluster reads, if this one differs.

@@ -17,24 +17,24 @@ import (
 // snapshots. Events are only hints, so receiving one twice does no harm.
 func (s *Server) followLeader(ctx context.Context) {
 	for ; ctx.Err() == nil; wait.Sleep(ctx, heartbeatInterval/4) {
-		if address := s.eventSource(); address != "" {
+		if address := s.control.eventSource(); address != "" {
 			s.followAt(ctx, address)
 		}
 	}
 }
 
 // eventSource returns the leader's metadata address if this server needs its events, or else "".
-func (s *Server) eventSource() string {
-	leader, _ := s.consensus.Leader()
-	if leader == s.Node || s.consensus.Standing(s.Node).Problem == "" {
+func (p *controlPlane) eventSource() string {
+	leader, _ := p.consensus.Leader()
+	if leader == p.Node || p.consensus.Standing(p.Node).Problem == "" {
 		return ""
 	}
-	return s.machine.View().Node(leader).GetMetadataAddress()
+	return p.machine.View().Node(leader).GetMetadataAddress()
 }
 
 // followAt follows a server's events for as long as it is the eventSource.
 func (s *Server) followAt(ctx context.Context, address string) {
-	c, err := s.dial(address)
+	c, err := s.identity.dial(address)
 	if err != nil {
 		s.log.Debug("cannot follow the leader's events", "address", address, "err", err)
 		return
@@ -44,7 +44,7 @@ func (s *Server) followAt(ctx context.Context, address string) {
 	remote := s.follower.at(c)
 	var running sync.WaitGroup
 	running.Go(func() { remote.run(ctx) })
-	for ctx.Err() == nil && s.eventSource() == address {
+	for ctx.Err() == nil && s.control.eventSource() == address {
 		wait.Sleep(ctx, heartbeatInterval/4)
 	}
 	cancel()

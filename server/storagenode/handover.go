@@ -55,12 +55,12 @@ func (s *Server) handOverIfQuick(ctx context.Context, id block.VolumeID, to, why
 func (s *Server) handOver(ctx context.Context, id block.VolumeID, to, why string) error {
 	ctx, cancel := context.WithTimeout(ctx, handoverTimeout)
 	defer cancel()
-	m, err := s.client.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
+	m, err := s.control.client.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
 	if err != nil || m.GetGrant().GetNode() != s.Node {
 		return err
 	}
 	return s.manager.HandOver(ctx, id, func(ctx context.Context, orderly bool) error {
-		_, err := s.client.Resign(ctx, &metapb.ResignRequest{
+		_, err := s.control.client.Resign(ctx, &metapb.ResignRequest{
 			VolumeId: id.String(), Generation: m.GetGrant().GetGeneration(), To: to, Why: why, Orderly: orderly,
 		})
 		if errors.Is(err, block.ErrStale) { // another node is already the primary
@@ -74,11 +74,11 @@ func (s *Server) handOver(ctx context.Context, id block.VolumeID, to, why string
 // sessions are relayed until the server exits. If a volume has no in-sync replica elsewhere, it
 // waits for a running resync, and otherwise reports the volume in an event.
 func (s *Server) handOverAll(ctx context.Context) error {
-	if !s.knowsLeader() {
+	if !s.control.knowsLeader() {
 		return nil // without a leader, no new primary can be granted
 	}
 	s.registrar.reportNow() // so that the leader sends no more volumes here
-	led, stop := s.whileLed(ctx)
+	led, stop := s.control.whileLed(ctx)
 	defer stop()
 	deadline, _ := ctx.Deadline()
 	ctx, cancel := context.WithTimeout(led, time.Until(deadline)*2/3) // leave time for the remaining steps
@@ -110,27 +110,11 @@ func (s *Server) handOverAll(ctx context.Context) error {
 		})
 	}
 	_ = all.Wait()
-	s.reportUnserved(led, unserved)
+	s.control.reportUnserved(led, unserved)
 	if handedOver > 0 {
 		s.awaitSessions(ctx)
 	}
 	return nil
-}
-
-func (s *Server) knowsLeader() bool {
-	leader, _ := s.consensus.Leader()
-	return leader != ""
-}
-
-// whileLed returns a context that ends when the cluster has been without a leader for longer than
-// an election takes, as when all servers stop together.
-func (s *Server) whileLed(ctx context.Context) (context.Context, context.CancelFunc) {
-	ctx, cancel := context.WithCancel(ctx)
-	go func() {
-		defer cancel()
-		wait.Until(ctx, handoverPollInterval, func() bool { return !wait.Within(ctx, handoverTimeout, handoverPollInterval, s.knowsLeader) })
-	}()
-	return ctx, cancel
 }
 
 // awaitRemoteReplica returns nil once another node has an in-sync replica. It waits only while a
@@ -158,7 +142,7 @@ func (s *Server) awaitRemoteReplica(ctx context.Context, id block.VolumeID) erro
 }
 
 // reportUnserved records an event that names the volumes that could not be handed over.
-func (s *Server) reportUnserved(ctx context.Context, names []string) {
+func (p *controlPlane) reportUnserved(ctx context.Context, names []string) {
 	if len(names) == 0 {
 		return
 	}
@@ -166,10 +150,10 @@ func (s *Server) reportUnserved(ctx context.Context, names []string) {
 	defer cancel()
 	slices.Sort(names)
 	list := text.FirstFew(names, maxNamesInEvent)
-	_, err := s.client.ReportEvent(ctx, &metapb.ReportEventRequest{Event: &metapb.Event{Type: "VolumesWait", Node: s.Node, Message: metapb.TruncateText(fmt.Sprintf(
-		"the server of node %q is stopping and has the only in-sync replica of these volumes, which are unavailable until it restarts: %s", s.Node, list))}})
+	_, err := p.client.ReportEvent(ctx, &metapb.ReportEventRequest{Event: &metapb.Event{Type: "VolumesWait", Node: p.Node, Message: metapb.TruncateText(fmt.Sprintf(
+		"the server of node %q is stopping and has the only in-sync replica of these volumes, which are unavailable until it restarts: %s", p.Node, list))}})
 	if err != nil {
-		s.log.Debug("event not reported", "event", "VolumesWait", "err", err)
+		p.log.Debug("event not reported", "event", "VolumesWait", "err", err)
 	}
 }
 

@@ -21,7 +21,7 @@ const (
 
 // listImages returns one page of a disk's images for the leader's inventory. It skips open and
 // deleted volumes: they stay so within an epoch, so this server's state may lag.
-func (s *Server) listImages(ctx context.Context, in *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) {
+func (s *diskSet) listImages(ctx context.Context, in *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) {
 	id, err := block.ParseUUID(in.GetDiskId())
 	if err != nil {
 		return nil, fmt.Errorf("disk id: %w", err)
@@ -57,7 +57,7 @@ func (s *Server) listImages(ctx context.Context, in *metapb.ListImagesRequest) (
 	return out, ctx.Err()
 }
 
-func (s *Server) findImage(disk block.DiskID, volume block.VolumeID) (*metapb.FoundImage, error) {
+func (s *diskSet) findImage(disk block.DiskID, volume block.VolumeID) (*metapb.FoundImage, error) {
 	f, err := s.store.Find(disk, volume)
 	if err != nil {
 		return nil, err

@@ -100,7 +100,7 @@ func (s *Server) slowness() ([]*metapb.Wait, []*metapb.VolumeLatency) {
 
 // latencyMetrics have a series for each disk, never for each replica.
 func (s *Server) latencyMetrics(m process.Scrape) {
-	for _, r := range s.store.Reports() {
+	for _, r := range s.disks.store.Reports() {
 		if !r.Online {
 			continue
 		}

@@ -14,7 +14,7 @@ func boolValue(b bool) float64 {
 	return 0
 }
 
-func (s *Server) diskMetrics(m process.Scrape) {
+func (s *diskSet) diskMetrics(m process.Scrape) {
 	disks := s.store.Reports()
 	for _, i := range largestImages(disks, maxImageSeries) {
 		m.Gauge("disk_volume_bytes", "Space that a replica takes on the disk, for the server's 10,000 largest.", "disk_id", "path", "volume_id").Set(float64(i.bytes), i.disk.ID.String(), i.disk.Path, i.volume.String())
@@ -40,8 +40,8 @@ func (s *Server) diskMetrics(m process.Scrape) {
 	}
 }
 
-func (s *Server) raftMetrics(m process.Scrape) {
-	st := s.consensus.Stats()
+func (p *controlPlane) raftMetrics(m process.Scrape) {
+	st := p.consensus.Stats()
 	m.Gauge("raft_leader", "1 if this server leads the metadata service.").Set(boolValue(st.Leads))
 	m.Gauge("raft_term", "Current Raft term.").Set(float64(st.Term))
 	m.Gauge("raft_last_index", "Index of the last entry in the Raft log.").Set(float64(st.LastIndex))
@@ -53,8 +53,8 @@ func (s *Server) raftMetrics(m process.Scrape) {
 	m.Gauge("raft_snapshot_bytes", "Size of the Raft snapshots on disk.").Set(float64(st.SnapshotBytes))
 }
 
-func (s *Server) rebalanceMetrics(m process.Scrape) {
-	r := s.service.RebalanceTotals()
+func (p *controlPlane) rebalanceMetrics(m process.Scrape) {
+	r := p.service.RebalanceTotals()
 	if r == nil {
 		return
 	}

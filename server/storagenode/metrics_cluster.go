@@ -10,8 +10,8 @@ import (
 )
 
 // censusMetrics say "server" for a node, because scrapers often add a label "node" of their own.
-func (s *Server) censusMetrics(m process.Scrape) {
-	c := s.service.Census()
+func (p *controlPlane) censusMetrics(m process.Scrape) {
+	c := p.service.Census()
 	if c == nil {
 		return
 	}
@@ -40,8 +40,8 @@ func (s *Server) censusMetrics(m process.Scrape) {
 
 // claimMetrics maps volumes to their claims. The leader alone reports them, so that a join on
 // volume_id finds one series. Prometheus would rename a label called "namespace".
-func (s *Server) claimMetrics(m process.Scrape) {
-	for _, v := range s.volumesIfLeader() {
+func (p *controlPlane) claimMetrics(m process.Scrape) {
+	for _, v := range p.volumesIfLeader() {
 		if c := v.GetClaim(); c != nil {
 			m.Gauge("volume_claim_info", "Always 1; maps a volume's id to the claim that it was created for. Only the leader reports it.", "volume_id", "claim_namespace", "claim").Set(1, v.GetId(), c.GetNamespace(), c.GetName())
 		}
@@ -49,8 +49,8 @@ func (s *Server) claimMetrics(m process.Scrape) {
 }
 
 // revertMetrics let an alert tell a revert from lost writes, since both raise the cache epoch.
-func (s *Server) revertMetrics(m process.Scrape) {
-	for _, v := range s.volumesIfLeader() {
+func (p *controlPlane) revertMetrics(m process.Scrape) {
+	for _, v := range p.volumesIfLeader() {
 		if r := v.GetRevert(); r != nil {
 			m.Gauge("volume_last_revert_timestamp_seconds", "When the last revert of the volume was requested; absent before the first. Only the leader reports it.", "volume_id").Set(time.Duration(r.GetRequestedAt()).Seconds(), v.GetId())
 		}

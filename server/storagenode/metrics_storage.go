@@ -71,9 +71,9 @@ func scrubMetrics(volumes func() []*metapb.Volume) daemon.Samples {
 }
 
 // volumesIfLeader returns all volumes and snapshots on the Raft leader, and none elsewhere.
-func (s *Server) volumesIfLeader() []*metapb.Volume {
-	if !s.consensus.Stats().Leads {
+func (p *controlPlane) volumesIfLeader() []*metapb.Volume {
+	if !p.consensus.Stats().Leads {
 		return nil
 	}
-	return s.machine.View().Select(metadata.Position{}, 0, func(v *metapb.Volume) bool { return v.GetDeletion() == nil })
+	return p.machine.View().Select(metadata.Position{}, 0, func(v *metapb.Volume) bool { return v.GetDeletion() == nil })
 }

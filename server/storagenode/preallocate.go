@@ -11,7 +11,7 @@ import (
 
 // preallocationRegistry implements replica.PreallocationRegistry with this server's copy of the
 // metadata.
-type preallocationRegistry struct{ server *Server }
+type preallocationRegistry struct{ server *environment }
 
 // Preallocated is empty until the local state includes this process's registration. An earlier
 // state may lack extent groups, whose zeros the disks would then free.

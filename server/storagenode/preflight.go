@@ -20,58 +20,48 @@ import (
 // diskPollInterval is how often a starting server checks a disk that it waits for.
 const diskPollInterval = 100 * time.Millisecond
 
-func (s *Server) readOrigin(context.Context) (err error) {
-	if s.origin, s.cluster, err = consensus.OriginOf(s.raftDir()); err == nil {
-		s.epoch, err = consensus.EpochOf(s.raftDir())
-	}
-	if err != nil {
-		return fmt.Errorf("--data %s: %w", s.Data, err)
-	}
-	return s.checkNotSuperseded()
-}
-
 // checkData checks that the flags fit the data directory, and discovers the cluster to join. It
 // prevents an empty --data from bootstrapping a new cluster over another cluster's disks (H70).
-func (s *Server) checkData(ctx context.Context) error {
+func (i *identity) checkData(ctx context.Context) error {
 	switch {
-	case s.joining():
-		s.WaitFor("no server of --join has answered yet")
-		if err := s.enrolled(ctx, s.discoverCluster); err != nil {
+	case i.joining():
+		i.WaitFor("no server of --join has answered yet")
+		if err := i.enrolled(ctx, i.discoverCluster); err != nil {
 			return err
 		}
-	case s.tlsLost:
-		return s.enroll(ctx)
-	case s.origin == consensus.Founded && s.Join != "" && s.epoch.IsZero(): // a recovered server keeps its flags
-		return s.checkJoin(ctx, s.cluster)
-	case s.origin != consensus.Blank:
+	case i.tlsLost:
+		return i.enroll(ctx)
+	case i.origin == consensus.Founded && i.Join != "" && i.epoch.IsZero(): // a recovered server keeps its flags
+		return i.checkJoin(ctx, i.cluster)
+	case i.origin != consensus.Blank:
 		return nil
-	case !s.Bootstrap:
+	case !i.Bootstrap:
 		return fmt.Errorf("%w: --data %s is empty: create a cluster with --bootstrap, join one with --join, or give this server's previous data directory",
-			block.ErrPrecondition, s.Data)
+			block.ErrPrecondition, i.Data)
 	}
-	return s.checkDisks()
+	return i.checkDisks()
 }
 
 // checkDisks requires that a new server's disks are blank or belong to the cluster it joins.
-func (s *Server) checkDisks() error {
-	for _, path := range s.Disks {
+func (i *identity) checkDisks() error {
+	for _, path := range i.Disks {
 		if err := requireDirectory(path); err != nil {
 			return err
 		}
-		id, err := image.Probe(s.fs, path)
+		id, err := image.Probe(i.fs, path)
 		switch {
-		case err == nil && s.joining() && id.Cluster == s.cluster:
-			if err := id.CheckEpoch(s.epoch); err != nil {
+		case err == nil && i.joining() && id.Cluster == i.cluster:
+			if err := id.CheckEpoch(i.epoch); err != nil {
 				return fmt.Errorf("disk %s: %w", path, err)
 			}
-		case err == nil && s.joining():
+		case err == nil && i.joining():
 			return fmt.Errorf("%w: disk %s belongs to cluster %s, but --join %s is cluster %s: use a different disk. %s",
-				block.ErrPrecondition, path, id.Cluster, s.Join, s.cluster, EraseAdvice(path))
+				block.ErrPrecondition, path, id.Cluster, i.Join, i.cluster, EraseAdvice(path))
 		case err == nil:
 			return fmt.Errorf("%w: disk %s belongs to cluster %s, but --data %s is empty: "+
 				"a new cluster would not know the disk's volumes. Use that cluster's --data directory (restore it if it is lost), or a different disk. "+
 				"After `gabion metadata recover` on another server, or if this node was reinstalled, replace --bootstrap with --join. %s",
-				block.ErrPrecondition, path, id.Cluster, s.Data, EraseAdvice(path))
+				block.ErrPrecondition, path, id.Cluster, i.Data, EraseAdvice(path))
 		case !errors.Is(err, block.ErrNotFound):
 			return fmt.Errorf("disk %s: %w", path, err)
 		}
@@ -127,7 +117,7 @@ func (c *Config) raftDir() string { return filepath.Join(c.Data, "raft") }
 
 // awaitUsableDisk makes a cluster's only server wait while all its disks are still opening, and
 // fail if all have failed.
-func (s *Server) awaitUsableDisk(ctx context.Context) error {
+func (s *diskSet) awaitUsableDisk(ctx context.Context) error {
 	var opening, problems []string
 	decided := wait.Until(ctx, diskPollInterval, func() bool {
 		opening, problems = s.blockingDisks()
@@ -149,7 +139,7 @@ func (s *Server) awaitUsableDisk(ctx context.Context) error {
 // blockingDisks returns the paths of the opening disks and the problems of the failed ones, if a
 // cluster's only server has no disk online. In a larger cluster the server still votes, and has to
 // run so that its disks can be replaced.
-func (s *Server) blockingDisks() (opening, problems []string) {
+func (s *diskSet) blockingDisks() (opening, problems []string) {
 	view := s.machine.View()
 	if s.Join != "" || len(view.Nodes()) > 1 {
 		return nil, nil

@@ -30,18 +30,18 @@ func isRetired(err error) bool {
 
 // checkNotRetired keeps a retired directory from answering Raft's calls to its successor, which may
 // have the same address. With TLS, the other servers refuse its key anyway.
-func (s *Server) checkNotRetired(ctx context.Context) error {
-	if s.Join == "" || s.joining() {
+func (i *identity) checkNotRetired(ctx context.Context) error {
+	if i.Join == "" || i.joining() {
 		return nil
 	}
-	directory, err := consensus.EnterEpoch(s.raftDir(), s.Node, s.cluster, s.epoch)
+	directory, err := consensus.EnterEpoch(i.raftDir(), i.Node, i.cluster, i.epoch)
 	if err != nil {
 		return nil //nolint:nilerr // the next step reports it
 	}
 	ctx, cancel := context.WithTimeout(ctx, retiredCheckTimeout)
 	defer cancel()
-	err = s.contactEach(ctx, func(ctx context.Context, c *client.Client) error {
-		_, err := c.Locate(ctx, &metapb.LocateRequest{ClusterId: s.cluster.String(), Node: s.Node, Directory: directory.String()})
+	err = i.contactEach(ctx, func(ctx context.Context, c *client.Client) error {
+		_, err := c.Locate(ctx, &metapb.LocateRequest{ClusterId: i.cluster.String(), Node: i.Node, Directory: directory.String()})
 		return err
 	})
 	if isRetired(err) {
@@ -52,40 +52,40 @@ func (s *Server) checkNotRetired(ctx context.Context) error {
 
 // setRetiredAside makes the next start join as a reinstalled server. It keeps the retired log, and
 // returns the error with which the server exits.
-func (s *Server) setRetiredAside() error {
-	aside := fmt.Sprintf("%s.retired-%.8s", s.raftDir(), s.process)
-	if err := errors.Join(os.Rename(s.raftDir(), aside), atomicfile.SyncDir(s.Data)); err != nil {
-		return fmt.Errorf("--data %s is retired, and its Raft log cannot be moved away: %w", s.Data, err)
+func (i *identity) setRetiredAside() error {
+	aside := fmt.Sprintf("%s.retired-%.8s", i.raftDir(), i.process)
+	if err := errors.Join(os.Rename(i.raftDir(), aside), atomicfile.SyncDir(i.Data)); err != nil {
+		return fmt.Errorf("--data %s is retired, and its Raft log cannot be moved away: %w", i.Data, err)
 	}
 	return fmt.Errorf("%w: this data directory of node %q was retired when the node was readmitted: its Raft log has moved to %s, so start the server again",
-		block.ErrPrecondition, s.Node, aside)
+		block.ErrPrecondition, i.Node, aside)
 }
 
 // findOwnNode notes whether this server is being readmitted. With --readmit it joins again if its
 // node was removed so recently that the leader still contacts it.
-func (s *Server) findOwnNode(ctx context.Context, nodes []*metapb.Node) error {
+func (p *controlPlane) findOwnNode(ctx context.Context, nodes []*metapb.Node) error {
 	for _, n := range nodes {
-		if n.GetName() == s.Node {
-			s.readmitted = n.GetReadmission().GetStage() == metapb.Readmission_AWAITS_DISKS
+		if n.GetName() == p.Node {
+			p.readmitted = n.GetReadmission().GetStage() == metapb.Readmission_AWAITS_DISKS
 			return nil
 		}
 	}
-	if !s.Readmit {
+	if !p.Readmit {
 		return nil
 	}
-	return s.registerIfAbsent(ctx, s.client, s.describe(s.consensus.Address(), s.consensus.Directory()))
+	return p.identity.registerIfAbsent(ctx, p.client, p.ownNode())
 }
 
 // reopenFormerDisks finds a readmitted node's disks that --disk does not name. `gabion disk add`
 // had recorded them in the lost data directory.
-func (s *Server) reopenFormerDisks(ctx context.Context) error {
-	if !s.readmitted {
+func (s *diskSet) reopenFormerDisks(ctx context.Context) error {
+	if !s.control.readmitted {
 		return nil
 	}
 	return apiclient.Retry(ctx, func() error {
 		call, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 		defer cancel()
-		r, err := s.client.ListDisks(call, &metapb.ListDisksRequest{})
+		r, err := s.control.client.ListDisks(call, &metapb.ListDisksRequest{})
 		for _, d := range r.GetDisks() {
 			if d.GetNode() == s.Node && d.GetState() != metapb.Disk_FAILED { // a failed disk may hang
 				s.reopen(d)
@@ -96,7 +96,7 @@ func (s *Server) reopenFormerDisks(ctx context.Context) error {
 }
 
 // reopen puts a disk into service if it is still at its path. It formats nothing.
-func (s *Server) reopen(d *metapb.Disk) {
+func (s *diskSet) reopen(d *metapb.Disk) {
 	if id, err := image.Probe(s.fs, d.GetPath()); err != nil || id.Disk.String() != d.GetId() {
 		return
 	}

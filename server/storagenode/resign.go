@@ -131,7 +131,7 @@ func (a *resigner) diagnose(v core.VolumeStatus, disk metapb.Disk_Impairment) (r
 // impairedVolumes returns the open volumes that depend on a local disk that is hung or slow.
 func (s *Server) impairedVolumes() map[block.VolumeID]metapb.Disk_Impairment {
 	impaired := map[block.VolumeID]metapb.Disk_Impairment{}
-	for _, d := range s.store.Reports() {
+	for _, d := range s.disks.store.Reports() {
 		if !d.Hung && !d.Slow {
 			continue
 		}

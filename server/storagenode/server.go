@@ -2,34 +2,18 @@ package storagenode
 
 import (
 	"context"
-	"fmt"
 	"io"
-	"log/slog"
-	"os"
-	"strings"
-	"sync"
-	"sync/atomic"
 
-	"github.com/prometheus/client_golang/prometheus"
-
-	"github.com/gabion-storage/gabion/csi/kube/kubetrust"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/fault"
-	"github.com/gabion-storage/gabion/internal/process"
-	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/nbd"
-	"github.com/gabion-storage/gabion/raft/client"
-	"github.com/gabion-storage/gabion/raft/consensus"
-	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/security/trust"
 	"github.com/gabion-storage/gabion/raft/service"
 	"github.com/gabion-storage/gabion/server/backup/jobs"
 	"github.com/gabion-storage/gabion/server/backup/schedule"
 	"github.com/gabion-storage/gabion/server/primary"
-	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
 	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -58,55 +42,21 @@ func Run(ctx context.Context, c Config, logTo io.Writer) error {
 	return s.Run(ctx)
 }
 
-// Server is one server process. Each component is set by the step that starts it, and is used only
-// by later steps.
+// Server is one server process. It starts its parts in order, and serves volumes with them. Each
+// part uses only those listed before it. A field is set by the step that starts its component, and
+// is used only by later steps.
 type Server struct {
-	Config
-	process.Gate
-	log     *slog.Logger
-	version daemon.Version
-	process block.UUID // of this run
-	boot    block.UUID // of the kernel
-	fs      vfs.FS
-	Faults  *fault.Set // nil: no injection
-	group   *daemon.Group
+	environment
+	identity identity
+	control  controlPlane
+	disks    diskSet
 
-	started   chan struct{}   // closed by ready
-	stopping  <-chan struct{} // closed when the server is told to stop
-	unlock    func() error
-	listeners listeners
-	serving   sync.WaitGroup // goroutines that serve a listener
-	registry  *prometheus.Registry
-	traffic   daemon.TrafficTable
-	stalls    stallWatch
-	http      *daemon.HTTP
+	started  chan struct{}   // closed by ready
+	stopping <-chan struct{} // closed when the server is told to stop
 
-	trust   *trust.Keeper
-	tlsLost bool // at the start, the data directory had lost its TLS state
-	guards  map[trust.Port]*socket.Guard
-	kube    *kubetrust.Client // nil without --kube-trust
-
-	origin     consensus.Origin // of the data directory, at the start
-	readmitted bool             // and has yet to report its disks
-	machine    *service.Machine
-	consensus  *consensus.Node
-	cluster    block.ClusterID
-	epoch      block.MetadataEpoch
-	service    *service.Service
-	client     *client.Client // of this server's own service
-	geometry   block.Geometry
-
-	newerEpoch atomic.Pointer[metapb.Condition] // see watchEpoch
-
-	store         *replica.Store
-	releasing     sync.Mutex // held by releaseDisks
-	localDevices  localDevices
-	devices       blockDevices
 	budget        *budget.Budget // the memory of requests on links and NBD connections
 	replicaServer *link.Server   // serves local replicas to remote primaries
 	dialer        link.Dialer    // connects to remote replicas
-	registrar     *registrar
-	unlabelled    bool // started without its optional rack label
 	order         *copyorder.Order
 	manager       *primary.Manager
 	follower      *follower
@@ -114,6 +64,11 @@ type Server struct {
 	nbd           *nbd.Server
 	jobs          *jobs.Server
 	surveyor      *schedule.Surveyor
+
+	registrar  *registrar
+	unlabelled bool // started without its optional rack label
+	traffic    daemon.TrafficTable
+	stalls     stallWatch
 }
 
 // steps lists the server's components in startup order. They stop in reverse order. Checks that can
@@ -124,33 +79,33 @@ func (s *Server) steps() []daemon.Step {
 		{Name: "upgrade check", Start: s.checkUpgrade},
 		// The lock excludes a second server, even while the first is suspended (H39).
 		{Name: "data directory", Start: s.lockData, Stop: s.unlockData},
-		{Name: "identity check", Start: s.readOrigin},
-		{Name: "TLS check", Start: s.loadTLS},
+		{Name: "identity check", Start: s.identity.readOrigin},
+		{Name: "TLS check", Start: s.identity.loadTLS},
 		// Detect a port in use before writing anything. Early clients wait.
 		{Name: "listeners", Start: s.listen, Stop: s.closeListeners},
 		// Health checks are answered throughout startup and shutdown.
 		{Name: "http", Start: s.startHTTP, Stop: s.stopHTTP},
-		{Name: "Kubernetes client", Start: s.connectKube, Stop: s.closeKube},
+		{Name: "Kubernetes client", Start: s.identity.connectKube, Stop: s.identity.closeKube},
 		// The data check reads the disks, so this step precedes it although it formats blank devices.
-		{Name: "block devices", Start: s.prepareDevices},
-		{Name: "data check", Start: s.checkData},
+		{Name: "block devices", Start: s.disks.prepareDevices},
+		{Name: "data check", Start: s.identity.checkData},
 		// A new cluster's TLS state is stored before its Raft log exists, so a crash cannot lose it.
-		{Name: "TLS", Start: s.startTLS, Stop: s.stopTLS},
-		daemon.Loop("TLS watch", s.followTLS),
-		daemon.Loop("local CLI", s.serveLocalCLI),
+		{Name: "TLS", Start: s.identity.startTLS, Stop: s.identity.stopTLS},
+		daemon.Loop("TLS watch", s.identity.followTLS),
+		daemon.Loop("local CLI", s.identity.serveLocalCLI),
 		{Name: "rack", Start: s.findRack},
-		// A joining server registers before it listens for Raft: see Server.joining.
-		{Name: "join", Start: s.joinCluster},
-		{Name: "directory check", Start: s.checkNotRetired},
-		{Name: "consensus", Start: s.startConsensus, Stop: s.stopConsensus},
-		daemon.Loop("consensus watch", func(ctx context.Context) { s.watchConsensus(ctx) }),
-		daemon.Loop("epoch watch", s.watchEpoch),
-		daemon.Loop("TLS catch-up", s.catchUpTLS),
-		daemon.Loop("trust publication", s.publishTrust),
-		{Name: "metadata service", Start: s.startService, Stop: s.stopService},
-		{Name: "second upgrade check", Start: s.recheckUpgrade},
-		{Name: "disks", Start: s.openDisks, Stop: s.closeDisks},
-		{Name: "former disks", Start: s.reopenFormerDisks},
+		// A joining server registers before it listens for Raft: see identity.joining.
+		{Name: "join", Start: s.identity.joinCluster},
+		{Name: "directory check", Start: s.identity.checkNotRetired},
+		{Name: "consensus", Start: s.control.startConsensus, Stop: s.control.stopConsensus},
+		daemon.Loop("consensus watch", s.control.watchConsensus),
+		daemon.Loop("epoch watch", s.control.watchEpoch),
+		daemon.Loop("TLS catch-up", s.control.catchUpTLS),
+		daemon.Loop("trust publication", s.identity.publishTrust),
+		{Name: "metadata service", Start: s.startService, Stop: s.control.stopService},
+		{Name: "second upgrade check", Start: s.identity.recheckUpgrade},
+		{Name: "disks", Start: s.openDisks, Stop: s.disks.closeDisks},
+		{Name: "former disks", Start: s.disks.reopenFormerDisks},
 		// Remote primaries keep using local replicas while this server's volumes close.
 		{Name: "replica service", Start: s.startReplicaServer, Stop: s.stopReplicaServer},
 		// Grants require a registered node, and allocation requires registered disks.
@@ -158,9 +113,9 @@ func (s *Server) steps() []daemon.Step {
 		// Closing a volume needs the metadata service (to confirm a detach) and the disks (to
 		// sync).
 		{Name: "volumes", Start: s.startVolumes, Stop: s.stopVolumes},
-		daemon.Loop("disk watch", func(ctx context.Context) { _ = s.store.Run(ctx) }),
-		daemon.Loop("device watch", s.followDevices),
-		daemon.Loop("disk removal", s.followRemovals),
+		daemon.Loop("disk watch", func(ctx context.Context) { _ = s.disks.store.Run(ctx) }),
+		daemon.Loop("device watch", s.disks.followDevices),
+		daemon.Loop("disk removal", s.disks.followRemovals),
 		{Name: "last heartbeat", Stop: s.announceStop},
 		daemon.Loop("heartbeats", func(ctx context.Context) { s.registrar.run(ctx) }),
 		daemon.Loop("rack watch", s.awaitRack),
@@ -192,29 +147,20 @@ func New(c Config, logTo io.Writer) (*Server, error) {
 		return nil, err
 	}
 	s := &Server{
-		Config: c, log: log, version: daemon.ReadVersion(c.Version),
-		process: block.NewUUID(), boot: boot, fs: vfs.OS{}, machine: service.NewMachine(),
+		environment: environment{
+			Config: c, log: log, version: daemon.ReadVersion(c.Version),
+			process: block.NewUUID(), boot: boot, fs: vfs.OS{}, machine: service.NewMachine(),
+		},
 		locating: make(chan struct{}, maxLocating), started: make(chan struct{}), budget: newBudget(),
 	}
+	s.identity.environment = &s.environment
+	s.control = controlPlane{environment: &s.environment, identity: &s.identity}
+	s.disks = diskSet{environment: &s.environment, identity: &s.identity, control: &s.control}
 	if c.FaultInjection {
 		s.Faults = &fault.Set{}
 	}
 	s.group = daemon.NewGroup(s.log, c.Grace, s.steps()...)
 	return s, nil
-}
-
-// bootID returns the id that distinguishes this boot of the kernel from others.
-func bootID() (block.UUID, error) {
-	const path = "/proc/sys/kernel/random/boot_id"
-	b, err := os.ReadFile(path)
-	if err != nil {
-		return block.UUID{}, fmt.Errorf("%w: reading the kernel's boot id: %w: is /proc mounted?", block.ErrUnavailable, err)
-	}
-	id, err := block.ParseUUID(strings.TrimSpace(string(b)))
-	if err != nil {
-		return block.UUID{}, fmt.Errorf("%s: %w", path, err)
-	}
-	return id, nil
 }
 
 // Run serves until ctx ends or something fails.
@@ -227,7 +173,7 @@ func (s *Server) Run(ctx context.Context) error {
 	s.stopping = ctx.Done()
 	err := s.group.Run(ctx)
 	if s.Readmit && isRetired(err) {
-		err = s.setRetiredAside()
+		err = s.identity.setRetiredAside()
 	}
 	if err != nil {
 		s.log.Error("exiting after a failure", "node", s.Node, "err", err)

@@ -20,8 +20,8 @@ const replicaDamaged = "ReplicaDamaged"
 
 // reportDamagedSnapshots implements replica.Config.Damaged. It reports nothing once all the
 // snapshots are marked out on the disk.
-func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, source block.VolumeID) error {
-	view := s.machine.View()
+func (p *controlPlane) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, source block.VolumeID) error {
+	view := p.machine.View()
 	found := view.Select(metadata.Position{}, 1, func(v *metapb.Volume) bool {
 		id, _ := parseVolumeID(v.GetId())
 		return v.GetSnapshot() && mayBeInChainOf(view, id, source) && inSyncOn(view, id, disk)
@@ -32,7 +32,7 @@ func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, 
 	ctx, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
 	defer cancel()
 	id, _ := parseVolumeID(found[0].GetId())
-	return s.metadata().ReportEvent(ctx, core.Event{
+	return p.metadata().ReportEvent(ctx, core.Event{
 		Type: snapshotsDamaged, Volume: id, Disk: disk,
 		Message: fmt.Sprintf("snapshots of volume %q are damaged on disk %s; they are rebuilt if they have other replicas",
 			found[0].GetSource().GetVolumeName(), disk),
@@ -40,13 +40,13 @@ func (s *Server) reportDamagedSnapshots(ctx context.Context, disk block.DiskID, 
 }
 
 // reportDamagedReplica implements replica.Config.ImageDamaged.
-func (s *Server) reportDamagedReplica(ctx context.Context, disk block.DiskID, id block.VolumeID) error {
-	if view := s.machine.View(); !repairable(view.Volume(id)) || !inSyncOn(view, id, disk) {
+func (p *controlPlane) reportDamagedReplica(ctx context.Context, disk block.DiskID, id block.VolumeID) error {
+	if view := p.machine.View(); !repairable(view.Volume(id)) || !inSyncOn(view, id, disk) {
 		return fmt.Errorf("%w: no primary can repair volume %s on disk %s", block.ErrPrecondition, id, disk)
 	}
 	ctx, cancel := context.WithTimeout(ctx, 10*heartbeatInterval)
 	defer cancel()
-	return s.metadata().ReportEvent(ctx, core.Event{
+	return p.metadata().ReportEvent(ctx, core.Event{
 		Type: replicaDamaged, Volume: id, Disk: disk,
 		Message: fmt.Sprintf("the replica on disk %s has bad blocks; they are repaired if another replica has them", disk),
 	})

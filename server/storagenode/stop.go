@@ -18,12 +18,12 @@ func (s *Server) announceStop(ctx context.Context) error {
 	default:
 		return nil // it has failed
 	}
-	if !s.knowsLeader() {
+	if !s.control.knowsLeader() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 	defer cancel()
-	if _, err := s.client.ReportDisks(ctx, &metapb.ReportDisksRequest{Node: s.Node, Process: s.process.String(), Stopped: true}); err != nil {
+	if _, err := s.control.client.ReportDisks(ctx, &metapb.ReportDisksRequest{Node: s.Node, Process: s.process.String(), Stopped: true}); err != nil {
 		s.log.Debug("stop not announced", "err", err)
 	}
 	return nil

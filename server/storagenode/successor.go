@@ -17,7 +17,7 @@ import (
 
 // findSuccessor returns the device or directory that can replace the request's old disk. An empty
 // path means that disk's place. It changes nothing.
-func (s *Server) findSuccessor(ctx context.Context, path string, in *metapb.ChangeDiskRequest) (string, error) {
+func (s *diskSet) findSuccessor(ctx context.Context, path string, in *metapb.ChangeDiskRequest) (string, error) {
 	id, err := block.ParseUUID(in.GetOldDisk())
 	if err != nil {
 		return "", err
@@ -37,7 +37,7 @@ func (s *Server) findSuccessor(ctx context.Context, path string, in *metapb.Chan
 	return found, err
 }
 
-func (s *Server) inspectSuccessor(ctx context.Context, old *metapb.Disk, path, overwrite string) (string, error) {
+func (s *diskSet) inspectSuccessor(ctx context.Context, old *metapb.Disk, path, overwrite string) (string, error) {
 	at := old.GetLocation()
 	if at.GetManaged() && path == old.GetPath() {
 		path = ""
@@ -59,7 +59,7 @@ func (s *Server) inspectSuccessor(ctx context.Context, old *metapb.Disk, path, o
 
 // checkDirectory returns ErrVacant until a directory can replace a disk. Unless the operator has
 // named it, a bare mount point never can: it is empty between the unmount and the next mount.
-func (s *Server) checkDirectory(old *metapb.Disk, dir string, named bool) error {
+func (s *diskSet) checkDirectory(old *metapb.Disk, dir string, named bool) error {
 	stillOld := fmt.Errorf("%w: %s is still the old disk", rawdisk.ErrVacant, dir)
 	disks := s.store.Reports()
 	for _, r := range disks {
@@ -80,7 +80,7 @@ func (s *Server) checkDirectory(old *metapb.Disk, dir string, named bool) error 
 		return fmt.Errorf("%w: %v", rawdisk.ErrVacant, err)
 	case id.Disk.String() == old.GetId() || !onDevice(dir, before):
 		return stillOld
-	case !blank && id.Cluster != s.cluster:
+	case !blank && id.Cluster != s.identity.cluster:
 		return fmt.Errorf("%w: %s belongs to cluster %s: use another disk. %s", block.ErrPrecondition, dir, id.Cluster, EraseAdvice(dir))
 	case !blank || !onDevice(dir+"/..", before):
 		return nil

@@ -42,28 +42,28 @@ func (a authority) Describe() (*metapb.ServerTLS, error) {
 }
 
 // tlsConditions returns the warnings about this server's TLS for `gabion status`.
-func (s *Server) tlsConditions() (list []*metapb.Condition) {
+func (p *controlPlane) tlsConditions() (list []*metapb.Condition) {
 	warn := func(object, problem, remedy string) {
 		list = append(list, &metapb.Condition{Severity: metapb.Condition_WARNING, Object: object, Problem: metapb.TruncateText(problem), Remedy: remedy})
 	}
 	// Only the leader reports the mode, so that the status lists it once.
-	if leader, _ := s.consensus.Leader(); leader == s.Node && s.expectsTLS() && s.trust.Stored() == nil {
+	if leader, _ := p.consensus.Leader(); leader == p.Node && p.expectsTLS() && p.identity.trust.Stored() == nil {
 		warn("cluster", "TLS is off: any client that reaches a server can read, change and delete every volume.",
 			"Run `gabion tls enable`, then `gabion tls require`. Volumes stay in use.")
 	}
 	const replace = "Replace the files in --tls-dir. The server reloads them."
-	switch c, err := s.trust.External(); {
+	switch c, err := p.identity.trust.External(); {
 	case err != nil:
-		warn("node "+s.Node, "Its external certificate is not usable: "+err.Error()+".", replace)
+		warn("node "+p.Node, "Its external certificate is not usable: "+err.Error()+".", replace)
 	case c != nil && time.Until(c.Leaf().NotAfter) < c.Leaf().NotAfter.Sub(c.Leaf().NotBefore)/10:
-		warn("node "+s.Node, "Its external certificate expires at "+c.Leaf().NotAfter.Format(time.RFC3339)+".", replace)
+		warn("node "+p.Node, "Its external certificate expires at "+c.Leaf().NotAfter.Format(time.RFC3339)+".", replace)
 	}
 	return list
 }
 
-func (s *Server) tlsMetrics(m process.Scrape) {
-	m.Gauge("tls_mode", "The TLS mode that this server enforces: 0 off, 1 preparing, 2 optional, 3 required.").Set(float64(s.trust.Mode()))
-	for issuer, c := range s.trust.Certificates() {
+func (i *identity) tlsMetrics(m process.Scrape) {
+	m.Gauge("tls_mode", "The TLS mode that this server enforces: 0 off, 1 preparing, 2 optional, 3 required.").Set(float64(i.trust.Mode()))
+	for issuer, c := range i.trust.Certificates() {
 		m.Gauge("tls_certificate_expiry_timestamp_seconds", "When this server's certificate expires; the issuer is cluster or external.", "issuer").Set(float64(c.NotAfter.Unix()), issuer)
 		lifetime := c.NotAfter.Sub(c.NotBefore)
 		if issuer == "cluster" {
@@ -71,7 +71,7 @@ func (s *Server) tlsMetrics(m process.Scrape) {
 		}
 		m.Gauge("tls_certificate_lifetime_seconds", "Time from the issue of this server's certificate to its expiry.", "issuer").Set(lifetime.Seconds(), issuer)
 	}
-	for port, g := range s.guards {
+	for port, g := range i.guards {
 		plain, _ := g.Plain()
 		m.Gauge("tls_plain_connections", "Open incoming connections without TLS.", "port").Set(float64(plain), strings.ToLower(port.String()))
 		m.Counter("tls_refused_connections_total", "Connections that were refused or closed because they did not authenticate.", "port").Set(float64(g.Refusals()), strings.ToLower(port.String()))

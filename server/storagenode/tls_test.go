@@ -27,7 +27,7 @@ func TestFlagsDecideWhetherAServerRunsWithoutTLS(t *testing.T) {
 		}
 		c.config.Data, c.config.Join = t.TempDir(), "n1:7400"
 		for origin, says := range map[consensus.Origin]string{consensus.Joined: c.restart, consensus.Blank: c.join} {
-			s := &Server{Config: c.config, origin: origin}
+			s := &identity{environment: &environment{Config: c.config}, origin: origin}
 			if err := s.loadTLS(t.Context()); !strings.Contains(fmt.Sprint(err), says) {
 				t.Errorf("%s, origin %d: got %v, want %q", name, origin, err, says)
 			}

@@ -195,34 +195,34 @@ func accepts(ctx context.Context, address string) bool {
 }
 
 // checkPeers repeats the first check with the nodes of a running cluster.
-func (s *Server) checkPeers(ctx context.Context, nodes []*metapb.Node) error {
-	return startGuard{node: s.Node, cluster: s.cluster, epoch: s.epoch, silence: silenceLimit}.check(ctx, nodes)
+func (i *identity) checkPeers(ctx context.Context, nodes []*metapb.Node) error {
+	return startGuard{node: i.Node, cluster: i.cluster, epoch: i.epoch, silence: silenceLimit}.check(ctx, nodes)
 }
 
 // checkClusterToJoin probes the nodes that have last registered an old server.
-func (s *Server) checkClusterToJoin(ctx context.Context) error {
+func (i *identity) checkClusterToJoin(ctx context.Context) error {
 	var r *metapb.ListNodesResponse
-	err := s.retryAtPeers(ctx, apiclient.ContactTimeout, func(ctx context.Context, c *client.Client) (err error) {
+	err := i.retryAtPeers(ctx, apiclient.ContactTimeout, func(ctx context.Context, c *client.Client) (err error) {
 		r, err = c.ListNodes(ctx, &metapb.ListNodesRequest{})
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	return s.checkPeers(ctx, slices.DeleteFunc(r.GetNodes(), func(n *metapb.Node) bool { return n.GetFeatureLevel() >= metadata.OldestLevel }))
+	return i.checkPeers(ctx, slices.DeleteFunc(r.GetNodes(), func(n *metapb.Node) bool { return n.GetFeatureLevel() >= metadata.OldestLevel }))
 }
 
 // recheckUpgrade is the second check. An old server may have started since the first, and may lead.
-func (s *Server) recheckUpgrade(ctx context.Context) error {
-	if s.hasLevelFile() {
+func (i *identity) recheckUpgrade(ctx context.Context) error {
+	if i.hasLevelFile() {
 		return nil
 	}
-	v := s.machine.View()
+	v := i.machine.View()
 	if v.StoredLevel() < metadata.OldestLevel {
-		return s.checkPeers(ctx, v.Nodes())
+		return i.checkPeers(ctx, v.Nodes())
 	}
-	if err := os.WriteFile(s.levelFile(), nil, 0o600); err != nil {
-		s.log.Debug("cannot record the feature level; the next start reads the log for it", "err", err)
+	if err := os.WriteFile(i.levelFile(), nil, 0o600); err != nil {
+		i.log.Debug("cannot record the feature level; the next start reads the log for it", "err", err)
 	}
 	return nil
 }
