@@ -2,7 +2,6 @@ package compat
 
 import (
 	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"os"
@@ -11,7 +10,6 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -27,7 +25,7 @@ func wrongBlock() []byte { return bytes.Repeat([]byte("X"), blockSize) }
 // withoutChecksums makes one replica of the snapshot differ. It returns nil if the release has
 // checksums.
 func (p *populated) withoutChecksums(t *testing.T) *olderData {
-	if p.level(t) >= metadata.LevelChecksums {
+	if p.level(t) >= 9 {
 		return nil
 	}
 	return &olderData{p, slices.Clone(p.all), p.snapshot.corrupt(t, p.servers[1])}
@@ -48,30 +46,6 @@ func (v *volume) corrupt(t *testing.T, s *cluster.Server) int64 {
 	_, err = image.WriteAt(wrongBlock(), offset)
 	testkit.Check(t, errors.Join(err, image.Sync(), image.Close()))
 	return offset
-}
-
-// requireOldFormat checks that the release could still open every image.
-func (o *olderData) requireOldFormat(t *testing.T) {
-	if o == nil {
-		return
-	}
-	for _, v := range o.all {
-		for _, s := range o.servers {
-			if _, err := os.Stat(v.path(s, "head.sum")); err == nil {
-				t.Errorf("%s has a head.sum on %s while a released server remains", v.name, s.Node)
-			}
-			index, err := os.ReadFile(v.path(s, "head.idx"))
-			if errors.Is(err, os.ErrNotExist) {
-				continue // the server has no replica
-			}
-			testkit.Check(t, err)
-			for _, slot := range []int{0, 4096} {
-				if version := binary.LittleEndian.Uint32(index[slot+len("GABIONIX"):]); version != 1 {
-					t.Errorf("the index of %s on %s has version %d while a released server remains", v.name, s.Node, version)
-				}
-			}
-		}
-	}
 }
 
 // requireChecksums waits until the cluster has added checksums by itself, and checks their effect.

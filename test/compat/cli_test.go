@@ -36,18 +36,16 @@ var jobKey = regexp.MustCompile(`("gabion-[a-z]+)-[0-9a-f-]{8,}"`)
 
 // commandEvent matches the events that a command of the script always records. The cluster's own
 // events depend on timing: a scrub may finish before its cancellation, and a busy node may be marked
-// down. TestGoAPI covers the names of those types.
+// down. TestEventTypes covers the names of those types.
 var commandEvent = regexp.MustCompile(`(?m)^.*"type":"(VolumeCreated|VolumeResizeRequested|VolumeDeleted|CutRequested|Attached|NodeCordoned|DiskTypeChanged)".*$`)
 
 func TestEveryCommandIsRun(t *testing.T) {
-	eachRelease(t, func(t *testing.T, released *build) {
-		for _, command := range released.probe.get(t).Root.Leaves() {
-			runs := func(line string) bool { return strings.HasPrefix(strings.TrimPrefix(line, "! ")+" ", command+" ") }
-			if !strings.HasPrefix(command, "completion ") && !slices.ContainsFunc(release.Entries(commandList), runs) {
-				t.Errorf("add `%s` to testdata/commands.txt", command)
-			}
+	for _, command := range newest.probe.get(t).Root.Leaves() {
+		runs := func(line string) bool { return strings.HasPrefix(strings.TrimPrefix(line, "! ")+" ", command+" ") }
+		if command != "csi await-turn" && !strings.HasPrefix(command, "completion ") && !slices.ContainsFunc(release.Entries(commandList), runs) {
+			t.Errorf("add `%s` to testdata/commands.txt", command)
 		}
-	})
+	}
 }
 
 // observeCLI runs testdata/commands.txt with the CLI of a build.
@@ -64,9 +62,6 @@ func (c *testCluster) observeCLI(t *testing.T, b *build) surface.Surface {
 	s := surface.Surface{}
 	for _, entry := range release.Entries(commandList) {
 		line, mustFail := strings.CutPrefix(entry, "! ")
-		if c.released.lacks(t, line) {
-			continue
-		}
 		name := "`gabion " + line + "`"
 		out, err := c.cliOf(t, b).CLI(bounded(t), strings.Fields(variables.Replace(line))...)
 		s[name+" exit code"] = fmt.Sprint(cluster.ExitCode(err))

@@ -11,7 +11,7 @@ import (
 // The released CLI and CSI controller run against released servers, which gives the expected
 // results. Then the clients of both builds must get those results during and after an upgrade.
 func TestClients(t *testing.T) {
-	eachReleaseInParallel(t, func(t *testing.T, released *build) {
+	inParallel(t, []*build{newest}, func(t *testing.T, released *build) {
 		words := parameterWords(t, released)
 		c := newCluster(t, released, "--default-replicas", "1") // so that access=rack is possible
 		parameters := c.startController(t, released).discoverParameters(t, words)

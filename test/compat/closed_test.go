@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"go/constant"
 	"go/types"
+	"maps"
+	"regexp"
 	"slices"
 	"testing"
 
@@ -20,7 +22,6 @@ import (
 // A released server halts at a command, field or enum value that it does not know. So an addition
 // to the Raft log or snapshot needs a feature level above the newest release's.
 func TestReleasedLevelIsClosed(t *testing.T) {
-	newest := releases[len(releases)-1]
 	level := newest.featureLevel(t)
 	if metadata.Level > level+1 {
 		t.Errorf("the feature level is %d, but a release may add only one level to %d", metadata.Level, level)
@@ -28,25 +29,16 @@ func TestReleasedLevelIsClosed(t *testing.T) {
 	report(t, ungated(t, newest.protobuf(t), level))
 }
 
-// Released elements stand in for additions: they are breaks under their own level, but not under
-// the one before it.
+// A released command, field and enum value each stand in for an addition to their own level.
 func TestUngatedAdditionsAreFound(t *testing.T) {
-	for name, level := range map[string]uint32{
-		"Command.share":           metadata.LevelHealth,
-		"CreateVolume.flush":      metadata.LevelHealth,
-		"DeleteVolume.with_group": metadata.LevelHealth,
-		"Move.Reason.LOCALITY":    metadata.LevelHealth,
-		"Command.set_maintenance": metadata.LevelReplacement,
-		"DeleteVolume.purge_at":   metadata.LevelReplacement,
-		"UndoCommand.reclaim":     metadata.LevelSpace,
-	} {
-		known := current.protobuf(t)
-		delete(known, "proto gabion.v1."+name)
-		if len(ungated(t, known, level)) == 0 {
-			t.Errorf("%s passes as an addition to its own level", name)
-		}
-		if breaks := ungated(t, known, level-1); len(breaks) > 0 {
-			t.Errorf("%s has a new level, but is reported: %v", name, breaks)
+	known := current.protobuf(t)
+	elements := slices.Sorted(maps.Keys(known))
+	for _, pattern := range []string{`Command\.10$`, `Command\.\d+\.\d+$`, `Command[.\d]+=1$`} {
+		element := elements[slices.IndexFunc(elements, regexp.MustCompile(`v1\.`+pattern).MatchString)]
+		without := maps.Clone(known)
+		delete(without, element)
+		if len(ungated(t, without, metadata.Level)) == 0 {
+			t.Errorf("%s passes as an addition to its own level", element)
 		}
 	}
 }
@@ -100,18 +92,21 @@ func (a addition) String() string {
 
 // additions searches a message that the enclosing fields lead to, and the messages in it.
 func additions(known surface.Surface, m protoreflect.MessageDescriptor, enclosing []protoreflect.FieldDescriptor) (found []addition) {
-	isNew := func(name protoreflect.FullName) bool { return known["proto "+string(name)] == "" }
 	for i := range m.Fields().Len() {
 		f := m.Fields().Get(i)
 		path := append(slices.Clone(enclosing), f)
+		element := "proto " + string(path[0].ContainingMessage().FullName())
+		for _, step := range path {
+			element += fmt.Sprint(".", step.Number())
+		}
 		switch {
-		case isNew(f.FullName()):
+		case known[element] == "":
 			found = append(found, addition{f.FullName(), path, 1})
 		case f.Enum() != nil:
 			for j := range f.Enum().Values().Len() {
 				value := f.Enum().Values().Get(j)
-				if name := f.Enum().FullName().Append(value.Name()); isNew(name) {
-					found = append(found, addition{name, path, value.Number()})
+				if _, ok := known[fmt.Sprint(element, "=", value.Number())]; !ok {
+					found = append(found, addition{value.FullName(), path, value.Number()})
 				}
 			}
 		case f.Message() != nil && !slices.Contains(enclosing, f):

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"testing"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -20,6 +22,7 @@ import (
 // testCluster is the servers n1, n2 and n3 in the racks r1, r2 and r3, created by a release.
 type testCluster struct {
 	released *build
+	cli      *build // released, until an old release is upgraded
 	servers  []*cluster.Server
 	api      *client.Client
 }
@@ -32,7 +35,7 @@ func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCl
 func newClusterOf(t *testing.T, released *build, spec rig.Spec) *testCluster {
 	mounttest.Need(t)
 	spec.Binary, spec.Flags = released.binary.get(t), append(targetFlags(t, released), spec.Flags...)
-	c := &testCluster{released: released, servers: rig.Start(t, spec).Servers}
+	c := &testCluster{released: released, cli: released, servers: rig.Start(t, spec).Servers}
 	var err error
 	c.api, err = client.Dial(c.addresses())
 	testkit.Check(t, err)
@@ -81,16 +84,16 @@ func (c *testCluster) cliOf(t *testing.T, b *build) *cluster.Server {
 	return &cluster.Server{Options: cluster.Options{Binary: b.binary.get(t)}, Ports: c.servers[0].Ports}
 }
 
-// try runs a command of the released CLI.
+// try runs a command of the cluster's CLI.
 func (c *testCluster) try(t *testing.T, args ...string) error {
-	_, err := c.cliOf(t, c.released).CLI(bounded(t), args...)
+	_, err := c.cliOf(t, c.cli).CLI(bounded(t), args...)
 	return err
 }
 
-// releasedCLI runs a command of the released CLI that must succeed, and returns its output.
+// releasedCLI is try for a command that must succeed. It returns the output.
 func (c *testCluster) releasedCLI(t *testing.T, args ...string) string {
 	t.Helper()
-	out, err := c.cliOf(t, c.released).CLI(bounded(t), append(args, "--timeout", timeout.String())...)
+	out, err := c.cliOf(t, c.cli).CLI(bounded(t), append(args, "--timeout", timeout.String())...)
 	testkit.Check(t, err)
 	return out
 }
@@ -119,9 +122,34 @@ func (c *testCluster) upgrade(t *testing.T, s *cluster.Server) {
 	c.waitReady(t)
 }
 
+// stopAndUpgrade follows the manual for a full stop. Some servers may have stopped already.
+func (c *testCluster) stopAndUpgrade(t *testing.T) {
+	t.Helper()
+	stopAll(t, c.servers)
+	c.startCurrent(t, c.servers...)
+	c.waitCurrentLevel(t)
+	c.waitReady(t)
+}
+
+func stopAll(t *testing.T, servers []*cluster.Server) {
+	t.Helper()
+	var stops errgroup.Group
+	for _, s := range servers {
+		select {
+		case <-s.Exited():
+		default:
+			stops.Go(s.Stop)
+		}
+	}
+	testkit.Check(t, stops.Wait())
+}
+
 // startCurrent starts stopped servers from the current build, and waits until the cluster agrees.
 func (c *testCluster) startCurrent(t *testing.T, servers ...*cluster.Server) {
 	t.Helper()
+	if c.released != newest {
+		c.cli = current
+	}
 	for _, s := range servers {
 		s.Binary = current.binary.get(t)
 		if i := slices.Index(s.Flags, "--initial-delete-retention"); i >= 0 { // a step of the upgrade; the cluster keeps the value

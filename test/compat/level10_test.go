@@ -30,7 +30,7 @@ type level10 struct {
 
 // populateLevel10 returns nil for an older release.
 func (p *populated) populateLevel10(t *testing.T) *level10 {
-	if p.level(t) < metadata.LevelHealth {
+	if p.level(t) < 10 {
 		return nil
 	}
 	l := &level10{populated: p, records: map[string]*metapb.GetVolumeResponse{}}

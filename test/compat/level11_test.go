@@ -11,7 +11,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -90,7 +89,7 @@ func (v *volume) backUp(t *testing.T) string {
 
 // populateLevel11 returns nil for an older release. The caller must also call finish.
 func (p *populated) populateLevel11(t *testing.T) *level11 {
-	if p.level(t) < metadata.LevelReplacement {
+	if p.level(t) < 11 {
 		return nil
 	}
 	l := &level11{populated: p}

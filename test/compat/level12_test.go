@@ -38,7 +38,7 @@ type level12 struct {
 
 // populateLevel12 returns nil for an older release.
 func (p *populated) populateLevel12(t *testing.T) *level12 {
-	if p.level(t) < metadata.LevelSpace {
+	if p.level(t) < 12 {
 		return nil
 	}
 	l := &level12{populated: p, repository: tempDir(t)}

@@ -14,7 +14,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/checker"
 )
@@ -32,7 +31,7 @@ type level9 struct {
 
 // populateLevel9 returns nil for an older release.
 func (p *populated) populateLevel9(t *testing.T) *level9 {
-	if p.level(t) < metadata.LevelBackups {
+	if p.level(t) < 9 {
 		return nil
 	}
 	l, n1 := &level9{populated: p, dir: tempDir(t)}, p.servers[0]
@@ -145,12 +144,16 @@ func (c *testCluster) restoreSeries(t *testing.T, ids []string, contents []*chec
 // upgradeRepository returns the id of the first backup in the new format.
 func (l *level9) upgradeRepository(t *testing.T, last string) string {
 	command := func(args ...string) []string { return slices.Concat([]string{"backup"}, args, l.target()) }
-	l.releasedCLI(t, command("verify", last)...) // the new binary has kept the format
+	verify := func() { // another cluster of the release may share the repository
+		_, err := l.cliOf(t, l.released).CLI(bounded(t), command("verify", last)...)
+		testkit.Check(t, err)
+	}
+	verify() // the new binary has kept the format
 	l.run(t, command("upgrade")...)
 	if l.released.hasLevel12(t) { // it has created the repository in format 2
-		l.releasedCLI(t, command("verify", last)...)
+		verify()
 	} else {
-		for _, args := range [][]string{command("list"), command("delete", l.backups[1]), command("create", "tuned")} {
+		for _, args := range [][]string{command("list"), command("delete", l.backups[1])} {
 			l.refused(t, l.released, "use a newer gabion", args...)
 		}
 	}

@@ -36,6 +36,8 @@ var (
 
 	current  *build
 	releases []*build
+	// newest is the last release. Only its servers, clients and interfaces must work with current.
+	newest *build
 )
 
 // build is one version of Gabion. Each of its products is made when a test first needs it.
@@ -96,6 +98,7 @@ func prepare(dir string) error {
 		}
 		releases = append(releases, newBuild(commit[:7], tree, dir))
 	}
+	newest = releases[len(releases)-1]
 	return nil
 }
 
@@ -141,15 +144,23 @@ func (b *build) under(t *testing.T, dirs ...string) []*packages.Package {
 	})
 }
 
+// product returns the build's packages without tests and benchmarks, wherever the build has them.
+func (b *build) product(t *testing.T) []*packages.Package {
+	others := b.under(t, "test", "bench")
+	return slices.DeleteFunc(slices.Clone(b.packages.get(t)), func(p *packages.Package) bool {
+		return slices.Contains(others, p) || strings.Contains(p.PkgPath, "/testkit") || strings.HasSuffix(p.PkgPath, "test")
+	})
+}
+
 // hasLevel11 is quicker than featureLevel, which type-checks the build.
 func (b *build) hasLevel11(t *testing.T) bool { return !b.lacks(t, "node readmit") }
 
 func (b *build) hasLevel12(t *testing.T) bool { return !b.lacks(t, "volume assign") }
 
-// level10Release returns the last release without feature level 11. It also has no trunks.
+// level10Release returns the last release without feature level 11.
 func level10Release(t *testing.T) *build { return lastWithout(t, (*build).hasLevel11) }
 
-// level11Release returns the last release without feature level 12. Its trunks carry no leases.
+// level11Release returns the last release without feature level 12.
 func level11Release(t *testing.T) *build { return lastWithout(t, (*build).hasLevel12) }
 
 func lastWithout(t *testing.T, has func(*build, *testing.T) bool) *build {
@@ -162,22 +173,26 @@ func lastWithout(t *testing.T, has func(*build, *testing.T) bool) *build {
 	return nil
 }
 
-func eachRelease(t *testing.T, test func(t *testing.T, released *build)) {
-	for _, released := range releases {
-		t.Run(released.name, func(t *testing.T) { test(t, released) })
+// inParallel runs a test that starts servers for each of some releases. Such tests spend much time
+// waiting.
+func inParallel(t *testing.T, builds []*build, test func(t *testing.T, released *build)) {
+	t.Parallel()
+	for _, released := range builds {
+		t.Run(released.name, func(t *testing.T) {
+			released.binary.get(t) // first, so that no compiler competes with a running cluster
+			current.binary.get(t)
+			t.Parallel()
+			test(t, released)
+		})
 	}
 }
 
-// eachReleaseInParallel is eachRelease for tests that run servers, which spend much time waiting.
 func eachReleaseInParallel(t *testing.T, test func(t *testing.T, released *build)) {
-	t.Parallel()
-	eachRelease(t, func(t *testing.T, released *build) {
-		released.binary.get(t) // first, so that no compiler competes with a running cluster
-		current.binary.get(t)
-		t.Parallel()
-		test(t, released)
-	})
+	inParallel(t, releases, test)
 }
+
+// oldReleases returns the releases that upgrade only after a full stop.
+func oldReleases() []*build { return releases[:len(releases)-1] }
 
 // report fails the test for each break that accepted.txt does not list.
 func report(t *testing.T, breaks []string) {

@@ -9,8 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// Drains work between the builds, a drain that the upgrade interrupts finishes, and the release's
-// volumes can then change their policy.
+// A drain that the upgrade interrupts finishes, and the release's volumes can then change their
+// policy. Drains also work between the newest release and the new binary.
 func TestMovesAcrossAnUpgrade(t *testing.T) {
 	eachReleaseInParallel(t, func(t *testing.T, released *build) {
 		random, c := seeded(t), newCluster(t, released, "--extent-size", fmt.Sprint(extentSize))
@@ -20,20 +20,29 @@ func TestMovesAcrossAnUpgrade(t *testing.T) {
 		family := []*volume{v, v.snapshot(t, "snapshot")}
 		v.write(t, n1, random, groupSize)
 
-		c.upgrade(t, n1)
 		// Each drain leaves one possible target. The replica that stays is the primary.
-		for _, step := range [][2]*cluster.Server{{n3, n1}, {n2, n3}, {n1, n3}, {n2, n1}} {
+		steps := [][2]*cluster.Server{{n2, n1}}
+		if released == newest {
+			c.upgrade(t, n1)
+			steps = [][2]*cluster.Server{{n3, n1}, {n2, n3}, {n1, n3}, {n2, n1}}
+		}
+		for _, step := range steps {
 			drained, nextPrimary := step[0], step[1]
 			testkit.Check(t, c.try(t, "node", "drain", drained.Node))
 			c.finishDrain(t, drained, family)
 			v.move(t, nextPrimary)
 		}
 
-		c.upgrade(t, n3)
+		if released == newest {
+			c.upgrade(t, n3)
+		}
 		testkit.Check(t, n2.Stop())
 		testkit.Succeeds(t, timeout, func() error { return c.try(t, "node", "drain", n3.Node) })
-		c.startCurrent(t, n2)
-		c.waitCurrentLevel(t)
+		if released == newest {
+			c.startCurrent(t, n2)
+		} else {
+			c.stopAndUpgrade(t)
+		}
 		c.finishDrain(t, n3, family)
 
 		family = append(family, v.snapshot(t, "logged"))

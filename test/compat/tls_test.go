@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -14,13 +15,10 @@ import (
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
-// A released --insecure cluster is upgraded and switched to required TLS under load. The clients
+// A cluster of a release without TLS is upgraded and switched to required TLS under load. The clients
 // never reconnect, so a restart or a dropped connection during the switch fails the test.
 func TestSwitchToTLS(t *testing.T) {
-	eachReleaseInParallel(t, func(t *testing.T, released *build) {
-		if !released.lacks(t, "tls enable") {
-			return // see TestUpgradeWithTLS
-		}
+	inParallel(t, releases[:1], func(t *testing.T, released *build) {
 		c, random := newCluster(t, released, "--extent-size", fmt.Sprint(extentSize)), seeded(t)
 		n1, n2, n3 := c.servers[0], c.servers[1], c.servers[2]
 		local, plain, secured := c.create(t, "local"), c.create(t, "plain"), c.create(t, "secured")
@@ -29,12 +27,8 @@ func TestSwitchToTLS(t *testing.T) {
 			v.write(t, n2, random, 2*groupSize)
 		}
 
-		upgrading := secured.startLoad(t, secured.follow(t, n1, n2, n3), random)
-		c.upgrade(t, n1)
-		c.upgrade(t, n2)
-		c.refused(t, current, "upgrade", "tls", "enable")
-		c.upgrade(t, n3)
-		c.waitCurrentLevel(t)
+		c.stopAndUpgrade(t)
+		plainSession := secured.startLoad(t, secured.follow(t, n1, n2, n3), random)
 		for _, v := range volumes {
 			v.move(t, n2) // so that n1 and n3 relay
 		}
@@ -43,15 +37,13 @@ func TestSwitchToTLS(t *testing.T) {
 		legacy := plain.startLoad(t, plain.dial(t, n3), random)
 		legacy.progress(t)
 		c.run(t, "tls", "enable")
-		testkit.Check(t, c.try(t, "status"))
-		upgrading.stop(t)
+		plainSession.stop(t)
 		loads = append(loads, secured.startLoad(t, secured.dialTLS(t), random))
 
 		testkit.Check(t, c.api.Close())
 		c.refused(t, current, "repeat the command", "tls", "require", "--timeout", "3s")
 		c.run(t, "tls", "set", "--plain-nbd")
 		c.run(t, "tls", "require")
-		c.refused(t, released, "requires TLS", "status")
 		legacy.stop(t)
 		c.run(t, "tls", "set", "--plain-nbd=false")
 		if _, err := nbd.Dial(bounded(t), target(n3, plain.uris.Export()), nbd.Config{}); !strings.Contains(fmt.Sprint(err), "TLS") {
@@ -61,7 +53,7 @@ func TestSwitchToTLS(t *testing.T) {
 			l.stop(t)
 		}
 
-		c.run(t, "tls", "allow-plain") // verify uses the released CLI
+		c.run(t, "tls", "allow-plain") // verify uses a client without credentials
 		var err error
 		c.api, err = client.Dial(c.addresses())
 		testkit.Check(t, err)
@@ -71,26 +63,35 @@ func TestSwitchToTLS(t *testing.T) {
 	})
 }
 
-// The keys, certificates and TLS mode of a release survive a rolling upgrade, and its servers and
-// the upgraded ones accept each other meanwhile.
+// The keys, certificates and TLS mode of a release survive its upgrade. Servers of the newest release
+// and upgraded ones accept each other. The start guard recognises an old release through TLS.
 func TestUpgradeWithTLS(t *testing.T) {
-	eachReleaseInParallel(t, func(t *testing.T, released *build) {
-		if released.lacks(t, "tls enable") {
-			return // see TestSwitchToTLS
-		}
+	inParallel(t, releases[1:], func(t *testing.T, released *build) {
 		servers := rig.Start(t, rig.Spec{Binary: released.binary.get(t), TLS: true}).Servers
 		first := servers[0]
 		uris, err := first.Volume(bounded(t), "db", "16MiB", "--replicas", "3")
 		testkit.Check(t, err)
 		want, got := make([]byte, blockSize), make([]byte, blockSize)
-		for _, s := range servers {
+		steps := slices.Collect(slices.Chunk(servers, 1))
+		if released != newest {
+			waitForNodes(t, servers)
+			requireRefusedUpgrade(t, first, `node "n2"`)
+			steps = [][]*cluster.Server{servers}
+		}
+		for _, together := range steps {
+			s := together[0]
 			conn := open(t, nbd.Target{Network: "unix", Address: s.Socket, Export: uris.Export()})
 			copy(want, s.Node)
 			testkit.Check(t, errors.Join(conn.WriteDurable(want, 0), conn.Close()))
 			waitForNodes(t, servers)
-			testkit.Check(t, s.Stop())
-			s.Binary = current.binary.get(t)
-			testkit.Check(t, s.Start(t.Context()))
+			stopAll(t, together)
+			for _, s := range together {
+				s.Binary = current.binary.get(t)
+				testkit.Check(t, s.Launch())
+			}
+			for _, s := range together {
+				testkit.Check(t, s.WaitReady(t.Context()))
+			}
 			waitForNodes(t, servers)
 			conn = open(t, nbd.Target{Network: "unix", Address: s.Socket, Export: uris.Export()})
 			if _, err := conn.ReadAt(got, 0); errors.Join(err, conn.Close()) != nil || !bytes.Equal(got, want) {

@@ -9,31 +9,20 @@ import (
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
-// Many shallow queues run in a cluster where n1 has a release, first as their primary and then as a
-// secondary beside a trunk. The test is not parallel, because its load takes all the CPU time of a
-// small machine.
+// Many shallow queues run in a cluster where n1 has the newest release, first as their primary and
+// then as a secondary. The test is not parallel, because its load takes all the CPU time of a small
+// machine.
 func TestTrunksBesideARelease(t *testing.T) {
-	for _, b := range []*build{level10Release(t), level11Release(t), releases[len(releases)-1]} {
-		t.Run(b.name, func(t *testing.T) { runCrowdBeside(t, b) })
-	}
-}
-
-func runCrowdBeside(t *testing.T, b *build) {
-	hasTrunks := b.hasLevel11(t)
 	spec := rig.Spec{Binary: current.binary.get(t), Overrides: crowd.WithLoops(1)}
-	spec.Overrides[0].Binary = b.binary.get(t)
+	spec.Overrides[0].Binary = newest.binary.get(t)
 	c := rig.Start(t, spec)
 	released, n2, n3 := c.Servers[0], c.Servers[1], c.Servers[2]
 	load := crowd.Start(t, c, c.Follow)
 	load.Advance(t)
-	if hasTrunks {
-		load.AwaitTrunks(t, n2, n3)
-	}
+	load.AwaitTrunks(t, n2, n3)
 	load.MoveTo(t, n2)
 	load.AwaitTrunks(t, n3)
-	if hasTrunks {
-		load.AwaitTrunks(t, released)
-	}
+	load.AwaitTrunks(t, released)
 	load.MoveTo(t, released) // it now reads what it stored as a secondary
 	load.Advance(t)
 	load.Stop(t)

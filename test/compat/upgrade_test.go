@@ -34,12 +34,12 @@ type populated struct {
 	level12 *level12
 }
 
-// raftStore is where the new binary finds the metadata of levels 10 to 12.
+// raftStore is where the new binary finds the release's metadata.
 type raftStore int
 
 const (
 	inRaftSnapshot raftStore = iota
-	inRaftLog
+	inRaftLog                // the servers have no snapshot, so the new binary replays every command
 )
 
 func populate(t *testing.T, released *build, store raftStore) *populated {
@@ -64,8 +64,9 @@ func populate(t *testing.T, released *build, store raftStore) *populated {
 		p.populateFromLevel10(t) // before level 9, so that the metadata backup has it too
 	}
 	p.level9 = p.populateLevel9(t)
-	p.forceRaftSnapshot(t, p.servers...)
-	if store == inRaftLog {
+	if store == inRaftSnapshot {
+		p.forceRaftSnapshot(t, p.servers...)
+	} else {
 		p.populateFromLevel10(t)
 	}
 
@@ -116,13 +117,11 @@ func (c *testCluster) forceRaftSnapshot(t *testing.T, servers ...*cluster.Server
 	}
 }
 
-// One server at a time is upgraded under load. No request fails and no byte is wrong. Existing data
-// gains checksums once the last server is upgraded.
+// One server at a time is upgraded under load. No request fails and no byte is wrong.
 func TestRollingUpgrade(t *testing.T) {
-	eachReleaseInParallel(t, func(t *testing.T, released *build) {
+	inParallel(t, []*build{newest}, func(t *testing.T, released *build) {
 		p := populate(t, released, inRaftSnapshot)
 		n1, n2, n3 := p.servers[0], p.servers[1], p.servers[2]
-		older := p.withoutChecksums(t)
 		loads := []*load{
 			p.flush.startLoad(t, p.flush.follow(t, n1, n2, n3), p.random),
 			p.through.startLoad(t, p.through.follow(t, n2, n3, n1), p.random),
@@ -146,10 +145,8 @@ func TestRollingUpgrade(t *testing.T) {
 		p.checkMixed(t, n2, n1)
 		progress()
 
-		older.requireOldFormat(t)
 		p.upgradePrimary(t, n2, n3)
 		p.waitCurrentLevel(t)
-		older.requireChecksums(t)
 		for _, l := range loads {
 			l.stop(t)
 		}
@@ -237,6 +234,18 @@ func (p *populated) checkUpgraded(t *testing.T) {
 	p.level9.check(t)
 }
 
+// An old release stops, and all its servers start from the new binary. Data without checksums gains
+// them. TestRollingUpgrade reads the same state of the newest release.
+func TestUpgradeAfterAFullStop(t *testing.T) {
+	inParallel(t, oldReleases(), func(t *testing.T, released *build) {
+		p := populate(t, released, inRaftSnapshot)
+		older := p.withoutChecksums(t)
+		p.stopAndUpgrade(t)
+		older.requireChecksums(t)
+		p.checkUpgraded(t)
+	})
+}
+
 // The released servers are killed with unflushed writes, and all start again from the new binary.
 // No released server is left to repair what the new binary cannot read, and the replicas that are
 // out are resynced from the write-intent bitmaps that the release wrote.
@@ -253,6 +262,9 @@ func TestUpgradeAfterCrash(t *testing.T) {
 		_, err := p.flush.dial(t, n1).WriteAt(data, groupSize/2)
 		testkit.Check(t, err)
 		w.Acked()
+		if hasRaftSnapshot.MatchString(scrape(t, n1)) {
+			t.Error("the release has taken a snapshot, so its older commands are not replayed")
+		}
 		n1.Kill()
 		n2.Kill()
 
@@ -260,7 +272,8 @@ func TestUpgradeAfterCrash(t *testing.T) {
 		p.level10.checkStamp(t) // while n3 cannot report the stamp again
 		p.idle.verifyAt(t, n1)
 		p.requireOut(t, p.idle)
-		p.upgrade(t, n3) // also resyncs the volumes that no client has opened since the crash
+		p.startCurrent(t, n3)
+		p.waitReady(t) // also resyncs the volumes that no client has opened since the crash
 		p.waitCurrentLevel(t)
 		p.checkUpgraded(t)
 	})

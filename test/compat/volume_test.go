@@ -52,7 +52,7 @@ func (c *testCluster) attachEmpty(t *testing.T, name string) *volume {
 
 func (c *testCluster) attach(t *testing.T, name string) *volume {
 	t.Helper()
-	uris, err := c.cliOf(t, c.released).Attach(bounded(t), name)
+	uris, err := c.cliOf(t, c.cli).Attach(bounded(t), name)
 	testkit.Check(t, err)
 	v := &volume{cluster: c, name: name, uris: uris}
 	v.epoch = v.state(t).GetVolume().GetCacheEpoch()

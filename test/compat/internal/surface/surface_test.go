@@ -71,23 +71,32 @@ func TestFlags(t *testing.T) {
 }
 
 func TestProto(t *testing.T) {
+	parse := func(text string) *descriptorpb.FileDescriptorSet {
+		var set descriptorpb.FileDescriptorSet
+		testkit.Check(t, prototext.Unmarshal([]byte(text), &set))
+		return &set
+	}
 	checkEdits(t, `file {name: "a.proto" package: "p"
 		message_type {name: "M" oneof_decl {name: "kind"} field {name: "size" number: 1 type: TYPE_INT64}
-			nested_type {name: "N" enum_type {name: "E" value {name: "IN" number: 7}}}}
-		service {name: "S" method {name: "Get" input_type: "M" output_type: "M"}}}`,
-		by(func(text string) Surface {
-			var set descriptorpb.FileDescriptorSet
-			testkit.Check(t, prototext.Unmarshal([]byte(text), &set))
-			return Proto(&set)
-		}), []edit{
+			field {name: "self" number: 3 type: TYPE_MESSAGE type_name: ".p.M"}
+			field {name: "a" number: 4 type: TYPE_BOOL} field {name: "b" number: 5 type: TYPE_BOOL}
+			field {type_name: ".p.M.E" name: "state" number: 6 type: TYPE_ENUM} enum_type {name: "E" value {name: "IN" number: 7}}}
+		service {name: "S" method {name: "Get" input_type: ".p.M" output_type: ".p.M"}}}`,
+		func(released, current string) []string {
+			was, is := parse(released), parse(current)
+			return append(Breaks(Proto(was, "p.M"), Proto(is, "p.M")), Renumbered(was, is)...)
+		}, []edit{
 			{`a.proto`, `b.proto`, compatible},
 			{`field {`, `field {name: "new" number: 2} field {`, compatible},
-			{`"size"`, `"bytes"`, "p.M.size: removed"},
-			{`number: 1`, `number: 2`, "p.M.size: changed"},
-			{`INT64`, `SINT64`, "p.M.size: changed"},
-			{`INT64`, `INT64 label: LABEL_REPEATED`, "p.M.size: changed"},
-			{`INT64`, `INT64 oneof_index: 0`, "p.M.size: changed"},
-			{`number: 7`, `number: 8`, "p.M.N.E.IN: changed"},
+			{`"size"`, `"bytes"`, compatible},
+			{`"IN"`, `"IN_SYNC"`, compatible},
+			{`E" name: "state" number: 6 type: TYPE_ENUM} enum_type {name: "E"`, `F" name: "state" number: 6 type: TYPE_ENUM} enum_type {name: "F"`, compatible},
+			{`number: 1`, `number: 2`, "p.M.1: removed"},
+			{`INT64`, `SINT64`, "p.S/Get response.3.1: changed"},
+			{`INT64`, `INT64 label: LABEL_REPEATED`, "p.M.1: changed"},
+			{`INT64`, `INT64 oneof_index: 0`, "p.M.1: changed"},
+			{`4 type: TYPE_BOOL} field {name: "b" number: 5`, `5 type: TYPE_BOOL} field {name: "b" number: 4`, "p.M.a: changed"},
+			{`number: 7`, `number: 8`, "p.M.6=7: removed"},
 			{`"Get"`, `"Read"`, "p.S/Get: removed"},
 			{`"Get"`, `"Get" server_streaming: true`, "p.S/Get: changed"},
 		})
