@@ -101,13 +101,15 @@ func TestScalePolicySuitsTheCluster(t *testing.T) {
 	}
 }
 
-func TestOnlyPodsWithTheFormerHookKeepItsRole(t *testing.T) {
-	set := fiveServers(t, "")
-	hook := &corev1.LifecycleHandler{Exec: &corev1.ExecAction{Command: []string{"sh", "-c", "exec gabion csi await-turn ns/s $POD_NAME"}}}
-	for _, lifecycle := range []*corev1.Lifecycle{nil, {PreStop: hook}} {
-		set.Spec.Template.Spec.Containers[0].Lifecycle = lifecycle
-		if _, has := mustUpgrade(t, source(t), "", set)["Role/store-gabion-server-turn"]; has != (lifecycle != nil) {
-			t.Errorf("with the hooks %v, the Role exists: %t", lifecycle, has)
+func TestUpgradeFromAnOlderChartIsRefused(t *testing.T) {
+	unpartitioned, unpackaged, previous := fiveServers(t, ""), fiveServers(t, ""), fiveServers(t, "")
+	unpartitioned.Spec.UpdateStrategy.RollingUpdate = nil
+	unpackaged.Labels["helm.sh/chart"] = "gabion-0.1.0"
+	previous.Labels["helm.sh/chart"] = "gabion-0.5.0"
+	mustUpgrade(t, source(t), "", previous)
+	for _, set := range []*appsv1.StatefulSet{unpartitioned, unpackaged} {
+		if _, err := upgrade(t, source(t), "", set); err == nil || !strings.Contains(err.Error(), "store-gabion-server --cascade=foreground") {
+			t.Errorf("got %v, want the command for a full stop", err)
 		}
 	}
 }

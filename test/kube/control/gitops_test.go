@@ -47,28 +47,39 @@ func unguardedRelease() string {
 
 func TestGitOpsFromRelease(t *testing.T) {
 	t.Parallel()
-	list := testkit.Must(os.ReadFile(lab.Repository() + "/test/compat/releases.txt"))
-	commits := testkit.Must(release.ParseCommits(string(list)))
-	if !soak() {
-		commits = []string{unguardedRelease(), commits[len(commits)-1]}
-	}
-	for _, commit := range commits {
-		t.Run(commit[:7], func(t *testing.T) {
-			eachApplyMode(t, false, func(d *deployment) {
-				chart := d.chart("")
-				d.must(d.apply("install", d.chart(commit)))
-				d.scale()
-				d.keeps(d.apply("upgrade", chart, "--reuse-values"))
-				d.awaitPolicy(mutates)
-				d.keeps(d.apply("upgrade", chart, "--set=server.replicasField=omit"))
-				d.keeps(d.correctDrift())
-				d.keeps(d.rollback("1", d.forceConflicts()...))
-				if soak() {
-					d.failAtomically(chart)
-				}
-			})
-		})
-	}
+	commit := testkit.Must(release.Newest(release.Tree(lab.Repository())))
+	eachApplyMode(t, false, func(d *deployment) {
+		chart := d.chart("")
+		d.must(d.apply("install", d.chart(commit), "--set=server.replicasField=set"))
+		d.scale()
+		d.keeps(d.apply("upgrade", chart, "--reuse-values"))
+		d.awaitPolicy(mutates)
+		d.keeps(d.apply("upgrade", chart, "--set=server.replicasField=omit"))
+		d.keeps(d.correctDrift())
+		d.keeps(d.rollback("1", d.forceConflicts()...))
+		if soak() {
+			d.failAtomically(chart)
+		}
+	})
+}
+
+// Helm changes nothing while the servers of an old chart exist, and installs new ones afterwards.
+func TestGitOpsFromOldRelease(t *testing.T) {
+	t.Parallel()
+	eachApplyMode(t, false, func(d *deployment) {
+		chart := d.chart("")
+		d.must(d.apply("install", d.chart(unguardedRelease())))
+		d.scale()
+		if _, err := d.apply("upgrade", chart, "--reuse-values"); err == nil || !strings.Contains(err.Error(), "older chart") {
+			d.Fatalf("the upgrade was not refused: %v", err)
+		}
+		d.undisturbed(d.servers...)
+		d.must(d.operate(testkit.Must(lab.Kubectl()), []string{"delete", "statefulset", d.release + "-server"}))
+		d.must(d.apply("upgrade", chart, "--reuse-values"))
+		if d.set().Spec.UpdateStrategy.RollingUpdate == nil {
+			d.Error("the StatefulSet is still the release's")
+		}
+	})
 }
 
 // Argo CD and kustomize also apply manifests that were rendered without access to the cluster.

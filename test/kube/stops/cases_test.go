@@ -11,7 +11,6 @@ import (
 	corev1 "k8s.io/api/core/v1"
 )
 
-// The cluster stays below feature level 12, and so has no permits, until its last server is replaced.
 func TestUpgradeFromRelease(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, released)
@@ -27,6 +26,20 @@ func TestUpgradeFromRelease(t *testing.T) {
 	c.must(c.gabion("maintenance", "end", c.homeOfSingle()))
 	c.must(c.upgrade("server.rebootTime=30m", "--wait"))
 	c.rebootCopiesNothing(func(string) {})
+	c.finish()
+}
+
+// This follows "After a full stop" in docs/operate/upgrade.md, once Helm has refused the short way.
+func TestUpgradeAfterAFullStop(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3, outdated)
+	if _, err := c.upgrade("image.tag=" + current); err == nil || !strings.Contains(err.Error(), "older chart") || c.stops.Load() > 0 {
+		c.Fatalf("the upgrade has stopped %d servers: %v", c.stops.Load(), err)
+	}
+	servers := c.servers.Swap(0) // all may stop
+	c.must(c.kubectl("delete", "statefulset", "gabion-server", "--cascade=foreground"))
+	c.servers.Store(servers)
+	c.must(c.upgrade("image.tag=" + current))
 	c.finish()
 }
 

@@ -27,7 +27,8 @@ import (
 // The tags of images. That of the checkout can also be pulled as only-on-NODE, on that node.
 const (
 	current  = "current"
-	released = "released"
+	released = "released" // the newest release
+	outdated = "outdated" // a release that needs a full stop
 )
 
 const (
@@ -65,8 +66,8 @@ func newCluster(t *testing.T, nodes int, tag string) *cluster {
 		c.addNode()
 	}
 	source := chart
-	if tag == released {
-		source = built.Release.Path(chart)
+	if tag != current {
+		source = built.Sources[tag].Path(chart)
 	}
 	c.must(c.helm("install", "gabion", source, "--create-namespace", "--wait", "--set", fmt.Sprintf(
 		"image.tag=%s,node.enabled=false,server.requireMounts=false,server.replicas=%d,server.defaultReplicas=%[2]d", tag, nodes)))
@@ -108,7 +109,7 @@ func (c *cluster) startKubelet() {
 
 func pull(node, image string) string {
 	switch _, tag, _ := strings.Cut(image, ":"); tag {
-	case current, released:
+	case current, released, outdated:
 		return filepath.Join(built.Dir, tag)
 	case "only-on-" + node:
 		return filepath.Join(built.Dir, current)

@@ -22,8 +22,8 @@ const builtVariable = "GABION_STOPS_BUILT" // built as JSON, once the test is in
 
 // built has what may need the network.
 var built struct {
-	Dir           string // has the directories current and released, each with a binary
-	Release       release.Tree
+	Dir           string                  // has a directory with a binary for each image tag
+	Sources       map[string]release.Tree // by image tag
 	Helm, Kubectl lab.Tool
 }
 
@@ -74,13 +74,22 @@ func build() (err error) {
 		return err
 	}
 	checkout := release.Tree(lab.Repository())
-	commit, err := release.Before(checkout, "cmd/internal/eviction/rollout.go") // its updates are not guarded
+	newest, err := release.Newest(checkout)
 	if err != nil {
 		return err
 	}
-	if built.Release, err = release.Extract(checkout, commit, filepath.Join(built.Dir, "source")); err != nil {
+	unguarded, err := release.Before(checkout, "cmd/internal/eviction/rollout.go")
+	if err != nil {
 		return err
 	}
-	return errors.Join(checkout.Build(filepath.Join(built.Dir, current, "gabion"), current),
-		built.Release.Build(filepath.Join(built.Dir, released, "gabion"), released))
+	built.Sources = map[string]release.Tree{current: checkout}
+	for tag, commit := range map[string]string{released: newest, outdated: unguarded} {
+		if built.Sources[tag], err = release.Extract(checkout, commit, filepath.Join(built.Dir, "source", tag)); err != nil {
+			return err
+		}
+	}
+	for tag, tree := range built.Sources {
+		err = errors.Join(err, tree.Build(filepath.Join(built.Dir, tag, "gabion"), tag))
+	}
+	return err
 }

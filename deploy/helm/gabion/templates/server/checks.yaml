@@ -1,10 +1,15 @@
-{{- /* Refuses values that would stop several servers, before Helm changes anything. Renders no object. */}}
+{{- /* Refuses an upgrade that would stop several servers or mix releases, before Helm changes anything. Renders no object. */}}
 {{- $s := .Values.server }}
 {{- if $s.enabled }}
 {{- $live := include "gabion.installed" . | fromJson }}
 {{- $notes := dig "metadata" "annotations" dict $live }}
 {{- $running := dig "spec" "replicas" 0 $live | int }}
 {{- $omit := eq ($s.replicasField | default "") "omit" }}
+{{- /* Charts before 0.5.0 set no partition, and have the version 0.1.0 unless they were packaged with another. */}}
+{{- $oldChart := or (not (dig "spec" "updateStrategy" "rollingUpdate" dict $live)) (dig "metadata" "labels" "helm.sh/chart" "" $live | hasPrefix "gabion-0.1.0") }}
+{{- if and $live $oldChart }}
+  {{- fail (printf "this release runs only beside 0.5.0 or newer, but the servers are from an older chart: upgrade to 0.5.0 first; or stop the workloads, stop all servers with `kubectl delete statefulset -n %s %s --cascade=foreground`, and repeat this upgrade" .Release.Namespace $live.metadata.name) }}
+{{- end }}
 {{- if not (include "gabion.autoScale" .) }}
   {{- $least := sub $running (hasKey $notes "gabion.dev/min-servers" | ternary 0 1) }}
   {{- if $omit }}
