@@ -8,7 +8,7 @@ import (
 
 var errAbstains = errors.New("this server is joining and has no log yet, so it does not vote")
 
-// abstaining is the store of term and vote for a directory that Enter prepared. Raft grants no vote
+// abstaining is the store of term and vote for a directory that EnterEpoch prepared. Raft grants no vote
 // that it cannot store, and this stores none while the log is empty. A server without a log is
 // never promoted, so only a candidate that remembers a former voter of this name would ask.
 type abstaining struct {

@@ -1,3 +1,3 @@
 // Package consensus replicates a state machine with hashicorp/raft, which it
-// alone imports. See DESIGN.md for files, crash steps and goroutines.
+// alone imports. See DESIGN.md for the guarantees and the files.
 package consensus

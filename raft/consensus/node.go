@@ -263,6 +263,8 @@ func (n *Node) fail(err error) {
 // Close stops the node and unlocks the directory. Repeated calls return the same result.
 func (n *Node) Close() error { return n.close() }
 
+// shut can wait for the calls in progress, because Raft answers each: a leader that cannot commit
+// steps down within one lease.
 func (n *Node) shut() error {
 	n.gate.close()
 	if voters, _ := n.Members(); n.raft.State() == hraft.Leader && len(voters) > 1 {

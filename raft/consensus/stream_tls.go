@@ -48,7 +48,7 @@ func (c watchedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// refuse answers the peer's first call with the reason, so that servers of every release log it.
+// refuse answers the peer's first call with the reason, so that the peer logs it.
 // The library's answer is two MessagePack values: an error text and a response.
 func refuse(conn net.Conn, reason error) {
 	const string32, emptyMap = 0xdb, 0x80

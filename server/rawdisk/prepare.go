@@ -18,7 +18,7 @@ type pass struct {
 	record    *record
 	listed    []string            // by the operator; never taken from the record
 	sightings map[bool][]sighting // of loop devices, and of the others; nil until they are needed
-	resident  bool                // in a keeper, which must not read unrelated devices
+	resident  bool                // in a keeper, which reads no unrelated device: a dead one would hold its child for ever
 }
 
 func (h *Host) newPass(r *record, listed []string) *pass {
