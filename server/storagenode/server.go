@@ -110,6 +110,7 @@ func (s *Server) steps() []daemon.Step {
 		{Name: "replica service", Start: s.startReplicaServer, Stop: s.stopReplicaServer},
 		// Grants require a registered node, and allocation requires registered disks.
 		{Name: "registration", Start: func(ctx context.Context) error { return s.registrar.register(ctx) }},
+		{Name: "level file", Start: s.createLevelFile},
 		// Closing a volume needs the metadata service (to confirm a detach) and the disks (to
 		// sync).
 		{Name: "volumes", Start: s.startVolumes, Stop: s.stopVolumes},

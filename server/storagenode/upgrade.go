@@ -214,15 +214,20 @@ func (i *identity) checkClusterToJoin(ctx context.Context) error {
 
 // recheckUpgrade is the second check. An old server may have started since the first, and may lead.
 func (i *identity) recheckUpgrade(ctx context.Context) error {
-	if i.hasLevelFile() {
+	v := i.machine.View()
+	if i.hasLevelFile() || v.StoredLevel() >= metadata.OldestLevel {
 		return nil
 	}
-	v := i.machine.View()
-	if v.StoredLevel() < metadata.OldestLevel {
-		return i.checkPeers(ctx, v.Nodes())
+	return i.checkPeers(ctx, v.Nodes())
+}
+
+// createLevelFile follows the registration, which is the command that raises the level.
+func (e *environment) createLevelFile(context.Context) error {
+	if e.hasLevelFile() || e.machine.View().StoredLevel() < metadata.OldestLevel {
+		return nil
 	}
-	if err := os.WriteFile(i.levelFile(), nil, 0o600); err != nil {
-		i.log.Debug("cannot record the feature level; the next start reads the log for it", "err", err)
+	if err := os.WriteFile(e.levelFile(), nil, 0o600); err != nil {
+		e.log.Debug("cannot record the feature level; the next start reads the log for it", "err", err)
 	}
 	return nil
 }
