@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/backup/succession"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metadata/metadatatest"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/jobs"
 	"github.com/gabion-storage/gabion/server/backup/targets"
@@ -89,7 +90,7 @@ func (w *world) apply(c *metapb.Command) (*metapb.Volume, error) {
 	c.Level, c.Time = metadata.Level, w.now.UnixNano()
 	r := w.state.Apply(before.Index()+1, c)
 	if !w.unchecked {
-		for _, err := range []error{metadata.Check(w.state.View()), metadata.CheckTransition(before, w.state.View())} {
+		for _, err := range []error{metadata.Check(w.state.View()), metadatatest.CheckTransition(before, w.state.View())} {
 			if err != nil {
 				w.Errorf("after %v: %v", c, err)
 			}
