@@ -22,7 +22,7 @@ func TestRestartEndsADeparture(t *testing.T) {
 		{&metapb.Departure{Stage: metapb.Departure_LEAVING, Kubernetes: true}, &metapb.Departure{Kubernetes: true}},
 		{&metapb.Departure{Stage: metapb.Departure_GONE, Kubernetes: true}, nil},
 	} {
-		s := statetest.New(t, metadata.Level)
+		s := statetest.New(t)
 		s.AddNode("n1")
 		registration := s.View().Node("n1")
 		s.Commit(departureCommand(c.before))
@@ -42,7 +42,7 @@ func TestRestartEndsADeparture(t *testing.T) {
 
 func TestPermitsOutlastAMaintenanceThatTheyDoNotNeed(t *testing.T) {
 	for _, d := range []*metapb.Departure{{Stage: metapb.Departure_STOPPING}, {Stage: metapb.Departure_STOPPING, Returns: true, Kubernetes: true}} {
-		s := statetest.New(t, metadata.Level)
+		s := statetest.New(t)
 		s.AddNode("n1")
 		s.Commit(departureCommand(d))
 		permit := &metapb.PermitStop{Node: "n1", Process: s.View().Node("n1").Process, Departure: d}
@@ -93,7 +93,7 @@ func TestPermits(t *testing.T) {
 		}, true, false},
 	} {
 		for _, recorded := range []bool{false, true} {
-			s := statetest.New(t, metadata.Level)
+			s := statetest.New(t)
 			s.AddNode("n1")
 			s.AddNode("n2")
 			maintain(s, "n1", 1<<62)
@@ -111,7 +111,7 @@ func TestPermits(t *testing.T) {
 			}
 		}
 	}
-	s := statetest.New(t, metadata.Level)
+	s := statetest.New(t)
 	s.AddNode("n1")
 	for c, want := range map[*metapb.Command]error{
 		permit(s, "n1"): block.ErrPrecondition,

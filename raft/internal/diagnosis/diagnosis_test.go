@@ -9,14 +9,13 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // inputOf describes a cluster of the nodes n1 and n2, of which n2 is down.
 func inputOf(t *testing.T, disks ...*metapb.Disk) *Input {
 	t.Helper()
-	state, now := statetest.New(t, metadata.Level), time.Unix(1e9, 0)
+	state, now := statetest.New(t), time.Unix(1e9, 0)
 	state.AddNode("n1", disks...)
 	state.AddNode("n2")
 	nodes := liveness.NewTracker("n1", time.Minute, func() time.Time { return now })

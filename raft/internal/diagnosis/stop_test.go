@@ -11,7 +11,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -233,7 +232,7 @@ func TestStopObstacleOfASoleServer(t *testing.T) {
 		{true, ""},
 		{false, vote + ". If the node will return with its disks, run `gabion maintenance start n0 --wait`"},
 	} {
-		state := statetest.New(t, metadata.Level)
+		state := statetest.New(t)
 		state.AddNode("n0")
 		nodes := liveness.NewTracker("n0", time.Minute, time.Now)
 		nodes.BeginTerm(state.View(), 1)

@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metadata/metadatatest"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -68,7 +69,7 @@ func (c *cluster) apply(command *metapb.Command) {
 	before := c.state.View()
 	command.Level = c.level
 	r := c.state.Apply(before.Index()+1, command)
-	if err := errors.Join(r.Err, metadata.Check(c.state.View()), metadata.CheckTransition(before, c.state.View())); err != nil {
+	if err := errors.Join(r.Err, metadata.Check(c.state.View()), metadatatest.CheckTransition(before, c.state.View())); err != nil {
 		c.t.Fatalf("%v: %v", command, err)
 	}
 }

@@ -7,13 +7,12 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // Another leader may have opened and written volumes between two terms of this server.
 func TestListingsOfAnEarlierTermDoNotCount(t *testing.T) {
-	s := statetest.New(t, metadata.Level)
+	s := statetest.New(t)
 	s.AddNode("n1", statetest.Disk(1))
 	term, clock := uint64(1), func() time.Time { return time.Unix(1, 0) }
 	nodes := liveness.NewTracker("n1", time.Minute, clock)

@@ -5,12 +5,11 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 func TestDependable(t *testing.T) {
-	state := statetest.New(t, metadata.Level)
+	state := statetest.New(t)
 	state.AddNode("n1")
 	state.AddNode("n2", statetest.Disk(1))
 	tracker := NewTracker("n1", time.Minute, time.Now)

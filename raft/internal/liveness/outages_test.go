@@ -22,7 +22,7 @@ type outageRig struct {
 
 // newOutageRig has the leader n1 and the node n2.
 func newOutageRig(t *testing.T) *outageRig {
-	r := &outageRig{t: t, now: time.Unix(1e9, 0), state: statetest.New(t, metadata.Level)}
+	r := &outageRig{t: t, now: time.Unix(1e9, 0), state: statetest.New(t)}
 	r.state.AddNode("n1")
 	r.state.AddNode("n2")
 	r.recorder = &OutageRecorder{Nodes: NewTracker("n1", 10*time.Second, func() time.Time { return r.now })}

@@ -8,13 +8,12 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // A leader considers no node lost before it starts receiving heartbeats in its term.
 func TestNobodyIsLostBeforeTheLeaderListens(t *testing.T) {
-	state, d, now := statetest.New(t, metadata.Level), statetest.Disk(1), time.Unix(1e9, 0)
+	state, d, now := statetest.New(t), statetest.Disk(1), time.Unix(1e9, 0)
 	state.AddNode("n1", d)
 	v, n := state.View(), NewTracker("n1", time.Second, func() time.Time { return now })
 	if n.ObservedUnavailable(v, d.Id, 7) {
@@ -112,7 +111,7 @@ func TestLeaderNoticesThatNoHeartbeatArrives(t *testing.T) {
 }
 
 func TestSnapshotDoesNotChange(t *testing.T) {
-	state, now := statetest.New(t, metadata.Level), time.Unix(1e9, 0)
+	state, now := statetest.New(t), time.Unix(1e9, 0)
 	state.AddNode("n1")
 	v, tracker := state.View(), NewTracker("n1", time.Second, func() time.Time { return now })
 	tracker.Heard(v, "n1", nil)

@@ -65,7 +65,7 @@ func TestDeletedVolumeIsNotInTheWay(t *testing.T) {
 }
 
 func TestFirstLoadNeedsRoomForAnExtent(t *testing.T) {
-	s := statetest.New(t, metadata.Level)
+	s := statetest.New(t)
 	s.AddNode("n1", statetest.Disk(1))
 	vol := &metapb.Volume{Id: statetest.VolumeID(0).String(), Policy: &metapb.Policy{Replicas: 1}}
 	for available, fits := range map[int64]bool{block.DefaultExtentSize: true, block.DefaultExtentSize - 1: false} {
@@ -78,7 +78,7 @@ func TestFirstLoadNeedsRoomForAnExtent(t *testing.T) {
 }
 
 func TestExtentGroupIsNotSplit(t *testing.T) {
-	s := statetest.New(t, metadata.Level)
+	s := statetest.New(t)
 	for n := range byte(3) {
 		d := statetest.Disk(n)
 		d.Capacity, d.Available = 100<<20, 100<<20
@@ -94,7 +94,7 @@ func TestExtentGroupIsNotSplit(t *testing.T) {
 
 // The disks of three nodes have 500, 200 and 100 of 1,000 MiB free.
 func TestAdmissionAgreesWithPlacement(t *testing.T) {
-	s := statetest.New(t, metadata.Level)
+	s := statetest.New(t)
 	for n, free := range []int64{500, 200, 100} {
 		d := statetest.Disk(byte(n))
 		d.Capacity, d.Available = 1000<<20, free<<20

@@ -10,7 +10,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -82,7 +81,7 @@ func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 		"the disk has another type": {ours: "ssd", disk: "hdd"},
 		"the disk is lost":          {lost: true},
 	} {
-		s, disk := statetest.New(t, metadata.Level), statetest.Disk(1)
+		s, disk := statetest.New(t), statetest.Disk(1)
 		disk.ReportedType = c.theirs
 		s.AddNode("n1")
 		s.AddNode("n1", disk) // types need the level that the first call has announced

@@ -30,20 +30,14 @@ type Fleet struct {
 // NewFleet returns a fleet of at least three nodes, whose volumes were created at a time.
 func NewFleet(t testing.TB, nodes, volumes int, created time.Time) *Fleet {
 	t.Helper()
-	return NewFleetAt(t, metadata.Level, nodes, volumes, created)
-}
-
-// NewFleetAt is like NewFleet, at a feature level.
-func NewFleetAt(t testing.TB, level uint32, nodes, volumes int, created time.Time) *Fleet {
-	t.Helper()
-	f := &Fleet{State: New(t, level)}
+	f := &Fleet{State: New(t)}
 	for n := range replicas {
 		f.register(n)
 	}
 	policy := (&metapb.Policy{Replicas: replicas}).WithDefaults(f.View().Cluster())
 	create := func(i int) {
 		c := &metapb.CreateVolume{Id: VolumeID(i).String(), Name: fmt.Sprint("v", i), Size: volumeSize, Policy: policy}
-		f.apply(&metapb.Command{Time: created.UnixNano(), Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
+		f.Commit(&metapb.Command{Time: created.UnixNano(), Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 	}
 	for i := range volumes { // before the other nodes, because a creation looks at every disk
 		if kind := i % 10; kind != 7 && kind != 8 {
@@ -88,8 +82,8 @@ func (f *Fleet) register(n int) {
 		report.Disks = append(report.Disks, d)
 		report.Contents = append(report.Contents, &metapb.DiskContent{DiskId: d.Id, Used: map[string]int64{}, Details: map[string]*metapb.ImageUsage{}})
 	}
-	node := &metapb.Node{Name: report.Node, Rack: fmt.Sprint("r", n%racks), Process: process, FeatureLevel: f.level}
-	f.apply(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{Node: node, Disks: report.Disks}}})
+	node := &metapb.Node{Name: report.Node, Rack: fmt.Sprint("r", n%racks), Process: process, FeatureLevel: metadata.Level}
+	f.Commit(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{Node: node, Disks: report.Disks}}})
 	f.Reports = append(f.Reports, report)
 }
 
@@ -119,7 +113,7 @@ func (f *Fleet) addImages(i, beside int) (disks []string) {
 func (f *Fleet) write(i int) {
 	nodes, _ := f.place(i)
 	grant := &metapb.GrantPrimary{VolumeId: VolumeID(i).String(), Node: nodes[0].Node, Process: nodes[0].Process}
-	f.apply(&metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: grant}})
+	f.Commit(&metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: grant}})
 	f.Fenced(i, &metapb.FencedCommand{Kind: &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{}}})
 	c, disks := &metapb.CommitRuns{}, f.addImages(i, i)
 	for index := range uint32(runsPerVolume) {
@@ -132,7 +126,7 @@ func (f *Fleet) write(i int) {
 func (f *Fleet) AddClone(source, i int, snapshot bool) {
 	from := f.View().Volume(VolumeID(source))
 	c := &metapb.CreateVolume{Id: VolumeID(i).String(), Name: fmt.Sprint("v", i), Size: volumeSize, Policy: from.Policy, Source: from.Id, Snapshot: snapshot}
-	f.apply(&metapb.Command{Time: from.CreatedAt, Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
+	f.Commit(&metapb.Command{Time: from.CreatedAt, Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 	id := VolumeID(i).String()
 	f.Fenced(source, &metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: id, Generation: 1}}})
 	f.Fenced(source, &metapb.FencedCommand{Kind: &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: id}}})
@@ -142,20 +136,12 @@ func (f *Fleet) AddClone(source, i int, snapshot bool) {
 // Attach attaches a volume to a node.
 func (f *Fleet) Attach(i int, node string) {
 	a := &metapb.Attachment{Id: block.NewUUID().String(), VolumeId: VolumeID(i).String(), Node: node, Token: make([]byte, 32)}
-	f.apply(&metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Attachment: a}}})
+	f.Commit(&metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Attachment: a}}})
 }
 
 // Fenced applies a command of a volume's primary.
 func (f *Fleet) Fenced(i int, c *metapb.FencedCommand) {
 	v, id := f.View(), VolumeID(i)
 	c.Fence = &metapb.Fence{VolumeId: id.String(), Generation: v.Grant(id).GetGeneration(), Version: v.Volume(id).GetVersion()}
-	f.apply(&metapb.Command{Kind: &metapb.Command_Fenced{Fenced: c}})
-}
-
-// apply is like Commit, without the cost of finding the level.
-func (f *Fleet) apply(c *metapb.Command) {
-	c.Level = f.level
-	if r := f.Apply(f.View().Index()+1, c); r.Err != nil {
-		f.t.Fatalf("%v: %v", c, r.Err)
-	}
+	f.Commit(&metapb.Command{Kind: &metapb.Command_Fenced{Fenced: c}})
 }

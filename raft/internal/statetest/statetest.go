@@ -13,14 +13,13 @@ import (
 // State is an initialised cluster.
 type State struct {
 	*metadata.State
-	t     testing.TB
-	level uint32
+	t testing.TB
 }
 
-// New returns a cluster whose nodes will announce a feature level.
-func New(t testing.TB, level uint32) *State {
+// New returns a cluster without nodes.
+func New(t testing.TB) *State {
 	t.Helper()
-	s := &State{metadata.New(), t, level}
+	s := &State{metadata.New(), t}
 	s.Commit(&metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
 		ClusterId: block.UUID{0xc1}.String(), ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1,
 	}}})
@@ -30,16 +29,16 @@ func New(t testing.TB, level uint32) *State {
 // AddNode registers a node with its disks.
 func (s *State) AddNode(name string, disks ...*metapb.Disk) {
 	s.t.Helper()
-	node := &metapb.Node{Name: name, Rack: "rack-" + name, Process: block.NewUUID().String(), NbdAddress: "127.0.0.1:10809", FeatureLevel: s.level}
+	node := &metapb.Node{Name: name, Rack: "rack-" + name, Process: block.NewUUID().String(), NbdAddress: "127.0.0.1:10809", FeatureLevel: metadata.Level}
 	s.Commit(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{Node: node, Disks: disks}}})
 }
 
 // Commit applies a command that must succeed.
 func (s *State) Commit(c *metapb.Command) {
 	s.t.Helper()
-	c.Level = max(s.View().Level(), 1)
+	c.Level = metadata.Level
 	if r := s.Apply(s.View().Index()+1, c); r.Err != nil {
-		s.t.Fatal(r.Err)
+		s.t.Fatalf("%v: %v", c, r.Err)
 	}
 }
 
