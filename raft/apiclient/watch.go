@@ -79,8 +79,3 @@ func PastEvents(ctx context.Context, c metapb.MetadataClient, after uint64, hand
 	w := watcher{client: c, after: after, handle: handle}
 	return w.stream(ctx, false)
 }
-
-// ListEvents returns the event history.
-func ListEvents(ctx context.Context, c metapb.MetadataClient, q *metapb.ListEventsRequest) (*metapb.ListEventsResponse, error) {
-	return c.ListEvents(ctx, q)
-}
