@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metadata/metadatatest"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary"
 )
@@ -140,10 +141,10 @@ func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 			return metadata.Result{Err: err}
 		}
 	}
-	cmd.Level, cmd.Time = max(before.Level(), 1), int64(c.now)
+	cmd.Level, cmd.Time = before.Level(), int64(c.now)
 	r := c.state.Apply(c.index, cmd)
 	after := c.state.View()
-	if err := errors.Join(metadata.Check(after), metadata.CheckTransition(before, after), c.judge(before, after)); err != nil {
+	if err := errors.Join(metadata.Check(after), metadatatest.CheckTransition(before, after), c.judge(before, after)); err != nil {
 		c.failf("broken by %s: %v", kind, err)
 	}
 	c.tracef("cell: %d %s -> %s", c.index, kind, outcome(r.Err))
@@ -152,11 +153,6 @@ func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 		c.fenced(cmd.GetFenced())
 		c.leader.noteProgress(cmd.GetFenced())
 		c.countCommand(before, cmd)
-	}
-	if after.Stamps() && !before.Stamps() { // each server notices that in its copy of the state
-		for id := range volumesOf(after) {
-			c.tell(id)
-		}
 	}
 	for _, e := range r.Events {
 		if id, err := block.ParseUUID(e.VolumeId); err == nil {

@@ -52,9 +52,6 @@ func (v *volume) listStale(a primary.ListStale) {
 
 func (v *volume) reportScrub(a primary.ReportScrub) {
 	life := v.life
-	if v.cell.state.View().Level() < metadata.LevelReplacement { // as the metadata service does
-		a.Scrub.Proven = 0
-	}
 	cmd := &metapb.Command{Kind: &metapb.Command_ReportScrub{ReportScrub: adapt.ScrubRequest(v.id, v.core.Generation(), a.Scrub)}}
 	v.propose("report-scrub", cmd, func(r metadata.Result, err error) {
 		if err == nil {

@@ -9,7 +9,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 )
@@ -25,10 +24,6 @@ const (
 // converge waits until every volume meets its policy and the plan is empty.
 func (s *sim) converge() {
 	s.t.Helper()
-	if s.server.level < metadata.LevelPlanner {
-		return
-	}
-	s.until("the end of the upgrade", s.cell.planned)
 	for end, since := s.now+convergeWithin, s.now; s.now < max(since, s.cell.lastOrder)+planQuiet; s.run(planEvery) {
 		err := s.divergence()
 		if err != nil {

@@ -116,7 +116,7 @@ func (d *disk) judgeIntegrity(corrupt, damaged uint64) {
 	}
 }
 
-func (s *sim) hasChecksums() bool { return s.view().Checksums(s.volume()) }
+func (s *sim) hasChecksums() bool { return s.volume().GetPolicy().WantsChecksums() }
 
 func (s *sim) scrubbing() *metapb.Scrub { return s.volume().GetIntegrity().GetRunning() }
 
@@ -184,7 +184,7 @@ func (s *sim) switchChecksums(on bool) {
 
 // toggleChecksums switches the mode. Damaged data needs its checksums, so they stay on then.
 func (f *faults) toggleChecksums() {
-	if !f.rots && f.cell.planned() {
+	if !f.rots {
 		f.switchChecksums(!f.hasChecksums())
 	}
 }

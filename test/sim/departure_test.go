@@ -12,7 +12,6 @@ import (
 func TestRandomWithDepartures(t *testing.T) {
 	eachSeed(t, 4, func(t *testing.T, seed uint64) {
 		c := randomSetup(seed, 3)
-		c.legacy, c.reflinked = false, false
 		randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
 			node := o.primary().node
 			stages := []metapb.Departure_Stage{metapb.Departure_LEAVING, metapb.Departure_STOPPING, metapb.Departure_LEAVING, metapb.Departure_STAGE_UNSPECIFIED}
@@ -30,7 +29,6 @@ func TestRandomWithDepartures(t *testing.T) {
 func TestRandomWithNarrowAllocations(t *testing.T) {
 	eachSeed(t, 4, func(t *testing.T, seed uint64) {
 		c := randomSetup(seed, 3)
-		c.legacy, c.reflinked = false, false
 		randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
 			o.cell.narrow = true
 			o.after(end-o.now, func() { o.cell.narrow = false })

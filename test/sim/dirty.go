@@ -9,7 +9,7 @@ import (
 func (v *volume) clearMarks(a primary.ClearMarks) {
 	ctx, m, g := context.Background(), a.Copy.Member, v.core.Generation()
 	v.call(clears, m, func() (err error) {
-		if a.Expire && !memberOf(m).older {
+		if a.Expire {
 			v.count("dirty bits: expired")
 			err = memberOf(m).ExpireMarks(ctx, g, a.Upto)
 		} else {

@@ -114,15 +114,3 @@ func TestEarlySyncOfADeposedPrimary(t *testing.T) {
 		t.Fatal("a deposed primary said that all is durable")
 	}
 }
-
-func TestEarlySyncOnAnOlderServer(t *testing.T) {
-	s := start(t, 1, setup{copies: 3})
-	s.on(1).older, s.on(2).older = true, true
-	s.net.ledger(s.id).excused = true // they keep no layout records
-	n1 := s.device("n1")
-	s.appends(n1, 10)
-	w := write(X, 16*blockSize)
-	s.do(n1, w)
-	s.do(n1, flush())
-	s.survives(n1, 2, w)
-}

@@ -47,16 +47,9 @@ func newFaults(o *owner) *faults {
 		kinds = append(kinds, f.cutOff, f.cutOneWay, f.slowDown, f.muteLinks, f.kill, f.powerCut, f.succeed, f.succeed, f.handOver)
 		f.bold = o.chance(30)
 	}
-	if !o.legacy {
-		kinds = append(kinds, f.plannerKinds()...)
-		for range 2 { // some events are frequent, so that they meet their own consequences
-			f.kinds = append(f.kinds, slices.Repeat([]func(){oneOf(f.rand, f.plannerKinds()...)}, 4)...)
-		}
-	} else if o.chance(25) {
-		f.kinds = append(f.kinds, f.upgrade)
-	}
-	if o.reflinked {
-		f.kinds = append(f.kinds, f.copyVolume, f.copyVolume, f.upgrade)
+	kinds = append(kinds, f.plannerKinds()...)
+	for range 2 { // some events are frequent, so that they meet their own consequences
+		f.kinds = append(f.kinds, slices.Repeat([]func(){oneOf(f.rand, f.plannerKinds()...)}, 4)...)
 	}
 	for _, k := range kinds {
 		if o.chance(45) {

@@ -291,15 +291,20 @@ func TestH51RemovalCountsPerRun(t *testing.T) {
 	s.unbroken(n1, 1)
 }
 
-// TestH67NoSpaceOnOneOfThree: without the planner, no replica is marked out for lack of space.
+// TestH67NoSpaceOnOneOfThree: no replica is marked out for lack of space while the others are nearly
+// full too.
 func TestH67NoSpaceOnOneOfThree(t *testing.T) {
 	for _, rule := range []string{"write head.img #1 enospc", "write head.img #1 enospc short=8192"} {
 		for _, node := range []int{0, 1} {
 			for _, failing := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s on node %d, on-full error %t", rule, node, failing), func(t *testing.T) {
-					s := start(t, 1, setup{copies: 3, errorOnFull: failing, legacy: true})
+					s := start(t, 1, setup{copies: 3, errorOnFull: failing})
 					n1 := s.device("n1")
 					s.do(n1, write(X, 4*blockSize))
+					for _, d := range s.holders(0) {
+						d.crowd()
+					}
+					s.run(reportEvery)
 					w := n1.submit(write(X, 4*blockSize))
 					s.on(node).arm(rule)
 					s.until("an answer", func() bool { return w.done })

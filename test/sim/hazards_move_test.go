@@ -13,11 +13,10 @@ import (
 
 // The hazards of moving extent groups off drained or lost disks.
 
-// onFour creates a volume of six extent groups, each with three replicas, on four nodes. With an
-// even seed the cluster has no planner.
+// onFour creates a volume of six extent groups, each with three replicas, on four nodes.
 func onFour(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	t.Helper()
-	s = start(t, seed, setup{nodes: 4, copies: 3, size: 6 * runSize, legacy: seed%2 == 0})
+	s = start(t, seed, setup{nodes: 4, copies: 3, size: 6 * runSize})
 	n1 = s.device("n1")
 	for run := range 6 {
 		s.allocate(n1, block.RunIndex(run), s.on(0), s.on(1+run%3), s.on(1+(run+1)%3))
@@ -293,10 +292,9 @@ func TestH70BackupMadeDuringADrain(t *testing.T) {
 // TestMoveToAnUnreachableDisk: one candidate disk for an extent group is reachable from the
 // metadata service but not from the primary. Another candidate is available.
 func TestMoveToAnUnreachableDisk(t *testing.T) {
-	for n := range 4 {
-		cut, legacy := n%2, n >= 2
-		t.Run(fmt.Sprintf("%d, legacy %t", cut, legacy), func(t *testing.T) {
-			s := start(t, 1, setup{nodes: 5, copies: 3, size: runSize, legacy: legacy})
+	for cut := range 2 {
+		t.Run(fmt.Sprint(cut), func(t *testing.T) {
+			s := start(t, 1, setup{nodes: 5, copies: 3, size: runSize})
 			n1 := s.device("n1")
 			s.do(n1, write(0, 4*blockSize), flush())
 			var from *disk

@@ -53,7 +53,6 @@ type disk struct {
 	missing bool                 // it cannot be opened now
 	retired bool                 // it is drained or broken for good, and has a successor
 	broken  bool                 // it cannot be opened, even after the faults stop
-	older   bool                 // its server is of a release without layout records and chained syncs
 	tears   bool                 // an armed error may lose unsynced data
 	torn    bool                 // that error occurred; the next open decides which data survived
 

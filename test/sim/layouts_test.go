@@ -123,28 +123,6 @@ func TestAllocationIsRecordedEverywhere(t *testing.T) {
 	s.proves(2, block.Missing, a)
 }
 
-func TestReplicaOnAnOlderServer(t *testing.T) {
-	s, n1 := onThree(t, 1)
-	a, b, c := s.on(0), s.on(1), s.on(2)
-	s.net.ledger(s.id).excused = true
-	restart := func(older bool) {
-		c.older = older
-		c.host.server.kill()
-		c.host.server.start()
-		s.run(5 * time.Second)
-		s.do(n1, write(X, blockSize), flush())
-		s.same()
-	}
-	generation := s.view().Grant(s.id).Generation
-	if restart(true); s.view().Grant(s.id).Generation == generation {
-		s.failf("a downgraded server kept its generation, so it has not rewritten the header")
-	}
-	s.proves(0, block.Unproven, a, b, c)
-	restart(false)
-	s.proves(0, block.Proven, a, b, c)
-	s.unbroken(n1, 1)
-}
-
 func TestFailedRecordMarksOut(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	s.on(2).arm("datasync head.lay #1 eio")
@@ -166,23 +144,6 @@ func TestNoRoomForARecord(t *testing.T) {
 	s.proves(0, block.Unproven, s.on(0))
 	s.run(6 * time.Second)
 	s.proves(1, block.Proven, s.on(0))
-}
-
-// The newer server has sealed the replica, but the primary never heard of it.
-func TestDowngradeAfterALostSeal(t *testing.T) {
-	s, n1 := onThree(t, 1)
-	c := s.on(2)
-	s.net.ledger(s.id).excused = true
-	c.hold(seals)
-	s.killed()
-	n1.submit(read(0, blockSize))
-	s.until("the seal has arrived", func() bool { return len(c.held[seals]) > 0 })
-	generation := s.view().Grant(s.id).Generation
-	c.older = true
-	c.host.server.kill()
-	c.release(seals)
-	c.host.server.start()
-	s.within(20*time.Second, "a new generation", func() bool { return s.view().Grant(s.id).Generation > generation })
 }
 
 func TestSlowRecords(t *testing.T) {

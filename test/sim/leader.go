@@ -11,7 +11,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/raft/service"
 	"github.com/gabion-storage/gabion/raft/service/servicetest"
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
@@ -19,7 +18,7 @@ import (
 
 // leader is the unreplicated state of the metadata leader. It lasts for one term.
 type leader struct {
-	planner  service.Planner
+	planner  servicetest.Planner
 	loops    *servicetest.Leader   // the balancer and the scrub schedule
 	reported map[string]diskReport // from the latest heartbeats, by disk id
 	attempts map[transfer]int      // to copy to a target, since it last received an extent group
@@ -85,9 +84,6 @@ func (c *cell) observed() (out placement.Cell) {
 	return out
 }
 
-// planned reports whether the cluster's feature level has the planner.
-func (c *cell) planned() bool { return c.state.View().Level() >= metadata.LevelPlanner }
-
 // keepPlanning runs the planner periodically.
 func (c *cell) keepPlanning() {
 	c.plan()
@@ -97,7 +93,7 @@ func (c *cell) keepPlanning() {
 // plan runs one round of the production planner and proposes its changes.
 func (c *cell) plan() {
 	l := c.leader
-	if !c.planned() || c.down || l.busy || c.now < c.manualUntil {
+	if c.down || l.busy || c.now < c.manualUntil {
 		return
 	}
 	if changes := l.planner.Plan(c.state.View(), c.observed(), c.now); changes != nil {
@@ -188,7 +184,7 @@ func placing(v *metadata.View, id block.VolumeID) placement.Request {
 	return placement.Request{
 		Volume: id, Policy: v.Volume(id).Wanted(), ExtentSize: v.Geometry().ExtentSize,
 		Members: v.Members(id), Generation: v.Grant(id).GetGeneration(),
-		Sets: v.ReplicaSets(id), Size: v.Volume(id).WantedSize, AllowFull: v.Level() >= metadata.LevelPlanner,
+		Sets: v.ReplicaSets(id), Size: v.Volume(id).WantedSize, AllowFull: true,
 	}
 }
 
@@ -228,36 +224,25 @@ func (c *cell) chooseDisks(q placement.Request) (placed []*metapb.Run, err error
 
 // replace answers ReplaceDisk.
 func (c *cell) replace(id block.VolumeID, run block.RunIndex, done func(primary.Run, error)) {
-	fail := func(err error) { done(primary.Run{}, err) }
 	c.answer("replace", id, func(v *metadata.View) {
-		next, err := c.nextPlacement(v, id, run)
-		if err != nil {
-			fail(err)
-			return
-		}
-		runs, err := adapt.Runs([]*metapb.Run{next})
+		runs, err := adapt.Runs([]*metapb.Run{c.nextPlacement(v, id, run)})
 		if err != nil {
 			c.failf("sim: %v", err)
 		}
 		c.after(c.replyDelay(), func() { done(runs[0], nil) })
-	}, fail)
+	}, func(err error) { done(primary.Run{}, err) })
 }
 
-func (c *cell) nextPlacement(v *metadata.View, id block.VolumeID, run block.RunIndex) (*metapb.Run, error) {
-	if !c.planned() {
-		q := placing(v, id)
-		q.Salt = c.rand.Uint64()
-		return c.observed().ReplaceDisk(q, v.Run(id, run))
-	}
+func (c *cell) nextPlacement(v *metadata.View, id block.VolumeID, run block.RunIndex) *metapb.Run {
 	next := v.NextPlacement(id, run)
 	if next == nil {
-		return v.Run(id, run), nil
+		return v.Run(id, run)
 	}
 	t := transfer{volume: id, to: v.Move(id).ToDisk}
 	if c.leader.attempts[t]++; c.leader.attempts[t] >= stallAttempts {
 		c.leader.planner.Stall(c.now, id, t.to)
 	}
-	return next, nil
+	return next
 }
 
 // noteProgress forgets the attempts that led to a committed MoveRun.

@@ -46,7 +46,6 @@ func TestScheduledScrubRepairsDamage(t *testing.T) {
 func TestRandomWithLeaderLoops(t *testing.T) {
 	eachSeed(t, 4, func(t *testing.T, seed uint64) {
 		c := randomSetup(seed, 3)
-		c.legacy = false
 		randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
 			first := o.primary()
 			o.cordon(first, true)

@@ -81,7 +81,7 @@ func newStalled(t *testing.T, seed uint64) *stalled {
 	full := 1 + r.IntN(copies)
 	s := &stalled{sim: start(t, seed, setup{
 		nodes: copies + full, copies: copies, size: runSize, timeout: never,
-		writeThrough: r.IntN(4) == 0, direct: r.IntN(4) < 3, legacy: r.IntN(3) == 0,
+		writeThrough: r.IntN(4) == 0, direct: r.IntN(4) < 3,
 	})}
 	s.dev = s.device("n1")
 	for i := range int64(strides) {
@@ -113,9 +113,6 @@ func newStalled(t *testing.T, seed uint64) *stalled {
 }
 
 func (s *stalled) cordonAll(cordoned bool) {
-	if s.legacy {
-		return
-	}
 	for _, n := range s.net.servers {
 		s.cordon(n, cordoned)
 	}

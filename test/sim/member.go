@@ -19,7 +19,6 @@ type member struct {
 	near          *server // where the primary runs
 	life          int     // of that process
 	link          *link   // nil: the disk is the primary's own
-	older         bool    // it was reached through a server without layout records and chained syncs
 }
 
 // reach returns a handle on a disk's replica, or nil if no server has opened that disk.
@@ -28,7 +27,7 @@ func (v *volume) reach(id block.DiskID) *member {
 	if d == nil {
 		return nil
 	}
-	m := &member{volume: v.id, disk: d, near: v.server, life: v.life, older: d.older}
+	m := &member{volume: v.id, disk: d, near: v.server, life: v.life}
 	if d.host != v.host {
 		m.link = v.net.connect(v.server, d)
 		m.link.member = m
@@ -64,9 +63,6 @@ type far struct{ *member }
 var _ primary.Poster = far{}
 
 func (far) Post(*block.IO, block.Completion) { panic("sim: nothing is posted to a link") }
-
-// KeepsLayouts reports what the link's greeting says of the server.
-func (f far) KeepsLayouts() bool { return !f.older }
 
 // Err reports whether the link has ended.
 func (f far) Err() error {
@@ -129,12 +125,9 @@ func (m *member) Write(io *block.IO) error {
 }
 
 // chains reports whether the driver chains an early sync to its write. The real one does so over a
-// link to a server that supports it, and locally while the disk is fast.
+// link, and locally while the disk is fast.
 func (m *member) chains(write block.Sequence) bool {
-	if m.link != nil {
-		return !m.older
-	}
-	return write%2 == 0
+	return m.link != nil || write%2 == 0
 }
 
 // expect makes sure that answer is called at most once, over a link exactly once.

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -18,16 +17,6 @@ func (f *faults) plannerKinds() []func() {
 	return []func(){
 		f.changeReplicas, f.changeReplicas, f.changeDurability, f.changeOnFull, f.changeSpread, f.changeType,
 		f.fill, f.exhaust, f.exhaust, f.crowd, f.addDisk, f.swapDisk, f.breakDisk, f.cordonNode, f.pauseMoves, f.cell.elect, f.meddle, f.meddle,
-	}
-}
-
-// upgrade makes the servers announce the current level, while moves may be in progress.
-func (f *faults) upgrade() {
-	for _, s := range f.net.servers {
-		s.level = metadata.Level
-		if s.up {
-			s.later(f.between(0, time.Second), s.register)
-		}
 	}
 }
 
@@ -87,7 +76,7 @@ func (f *faults) canHold(replicas uint32, diskType string) bool {
 func (f *faults) clonePolicy() *metapb.Policy {
 	p := f.policy()
 	p.Replicas, p.DiskType = f.someReplicas(), oneOf(f.rand, "", f.anyDisk().diskType)
-	if !f.cell.planned() || !f.canHold(p.Replicas, p.DiskType) || f.chance(60) {
+	if !f.canHold(p.Replicas, p.DiskType) || f.chance(60) {
 		return nil
 	}
 	return p

@@ -27,7 +27,7 @@ func TestRandomPosted(t *testing.T) {
 func postedRun(t *testing.T, seed uint64) *sim {
 	t.Helper()
 	c := randomSetup(seed, *copiesFlag)
-	c.direct, c.legacy, c.reflinked = true, false, false
+	c.direct = true
 	return randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
 		f := o.faults
 		badWrite := func() { f.weakDisk().arm("write head.img #1 eio") }

@@ -17,7 +17,7 @@ func TestRandomPreallocated(t *testing.T) {
 			for at := time.Duration(0); o.now+at < end; at += o.between(0, 8*time.Second) {
 				o.after(at, func() {
 					on := o.chance(70)
-					err := o.trySet(&metapb.Policy{Preallocate: &on}) // an older cluster refuses
+					err := o.trySet(&metapb.Policy{Preallocate: &on})
 					o.tracef("preallocate %t: %s", on, outcome(err))
 				})
 			}

@@ -103,16 +103,14 @@ func randomSetup(seed uint64, copies int) setup {
 	}
 	nodes := copies + r.IntN(4)
 	c := setup{
-		nodes: nodes, racks: oneOf(r, 0, 2, 3, 3), disks: 1 + r.IntN(3), unequal: r.IntN(4) > 0, scatter: r.IntN(3) == 0, legacy: r.IntN(6) == 0,
-		copies: copies, moves: *movesFlag, sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * runSize,
+		nodes: nodes, racks: oneOf(r, 0, 2, 3, 3), disks: 1 + r.IntN(3), unequal: r.IntN(4) > 0, scatter: r.IntN(3) == 0,
+		copies: copies, moves: *movesFlag, mixed: r.IntN(6) == 0, sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * runSize,
 		writeThrough: r.IntN(5) == 0, errorOnFull: r.IntN(5) == 0, direct: r.IntN(4) < 3,
 		timeout: 1500*time.Millisecond + time.Duration(r.Int64N(int64(2*time.Second))),
 		relayed: r.IntN(4) == 0 || *relayedFlag, unchecked: r.IntN(5) == 0, tinyCache: r.IntN(3) == 0, restless: r.IntN(2) == 0,
 		patient: r.IntN(3) > 0,
 	}
-	c.rots = copies > 1 && !c.legacy && !c.unchecked && r.IntN(3) == 0
-	c.reflinked = !c.legacy && r.IntN(5) == 0
-	c.mixed = !c.legacy && !c.reflinked && r.IntN(4) == 0
+	c.rots = copies > 1 && !c.unchecked && r.IntN(3) == 0
 	return c
 }
 

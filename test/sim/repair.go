@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/primary/equalise"
 )
@@ -45,7 +44,7 @@ var equaliseKinds = [...]kind{equalise.Digests: looks, equalise.Reads: reads, eq
 // equalise carries out an Equalise, in steps of either size that production uses.
 func (v *volume) equalise(a primary.Equalise) {
 	job := equalise.Job{
-		From: atLevel(a.From.Member), To: atLevel(a.To.Member), Generation: v.core.Generation(), Sequence: a.Sequence,
+		From: memberOf(a.From.Member), To: memberOf(a.To.Member), Generation: v.core.Generation(), Sequence: a.Sequence,
 		Offset: a.Offset, Length: a.Length, All: a.All, Resyncs: a.Resyncs(), Migrates: a.Migrates(),
 	}
 	v.runSteps(a, job.Split(oneOf[int64](v.rand, equalise.ContendedStep, equalise.MaxStep)), 0)
@@ -71,25 +70,6 @@ func (v *volume) runSteps(a primary.Equalise, left []equalise.Job, copied int64)
 			diskOf(a.To.Member), diskOf(a.From.Member), a.Offset, a.Length, a.Sequence, copied, outcome(r.Err))
 		v.event(func(c *primary.Core) { c.Equalised(a, copied, of, r.Err) })
 	})
-}
-
-// atLevel limits a replica to the calls that its server's feature level has.
-func atLevel(m primary.Member) equalise.Replica {
-	if memberOf(m).disk.host.server.level < metadata.LevelPlanner {
-		return withoutFill{m}
-	}
-	return memberOf(m)
-}
-
-// withoutFill answers as the link to an older server does.
-type withoutFill struct{ primary.Member }
-
-func (withoutFill) Fill(*block.Fill) (block.BlockSet, error) {
-	return block.BlockSet{}, block.ErrUnsupported
-}
-
-func (withoutFill) IsHole(block.Generation, int64, int64) (bool, error) {
-	return false, block.ErrUnsupported
 }
 
 // stepper is a primary.Checker or an equalise.Step.

@@ -122,7 +122,7 @@ func (f *faults) backUp() {
 func (f *faults) rollBack() {
 	s := f.weak()
 	own := slices.DeleteFunc(slices.Clone(f.past.backups), func(b *backup) bool { return b.host != s.host })
-	if len(own) == 0 || f.past.server != nil && f.past.server != s || !f.view().Stamps() || !f.whole() || !f.dispensable(s) {
+	if len(own) == 0 || f.past.server != nil && f.past.server != s || !f.whole() || !f.dispensable(s) {
 		f.backUp()
 		return
 	}

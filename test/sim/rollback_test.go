@@ -65,7 +65,7 @@ func (s *sim) loseWrite(d *device, how rollbackCase, servers ...*server) *call {
 func TestRandomRollback(t *testing.T) {
 	eachSeed(t, 8, func(t *testing.T, seed uint64) {
 		c := randomSetup(seed, 2+int(seed%2))
-		c.legacy, c.rots = false, false
+		c.rots = false
 		s := start(t, seed, c)
 		o := newOwner(s)
 		f := &faults{owner: o}

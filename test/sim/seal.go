@@ -38,7 +38,6 @@ func (v *volume) seal(a primary.SealCopy) {
 			return
 		}
 		v.call(seals, m, func() (err error) {
-			a.Seal.Layouts = !m.older
 			sealed, err = m.seal(a.Seal)
 			delete(v.net.ledger(v.id).records, m.disk)
 			v.tracef("disk %d: seal at %d: %s, unflushed %t, lost %v", m.disk.n, g, outcome(err), sealed.Unflushed, sealed.Lost)

@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // server is one node's server process, across restarts. It does with events the work that
@@ -21,7 +22,6 @@ type server struct {
 	host     *host
 	node     string
 	rack     string
-	level    uint32 // the feature level that it announces
 	cluster  block.ClusterID
 	geometry block.Geometry
 	switches *switches
@@ -147,7 +147,7 @@ const reportEvery = 5 * time.Second
 func (s *server) report() {
 	s.cell.hear(s)
 	v, now := s.cell.state.View(), s.registration()
-	if n := v.Node(s.node); n != nil && (n.Process != s.process.String() || n.FeatureLevel != s.level || slices.ContainsFunc(now.Disks, func(d *metapb.Disk) bool {
+	if n := v.Node(s.node); n != nil && (n.Process != s.process.String() || slices.ContainsFunc(now.Disks, func(d *metapb.Disk) bool {
 		old := v.Disk(diskID(d.Id))
 		return old.GetState() != d.State || old.ReportedType != d.ReportedType || old.Lost && d.State != metapb.Disk_FAILED ||
 			placement.AboveHighWater(old) != placement.AboveHighWater(d)
@@ -162,7 +162,7 @@ func (s *server) report() {
 
 // registration describes the server and its disks to the metadata service.
 func (s *server) registration() *metapb.PutNode {
-	cmd := &metapb.PutNode{Node: &metapb.Node{Name: s.node, Rack: s.rack, Process: s.process.String(), FeatureLevel: s.level}}
+	cmd := &metapb.PutNode{Node: &metapb.Node{Name: s.node, Rack: s.rack, Process: s.process.String(), FeatureLevel: metadata.Level}}
 	for _, d := range s.host.disks {
 		if d.store != nil {
 			cmd.Disks = append(cmd.Disks, d.report())

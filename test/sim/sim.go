@@ -37,8 +37,6 @@ type setup struct {
 	disks        int   // of each node
 	unequal      bool  // the disks have random sizes, types and ballast
 	scatter      bool  // extent groups are placed on different sets of disks
-	legacy       bool  // the cluster is at feature level 8, without the planner
-	reflinked    bool  // the cluster starts at feature level 10, with reflinked snapshots
 	mixed        bool  // every other disk has no reflink
 	copies       int   // replicas of the volume; 0: 1
 	moves        bool  // clients fail over to an in-sync node when the primary is unreachable
@@ -146,12 +144,7 @@ func (s *sim) addNode(t *testing.T, cluster block.ClusterID) {
 		h.mode = image.Direct
 	}
 	o := newServer(s.cell, s.net, h, cluster, geometry)
-	o.switches, o.level = s.switches, metadata.Level
-	if s.legacy {
-		o.level = metadata.LevelCuts
-	} else if s.reflinked {
-		o.level = metadata.LevelHealth
-	}
+	o.switches = s.switches
 	if s.racks > 0 {
 		o.rack = fmt.Sprintf("rack-%d", 1+h.number%s.racks)
 	}
@@ -200,7 +193,7 @@ func (s *sim) policy() *metapb.Policy {
 	if s.writeThrough {
 		p.Durability = metapb.Policy_WRITE_THROUGH
 	}
-	if s.unchecked && !s.legacy {
+	if s.unchecked {
 		p.Checksums = new(bool)
 	}
 	if s.errorOnFull {

@@ -67,9 +67,7 @@ func (d *disk) report() *metapb.Disk {
 	r := d.store.Reports()[0]
 	out := &metapb.Disk{
 		Id: r.ID.String(), Path: r.Path, State: metapb.Disk_FAILED, Reflink: r.Reflink, Incarnation: adapt.IncarnationTo(r.Incarnation),
-	}
-	if d.host.server.cell.planned() {
-		out.ReportedType = d.diskType
+		ReportedType: d.diskType,
 	}
 	if r.Online {
 		out.Capacity, out.Available = d.capacity-d.reserve(), max(0, d.space().Available-d.reserve())

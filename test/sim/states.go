@@ -47,8 +47,6 @@ func (w *world) countOrder(m *metapb.Move) {
 // countMove counts an extent group that has moved, by the state of the plan at that moment.
 func (w *world) countMove(before *metadata.View, t transfer) {
 	switch m := before.Move(t.volume); {
-	case before.Level() < metadata.LevelPlanner:
-		w.count("moved: without the planner")
 	case m.GetFromDisk() != t.from || m.GetToDisk() != t.to:
 		w.count("moved: after the plan changed")
 	default:

@@ -28,9 +28,6 @@ func (d relationDriver) SharesScrub(id block.VolumeID, scrub uint64) bool {
 func (d relationDriver) Call(cp *primary.Copy, do func(context.Context) error, then func(error)) {
 	m := cp.Member
 	d.call(looks, m, func() error {
-		if memberOf(m).older {
-			return block.ErrUnsupported
-		}
 		memberOf(m).beforeChainEdit()
 		err := do(context.Background())
 		d.count("comparison")

@@ -36,6 +36,6 @@ func TestRandomThrottled(t *testing.T) {
 func (s *sim) changeLimits() {
 	s.switches.sharedDisks = s.chance(70)
 	iops, throughput := oneOf[uint64](s.rand, 0, metapb.MinIOPS), oneOf[uint64](s.rand, 0, metapb.MinThroughput)
-	err := s.trySet(&metapb.Policy{Iops: &iops, Throughput: &throughput}) // an older cluster refuses
+	err := s.trySet(&metapb.Policy{Iops: &iops, Throughput: &throughput})
 	s.tracef("limits: %d IOPS, %d bytes/s: %s; shared disks: %t", iops, throughput, outcome(err), s.switches.sharedDisks)
 }

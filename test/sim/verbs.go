@@ -190,12 +190,9 @@ func (s *sim) cordon(n *server, cordoned bool) {
 	s.must("cordon", &metapb.Command{Kind: &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: n.node, Cordoned: cordoned}}})
 }
 
-// setPaused pauses or resumes rebalancing, if the cluster has the planner.
+// setPaused pauses or resumes rebalancing.
 func (s *sim) setPaused(paused bool) {
 	s.t.Helper()
-	if !s.cell.planned() {
-		return
-	}
 	s.tracef("operator: pause: %t", paused)
 	s.must("pause", &metapb.Command{Kind: &metapb.Command_SetRebalance{SetRebalance: &metapb.SetRebalance{Paused: &paused}}})
 }

@@ -181,7 +181,7 @@ func TestRollbackIntoARoundOfExpiry(t *testing.T) {
 func TestRandomWriteSet(t *testing.T) {
 	eachSeed(t, 10, func(t *testing.T, seed uint64) {
 		c := randomSetup(seed, 2+int(seed%2))
-		c.legacy, c.rots = false, false
+		c.rots = false
 		s := start(t, seed, c)
 		o := newOwner(s)
 		o.think = time.Duration(o.depth) * s.between(20*time.Millisecond, time.Second/2)
