@@ -39,8 +39,8 @@ func queued[T any](ctx context.Context, q callQueue, call func(context.Context) 
 }
 
 // lookUp reads a volume's map for a connecting client.
-func (m *Manager) lookUp(ctx context.Context, id block.VolumeID) (Map, error) {
-	return queued(ctx, m.lookups, func(ctx context.Context) (Map, error) { return m.cfg.Metadata.ReadMap(ctx, id) })
+func (m *Manager) lookUp(ctx context.Context, id block.VolumeID) (core.Map, error) {
+	return queued(ctx, m.lookups, func(ctx context.Context) (core.Map, error) { return m.cfg.Metadata.ReadMap(ctx, id) })
 }
 
 // workQueue bounds concurrent work that depends on disks, while that work makes progress. When it

@@ -54,7 +54,7 @@ type congestedMember struct{ *memMember }
 
 func (congestedMember) Congested() bool { return true }
 
-func (d congestedDisks) Member(ctx context.Context, v VolumeInfo, disk block.DiskID) (Member, error) {
+func (d congestedDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (core.Member, error) {
 	m, err := d.memDisks.Member(ctx, v, disk)
 	if local, ok := m.(*memMember); ok {
 		m = congestedMember{local}
@@ -119,7 +119,7 @@ func TestParkedRequestFreesItsSlot(t *testing.T) {
 			}
 			return nil
 		}
-		r.meta.edit(func(m *Map) { m.Volume.WaitWhenFull = true })
+		r.meta.edit(func(m *core.Map) { m.Volume.WaitWhenFull = true })
 		r.m.Changed(r.meta.m.Volume.ID)
 		synctest.Wait()
 		client.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(1)})

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // Status implements block.Device. Like a read it waits for leases, but it waits neither for
@@ -56,7 +57,7 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 }
 
 // stable calls Core.Stable under the lock.
-func (v *volume) stable(off, length int64, on Member) int64 {
+func (v *volume) stable(off, length int64, on core.Member) int64 {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.core.Stable(off, length, on)
@@ -79,12 +80,12 @@ func shorten(dst []block.Status, excess int64) []block.Status {
 func sameKind(a, b block.Status) bool { return a.Hole == b.Hole && a.Zero == b.Zero }
 
 // locate calls Core.Look, and waits briefly if a lease must be obtained first.
-func (v *volume) locate(off, end int64) (p Stretch) {
+func (v *volume) locate(off, end int64) (p core.Stretch) {
 	t := time.NewTimer(briefWait)
 	defer t.Stop()
 	for {
 		var callDone chan struct{}
-		v.event(func(c *Core) {
+		v.event(func(c *core.Core) {
 			if p = c.Look(off, end); p.Asked {
 				if v.callDone == nil {
 					v.callDone = make(chan struct{})

@@ -14,113 +14,113 @@ import (
 // goroutine.
 
 // call makes the call that an action asks for, and reports its outcome.
-func (v *volume) call(a Action) {
+func (v *volume) call(a core.Action) {
 	switch a := a.(type) {
-	case SealCopy:
+	case core.SealCopy:
 		v.seal(a)
-	case AskPromise:
+	case core.AskPromise:
 		err := a.Copy.Member.Promise(v.ctx, v.core.Generation())
-		v.event(func(c *Core) { c.Promised(a.Copy, err) })
-	case BirthRuns:
+		v.event(func(c *core.Core) { c.Promised(a.Copy, err) })
+	case core.BirthRuns:
 		err := v.hit(faultpoint.PrimaryBirth)
 		if err == nil {
 			err = a.Copy.Member.Birth(v.ctx, v.core.Generation(), a.Runs)
 		}
-		v.event(func(c *Core) { c.Born(a.Copy, err) })
-	case StoreLayout:
+		v.event(func(c *core.Core) { c.Born(a.Copy, err) })
+	case core.StoreLayout:
 		v.storeLayout(a)
-	case StoreStamp, ReportStamps:
+	case core.StoreStamp, core.ReportStamps:
 		v.stamp(a)
-	case GrowCopy:
+	case core.GrowCopy:
 		err := v.hit(faultpoint.PrimaryGrow)
 		if err == nil {
 			err = a.Copy.Member.Grow(v.ctx, v.core.Generation(), a.Size)
 		}
-		v.event(func(c *Core) { c.Grown(a.Copy, err) })
-	case ClearMarks:
+		v.event(func(c *core.Core) { c.Grown(a.Copy, err) })
+	case core.ClearMarks:
 		err := v.clearMarks(a)
-		v.event(func(c *Core) { c.Cleared(a.Copy, err) })
-	case RestoreRuns:
+		v.event(func(c *core.Core) { c.Cleared(a.Copy, err) })
+	case core.RestoreRuns:
 		err := a.Copy.Member.Restore(v.ctx, v.core.Generation(), a.Runs)
-		v.event(func(c *Core) { c.Restored(a.Copy, err) })
-	case ArriveRun:
+		v.event(func(c *core.Core) { c.Restored(a.Copy, err) })
+	case core.ArriveRun:
 		v.arrive(a)
-	case SettleRuns:
+	case core.SettleRuns:
 		v.cleanUp(a)
-	case CutCopy:
+	case core.CutCopy:
 		v.startClone(a)
-	case FinishCopy:
+	case core.FinishCopy:
 		v.finishClone(a)
-	case MeetGroup:
+	case core.MeetGroup:
 		v.meetGroup(a)
-	case ReadMarks:
+	case core.ReadMarks:
 		dirtyBits, of, err := v.readDirtyBits(a)
-		v.event(func(c *Core) { c.Marked(a, dirtyBits, of, err) })
+		v.event(func(c *core.Core) { c.Marked(a, dirtyBits, of, err) })
 	case core.AskTurn:
 		v.awaitTurn(a)
-	case Equalise:
+	case core.Equalise:
 		v.equalise(a)
-	case Check:
+	case core.Check:
 		v.check(a)
-	case Survey:
+	case core.Survey:
 		v.survey(a)
-	case ListStale:
+	case core.ListStale:
 		v.listStale(a)
-	case ReportScrub:
+	case core.ReportScrub:
 		v.reportScrub(a)
-	case HangUp:
+	case core.HangUp:
 		member.Of(a.Member).Close()
-	case Place:
+	case core.Place:
 		v.place(a)
-	case Replace:
+	case core.Replace:
 		v.replace(a)
-	case ReportFull:
+	case core.ReportFull:
 		v.reportFull(a)
-	case Send:
+	case core.Send:
 		v.send(a)
-	case ReadMap:
+	case core.ReadMap:
 		v.readMap()
 	default:
 		panic(fmt.Sprintf("primary: no such action: %T", a))
 	}
 }
 
-func (v *volume) place(a Place) {
-	runs, err := queued(v.ctx, v.m.queries, func(ctx context.Context) ([]Run, error) {
+func (v *volume) place(a core.Place) {
+	runs, err := queued(v.ctx, v.m.queries, func(ctx context.Context) ([]core.Run, error) {
 		return v.m.cfg.Metadata.PlaceRuns(ctx, v.id, v.core.Generation(), a.Runs)
 	})
-	v.event(func(c *Core) { c.Placed(runs, err) })
+	v.event(func(c *core.Core) { c.Placed(runs, err) })
 }
 
 func (v *volume) readMap() {
-	m, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (Map, error) {
-		v.event((*Core).MapReadAdmitted)
+	m, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (core.Map, error) {
+		v.event((*core.Core).MapReadAdmitted)
 		return v.m.cfg.Metadata.ReadMap(ctx, v.id)
 	})
-	v.event(func(c *Core) { c.MapRead(m, err) })
+	v.event(func(c *core.Core) { c.MapRead(m, err) })
 }
 
-func (v *volume) reportFull(a ReportFull) {
-	remedy, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (Remedy, error) {
-		if planner, ok := v.m.cfg.Metadata.(FullReporter); ok {
+func (v *volume) reportFull(a core.ReportFull) {
+	remedy, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (core.Remedy, error) {
+		if planner, ok := v.m.cfg.Metadata.(core.FullReporter); ok {
 			return planner.ReportFull(ctx, v.id, v.core.Generation(), a.Disk, a.Runs)
 		}
-		return RemedyNone, nil
+		return core.RemedyNone, nil
 	})
-	v.event(func(c *Core) { c.FullReported(a, remedy, err) })
+	v.event(func(c *core.Core) { c.FullReported(a, remedy, err) })
 }
 
-func (v *volume) storeLayout(a StoreLayout) {
+func (v *volume) storeLayout(a core.StoreLayout) {
 	err := member.Of(a.Copy.Member).StoreLayout(v.ctx, v.core.Generation(), a.Layout)
-	v.event(func(c *Core) { c.LayoutStored(a, err) })
+	v.event(func(c *core.Core) { c.LayoutStored(a, err) })
 }
 
-func (v *volume) arrive(a ArriveRun) {
+func (v *volume) arrive(a core.ArriveRun) {
 	err := v.hit(faultpoint.PrimaryArrive)
 	if err == nil {
 		err = a.Copy.Member.Arrive(v.ctx, v.core.Generation(), []block.RunIndex{a.Run})
 	}
-	v.event(func(c *Core) {
+	v.event(func(c *core.Core) {
 		if a.Copy.Tag == nil {
 			a.Copy.Tag = newLane(v, a.Copy)
 		}
@@ -128,48 +128,48 @@ func (v *volume) arrive(a ArriveRun) {
 	})
 }
 
-func (v *volume) cleanUp(a SettleRuns) {
+func (v *volume) cleanUp(a core.SettleRuns) {
 	err := v.hit(faultpoint.PrimarySettle)
 	if err == nil {
 		err = a.Copy.Member.Settle(v.ctx, v.core.Generation(), a.Here, a.Gone)
 	}
-	v.event(func(c *Core) { c.Settled(a, err) })
+	v.event(func(c *core.Core) { c.Settled(a, err) })
 }
 
-func (v *volume) startClone(a CutCopy) {
+func (v *volume) startClone(a core.CutCopy) {
 	err := v.hit(faultpoint.PrimaryCut)
 	if err == nil {
 		end := v.beginStep(a.Copy)
 		err = a.Member.Cut(v.ctx, v.core.Generation(), a.Cut)
 		end()
 	}
-	v.event(func(c *Core) { c.Cut(a, err) })
+	v.event(func(c *core.Core) { c.Cut(a, err) })
 }
 
-func (v *volume) finishClone(a FinishCopy) {
+func (v *volume) finishClone(a core.FinishCopy) {
 	err := v.hit(faultpoint.PrimaryFinishCut)
 	if err == nil {
 		err = a.Member.FinishCut(v.ctx, v.core.Generation(), a.Volume)
 	}
-	v.event(func(c *Core) { c.CopyFinished(a, err) })
+	v.event(func(c *core.Core) { c.CopyFinished(a, err) })
 }
 
 // meetGroup bypasses the manager's queues. The call waits for other volumes, which may be behind it
 // in a queue.
-func (v *volume) meetGroup(step MeetGroup) {
-	var attempt GroupAttempt
+func (v *volume) meetGroup(step core.MeetGroup) {
+	var attempt core.GroupAttempt
 	err := fmt.Errorf("%w: the metadata service does not coordinate group snapshots", block.ErrUnsupported)
-	if barrier, ok := v.m.cfg.Metadata.(GroupBarrier); ok {
+	if barrier, ok := v.m.cfg.Metadata.(core.GroupBarrier); ok {
 		ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
 		attempt, err = barrier.MeetGroup(ctx, v.id, v.core.Generation(), step)
 		cancel()
 	}
-	v.event(func(c *Core) { c.GroupMet(step, attempt, err) })
+	v.event(func(c *core.Core) { c.GroupMet(step, attempt, err) })
 }
 
 // replace requests a new placement for a run once a migration slot is free. An urgent migration
 // needs none.
-func (v *volume) replace(a Replace) {
+func (v *volume) replace(a core.Replace) {
 	slots := v.slotsFor(a.Run).take(v.untilUrgent())
 	if v.ctx.Err() != nil { // the core has ended
 		slots.free()
@@ -178,7 +178,7 @@ func (v *volume) replace(a Replace) {
 	ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
 	run, err := v.m.cfg.Metadata.ReplaceDisk(ctx, v.id, v.core.Generation(), a.Run)
 	cancel()
-	v.event(func(c *Core) {
+	v.event(func(c *core.Core) {
 		v.slotIn = slots
 		c.Replaced(run, err)
 	})
@@ -193,13 +193,13 @@ func (v *volume) endMigration() {
 	slots.free()
 }
 
-func (v *volume) send(a Send) {
-	if _, growth := a.Command.(ConfirmSize); growth {
+func (v *volume) send(a core.Send) {
+	if _, growth := a.Command.(core.ConfirmSize); growth {
 		defer v.beginResize()()
 	}
 	var err error
 	var version block.Version
-	if _, detach := a.Command.(ConfirmDetach); detach {
+	if _, detach := a.Command.(core.ConfirmDetach); detach {
 		err = v.hit(faultpoint.PrimaryDetach)
 	}
 	if err == nil {
@@ -209,18 +209,18 @@ func (v *volume) send(a Send) {
 	}
 	if err == nil {
 		switch a.Command.(type) {
-		case CommitRuns:
+		case core.CommitRuns:
 			err = v.hit(faultpoint.PrimaryBirthCommitted)
-		case MoveRun, DropReplica:
+		case core.MoveRun, core.DropReplica:
 			err = v.hit(faultpoint.PrimaryMoved)
-		case TakeCut:
+		case core.TakeCut:
 			err = v.hit(faultpoint.PrimaryCutTaken)
 		}
 	}
-	v.event(func(c *Core) { c.Proposed(version, err) })
+	v.event(func(c *core.Core) { c.Proposed(version, err) })
 }
 
-func (v *volume) clearMarks(a ClearMarks) error {
+func (v *volume) clearMarks(a core.ClearMarks) error {
 	if a.Expire {
 		return member.Of(a.Copy.Member).ExpireMarks(v.ctx, v.core.Generation(), a.Upto)
 	}

@@ -17,7 +17,7 @@ import (
 const maxCheckCalls = 8
 
 // check carries out a Check and reports its result.
-func (v *volume) check(a Check) {
+func (v *volume) check(a core.Check) {
 	began := time.Now()
 	release := v.m.repairSlot(diskPair{a.Sources[0].Disk, a.Targets[len(a.Targets)-1].Disk, !a.Turn.IsZero()})
 	buf := repairBuffers.Get().(*[core.RepairStep]byte)
@@ -33,9 +33,9 @@ func (v *volume) check(a Check) {
 	release()
 	r := k.Result()
 	if !a.Turn.IsZero() {
-		v.m.endTurn(a.Turn, core.TurnOf(a.Op), a.Length-r.Copied, max(r.Copied, r.Checked), time.Since(began))
+		v.m.endTurn(a.Turn, a.Op.Turn(), a.Length-r.Copied, max(r.Copied, r.Checked), time.Since(began))
 	}
-	v.event(func(c *Core) { c.Checked(a, r) })
+	v.event(func(c *core.Core) { c.Checked(a, r) })
 }
 
 func (v *volume) runCalls(calls []CheckCall) []error {
@@ -53,22 +53,22 @@ func (v *volume) runCalls(calls []CheckCall) []error {
 	return errs
 }
 
-func (v *volume) listStale(a ListStale) {
+func (v *volume) listStale(a core.ListStale) {
 	var regions []block.ExtentMarks
 	err := v.runCalls([]CheckCall{verifierCall(a.Copy, CheckInspects, func(ctx context.Context, replica *member.Replica) (err error) {
 		regions, err = replica.Stale(ctx, v.core.Generation())
 		return err
 	})})[0]
-	v.event(func(c *Core) { c.StaleListed(a.Copy, regions, err) })
+	v.event(func(c *core.Core) { c.StaleListed(a.Copy, regions, err) })
 }
 
-func (v *volume) reportScrub(a ReportScrub) {
+func (v *volume) reportScrub(a core.ReportScrub) {
 	_, err := queued(v.ctx, v.m.commands, func(ctx context.Context) (struct{}, error) {
-		reporter, ok := v.m.cfg.Metadata.(ScrubReporter)
+		reporter, ok := v.m.cfg.Metadata.(core.ScrubReporter)
 		if !ok {
 			return struct{}{}, fmt.Errorf("%w: the metadata service records no scrubs", block.ErrUnsupported)
 		}
 		return struct{}{}, reporter.ReportScrub(ctx, v.id, v.core.Generation(), a.Scrub)
 	})
-	v.event(func(c *Core) { c.ScrubReported(a, err) })
+	v.event(func(c *core.Core) { c.ScrubReported(a, err) })
 }

@@ -22,10 +22,10 @@ const (
 type checkPlan struct {
 	*Checker
 	batches   [][]CheckCall
-	outcome   CheckResult // if all calls succeed
-	resolving bool        // the current batch has the verdicts
-	resolved  bool        // the verdicts were carried out
-	filled    []*int64    // bytes written by each fill
+	outcome   core.CheckResult // if all calls succeed
+	resolving bool             // the current batch has the verdicts
+	resolved  bool             // the verdicts were carried out
+	filled    []*int64         // bytes written by each fill
 
 	winners         [block.MaxFill / checkBlock]int // an index into replicas, or vote.None
 	data            block.BlockSet                  // the winner is not zeros
@@ -255,7 +255,7 @@ func (p *checkPlan) writes() (calls []CheckCall) {
 }
 
 // fills returns the calls that copy some blocks to a target that is not in sync.
-func (p *checkPlan) fills(cp *Copy, target Filler, blocks *block.BlockSet) (calls []CheckCall) {
+func (p *checkPlan) fills(cp *core.Copy, target Filler, blocks *block.BlockSet) (calls []CheckCall) {
 	add := func(start, end int64, skip block.BlockSet) {
 		written := new(int64)
 		p.filled = append(p.filled, written)
@@ -318,14 +318,14 @@ func (p *checkPlan) reads() (calls []CheckCall) {
 }
 
 // refusedBy notes that a replica has not taken its verdicts, and so has accepted no block.
-func (p *checkPlan) refusedBy(cp *Copy) {
+func (p *checkPlan) refusedBy(cp *core.Copy) {
 	p.outcome.Findings = slices.DeleteFunc(p.outcome.Findings, func(f core.Finding) bool {
 		return f.Type == core.EventBlocksUnverified && f.Disk == cp.Disk
 	})
 }
 
 // addFailedTo adds the findings of a failed step that a retry may not make again.
-func (p *checkPlan) addFailedTo(r *CheckResult) {
+func (p *checkPlan) addFailedTo(r *core.CheckResult) {
 	for _, f := range p.outcome.Findings {
 		if f.Type == core.EventBlocksOutvoted && p.resolved || f.Type == core.EventBlocksLost || f.Type == core.EventBlocksUnverified {
 			r.Findings = core.AddFinding(r.Findings, f)
@@ -334,7 +334,7 @@ func (p *checkPlan) addFailedTo(r *CheckResult) {
 }
 
 // addTo adds a completed step to the result of its check.
-func (p *checkPlan) addTo(r *CheckResult) {
+func (p *checkPlan) addTo(r *core.CheckResult) {
 	r.Checked += p.data.Bytes()
 	r.Copied += p.outcome.Copied
 	r.Proven += p.outcome.Proven

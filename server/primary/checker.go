@@ -12,22 +12,16 @@ import (
 )
 
 // CheckCall is one call to a replica that a Checker needs.
-//
-// Deprecated: only the simulator needs it outside this package.
 type CheckCall struct {
-	Copy *Copy
+	Copy *core.Copy
 	Kind CheckCallKind
 	Do   func(context.Context) error
 }
 
 // CheckCallKind says what a CheckCall does.
-//
-// Deprecated: only the simulator needs it outside this package.
 type CheckCallKind uint8
 
 // The kinds of calls.
-//
-// Deprecated: only the simulator needs them outside this package.
 const (
 	CheckInspects CheckCallKind = iota
 	CheckResolves
@@ -38,15 +32,13 @@ const (
 // Checker carries out a Check, one MiB at a time. It leaves the scheduling of its calls to its
 // user, which repeats: call Next, run the calls, and report each error to Failed. It is not safe
 // for concurrent use, but the calls of one batch may run concurrently.
-//
-// Deprecated: only the simulator needs it outside this package.
 type Checker struct {
-	Check
+	core.Check
 	generation block.Generation
 	seed       uint64
 	buffer     []byte
-	replicas   []*Copy // the sources, then the other targets
-	result     CheckResult
+	replicas   []*core.Copy // the sources, then the other targets
+	result     core.CheckResult
 
 	off, end int64               // the present step
 	found    [][]block.Inspected // by replica; nil until the step is inspected
@@ -58,9 +50,7 @@ type Checker struct {
 
 // NewChecker returns the Checker of a Check in generation g. seed should be random. It uses buffer,
 // of block.MaxFill bytes, until it has ended.
-//
-// Deprecated: only the simulator needs it outside this package.
-func NewChecker(a Check, g block.Generation, seed uint64, buffer []byte) *Checker {
+func NewChecker(a core.Check, g block.Generation, seed uint64, buffer []byte) *Checker {
 	k := &Checker{Check: a, generation: g, seed: seed, buffer: buffer, replicas: slices.Clone(a.Sources), end: a.Offset}
 	for _, cp := range a.Targets {
 		if !slices.Contains(k.replicas, cp) {
@@ -120,18 +110,18 @@ func (k *Checker) Failed(c CheckCall, err error) {
 }
 
 // Result returns the outcome of a check that has ended.
-func (k *Checker) Result() CheckResult { return k.result }
+func (k *Checker) Result() core.CheckResult { return k.result }
 
 // inspect begins the next step.
 func (k *Checker) inspect() (calls []CheckCall) {
 	k.off, k.end, k.blind = k.end, min(k.end+block.MaxFill, k.Offset+k.Length), false
-	k.skip, k.fetched = core.Skipped(k.Check, k.off, k.end), false
+	k.skip, k.fetched = k.Skipped(k.off, k.end), false
 	q := block.Inspection{Generation: k.generation, Seed: k.seed, Offset: k.off, Length: k.end - k.off, Uncached: k.Uncached, Skip: k.skip}
 	for i, cp := range k.replicas {
 		found := make([]block.Inspected, q.Length/block.ChecksumBlock)
 		k.found = append(k.found, found)
 		calls = append(calls, verifierCall(cp, CheckInspects, func(ctx context.Context, v *member.Replica) error {
-			if i == 0 && core.Fetches(k.Check) { // a copy then reads the blocks once
+			if i == 0 && k.Fetches { // a copy then reads the blocks once
 				err := v.Fetch(ctx, q, found, k.buffer[:q.Length])
 				if k.fetched = err == nil; !errors.Is(err, block.ErrUnsupported) {
 					return err
@@ -143,19 +133,19 @@ func (k *Checker) inspect() (calls []CheckCall) {
 	return calls
 }
 
-func verifierCall(cp *Copy, kind CheckCallKind, do func(context.Context, *member.Replica) error) CheckCall {
+func verifierCall(cp *core.Copy, kind CheckCallKind, do func(context.Context, *member.Replica) error) CheckCall {
 	replica := member.Of(cp.Member)
 	return CheckCall{Copy: cp, Kind: kind, Do: func(ctx context.Context) error { return do(ctx, replica) }}
 }
 
 // read returns the call that reads [start, end) of the step into the buffer.
-func (k *Checker) read(cp *Copy, start, end int64) CheckCall {
+func (k *Checker) read(cp *core.Copy, start, end int64) CheckCall {
 	m, p, off := cp.Member, k.buffer[start:end], k.off+start
 	return CheckCall{Copy: cp, Kind: CheckReads, Do: func(context.Context) error { return m.Read(k.generation, p, off) }}
 }
 
 // write returns the call that writes [start, end) of the buffer, or zeros, to a replica.
-func (k *Checker) write(cp *Copy, start, end int64, zeros bool) CheckCall {
+func (k *Checker) write(cp *core.Copy, start, end int64, zeros bool) CheckCall {
 	m := cp.Member
 	io := &block.IO{Generation: k.generation, Sequence: k.Sequence, Op: block.OpZero, Offset: k.off + start, Length: end - start}
 	if !zeros {
@@ -167,7 +157,7 @@ func (k *Checker) write(cp *Copy, start, end int64, zeros bool) CheckCall {
 }
 
 // fill is like write, for a target that is not in sync. It stores the bytes that took space.
-func (k *Checker) fill(cp *Copy, target Filler, start, end int64, skip block.BlockSet, zeros bool, written *int64) CheckCall {
+func (k *Checker) fill(cp *core.Copy, target Filler, start, end int64, skip block.BlockSet, zeros bool, written *int64) CheckCall {
 	f := &block.Fill{Generation: k.generation, Sequence: k.Sequence, Offset: k.off + start, Length: end - start, Skip: skip, Dirty: k.All}
 	if !zeros {
 		f.Data = k.buffer[start:end]

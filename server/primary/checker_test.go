@@ -20,11 +20,11 @@ func TestAFailedStepReportsOnlyWhatItAccepted(t *testing.T) {
 		{"another replica's verdict", 0, 1, true},
 		{"the read of the winner", 1, 0, true},
 	} {
-		replicas := []*Copy{{Member: new(member.Replica)}, {Member: new(member.Replica)}}
+		replicas := []*core.Copy{{Member: new(member.Replica)}, {Member: new(member.Replica)}}
 		for n, cp := range replicas {
 			cp.Disk = block.DiskID{UUID: block.UUID{byte(n + 1)}}
 		}
-		check := Check{Length: 2 * checkBlock, Sequence: 1, Sources: replicas, Targets: replicas, Preferred: true}
+		check := core.Check{Length: 2 * checkBlock, Sequence: 1, Sources: replicas, Targets: replicas, Preferred: true}
 		k := NewChecker(check, 1, 0, make([]byte, block.MaxFill))
 		k.Next()
 		k.found[0][0], k.found[1][0] = block.Inspected{Condition: block.Suspect, Hash: 1, Sum: 1}, block.Inspected{Condition: block.Suspect, Hash: 2, Sum: 2}

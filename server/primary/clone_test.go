@@ -11,6 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // Clients write a number to one block and then to another. A clone has every write acknowledged
@@ -48,9 +49,9 @@ func TestH56CutUnderLoad(t *testing.T) {
 			before[k] = acknowledged[k].Load()
 		}
 		volume := block.VolumeID{UUID: id(byte(i + 100))}
-		r.meta.edit(func(m *Map) { m.Cuts = []PendingCut{{Volume: volume, Name: fmt.Sprint(i), Size: rigSize}} })
+		r.meta.edit(func(m *core.Map) { m.Cuts = []core.PendingCut{{Volume: volume, Name: fmt.Sprint(i), Size: rigSize}} })
 		r.m.Changed(r.meta.m.Volume.ID)
-		testkit.Eventually(t, 10*time.Second, "the cut is made", func() bool { return r.read(func(m *Map) bool { return len(m.Cuts) == 0 }) })
+		testkit.Eventually(t, 10*time.Second, "the cut is made", func() bool { return r.read(func(m *core.Map) bool { return len(m.Cuts) == 0 }) })
 		first := r.disks.members[0].cutData
 		for _, m := range r.disks.members {
 			m.set(func() {

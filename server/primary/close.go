@@ -27,7 +27,7 @@ func (v *volume) checkIdle() {
 // waits for its goroutines. If ctx ends first, it returns without waiting for the rest.
 func (v *volume) close(ctx context.Context) error {
 	defer v.endMigration()
-	if err := v.drain(ctx, (*Core).Stop); err != nil {
+	if err := v.drain(ctx, (*core.Core).Stop); err != nil {
 		v.cancel()
 		v.hangUpAll()
 		return err
@@ -42,9 +42,9 @@ func (v *volume) close(ctx context.Context) error {
 }
 
 // drain calls end to keep the core from starting requests, and waits for those in flight.
-func (v *volume) drain(ctx context.Context, end func(*Core)) error {
+func (v *volume) drain(ctx context.Context, end func(*core.Core)) error {
 	var idle chan struct{}
-	v.event(func(c *Core) {
+	v.event(func(c *core.Core) {
 		if v.idle == nil {
 			v.idle = make(chan struct{})
 		}
@@ -64,7 +64,7 @@ func (v *volume) drain(ctx context.Context, end func(*Core)) error {
 // recovery. Remote replicas may be stopping too. One that misses the sync keeps its dirty bits.
 func (v *volume) syncAll(ctx context.Context) error {
 	v.mu.Lock()
-	g, plan := v.core.Generation(), core.PlanFinalSync(v.core)
+	g, plan := v.core.Generation(), v.core.PlanFinalSync()
 	v.mu.Unlock()
 	errs := make([]error, len(plan.Copies))
 	var calls sync.WaitGroup
@@ -108,7 +108,7 @@ func (v *volume) await(ctx context.Context, call func() error) error {
 // hangUpAll releases all replicas of a volume that has ended.
 func (v *volume) hangUpAll() {
 	v.mu.Lock()
-	var members []Member
+	var members []core.Member
 	for _, cp := range v.core.Copies() {
 		if cp.Member != nil {
 			members = append(members, cp.Member)

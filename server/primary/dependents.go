@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // Dependents returns the open volumes whose requests may wait for a disk: they use a replica on it,
@@ -14,7 +15,7 @@ func (m *Manager) Dependents(disk block.DiskID) (ids []block.VolumeID) {
 	m.mu.Unlock()
 	for _, v := range list {
 		v.mu.Lock()
-		if slices.ContainsFunc(v.core.Copies(), func(cp *Copy) bool { return cp.Disk == disk && cp.MayDelay() }) {
+		if slices.ContainsFunc(v.core.Copies(), func(cp *core.Copy) bool { return cp.Disk == disk && cp.MayDelay() }) {
 			ids = append(ids, v.id)
 		}
 		v.mu.Unlock()

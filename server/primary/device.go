@@ -15,7 +15,7 @@ import (
 type device struct {
 	v      *volume
 	stream block.Stream
-	conn   Conn         // owned by the core
+	conn   core.Conn    // owned by the core
 	answer chan error   // the result of Connect; capacity 1
 	limits block.Limits // as the stream knows them; guarded by the volume's mu
 
@@ -27,14 +27,14 @@ type device struct {
 
 	// Reads that wait for their buffers. One goroutine per stream serves them in order.
 	mu        sync.Mutex
-	reads     []*Op
+	reads     []*core.Op
 	buffering bool
 	buffer    func()
 }
 
 func newDevice(v *volume, s block.Stream, n name) *device {
 	d := &device{v: v, stream: s, answer: make(chan error, 1), zero: make(chan struct{}, 1)}
-	d.conn = Conn{Stream: s, Epoch: n.epoch, Number: n.session, Tag: d}
+	d.conn = core.Conn{Stream: s, Epoch: n.epoch, Number: n.session, Tag: d}
 	if n.session == 0 {
 		d.conn.Attempt = block.NextAttempt(s)
 	} else if p, ok := s.(block.PatientStream); ok {
@@ -97,7 +97,7 @@ func complete(r *block.Request) {
 
 // Disconnect implements block.Device.
 func (d *device) Disconnect() {
-	d.v.event(func(c *Core) { c.Disconnect(&d.conn) })
+	d.v.event(func(c *core.Core) { c.Disconnect(&d.conn) })
 	d.closing.Store(true)
 	for d.pending.Load() != 0 {
 		<-d.zero
@@ -106,7 +106,7 @@ func (d *device) Disconnect() {
 
 // deferRead passes a started read to the stream's buffer goroutine, so that a client that does not
 // consume its replies delays only itself.
-func (d *device) deferRead(op *Op) {
+func (d *device) deferRead(op *core.Op) {
 	d.mu.Lock()
 	d.reads = append(d.reads, op)
 	start := !d.buffering

@@ -513,9 +513,11 @@ type memDisks struct {
 	members []*memMember
 }
 
-func (d *memDisks) CheckUnwritten(context.Context, block.VolumeID, []Membership) error { return nil }
+func (d *memDisks) CheckUnwritten(context.Context, block.VolumeID, []core.Membership) error {
+	return nil
+}
 
-func (d *memDisks) Member(_ context.Context, _ VolumeInfo, disk block.DiskID) (Member, error) {
+func (d *memDisks) Member(_ context.Context, _ core.VolumeInfo, disk block.DiskID) (core.Member, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, m := range d.members {
@@ -535,11 +537,11 @@ func (d *memDisks) Member(_ context.Context, _ VolumeInfo, disk block.DiskID) (M
 // memMetadata is the metadata service for one volume, in a few lines.
 type memMetadata struct {
 	mu      sync.Mutex
-	m       Map
+	m       core.Map
 	place   func(block.RunIndex) []block.DiskID
 	fail    func(call string) error // before the call has any effect
 	lose    func(call string) error // after it
-	events  []Event
+	events  []core.Event
 	deleted bool
 	grants  int
 }
@@ -558,20 +560,20 @@ func (s *memMetadata) lost(call string) error {
 	return nil
 }
 
-func (s *memMetadata) copyMap() Map {
+func (s *memMetadata) copyMap() core.Map {
 	m := s.m
 	m.Runs, m.Members, m.Attachments, m.Cuts = slices.Clone(m.Runs), slices.Clone(m.Members), slices.Clone(m.Attachments), slices.Clone(m.Cuts)
 	return m
 }
 
-func (s *memMetadata) Grant(_ context.Context, id block.VolumeID) (Map, error) {
+func (s *memMetadata) Grant(_ context.Context, id block.VolumeID) (core.Map, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.failed("grant"); err != nil {
-		return Map{}, err
+		return core.Map{}, err
 	}
 	if s.deleted || id != s.m.Volume.ID {
-		return Map{}, block.ErrNotFound
+		return core.Map{}, block.ErrNotFound
 	}
 	s.grants++
 	s.m.Generation++
@@ -580,49 +582,49 @@ func (s *memMetadata) Grant(_ context.Context, id block.VolumeID) (Map, error) {
 	return s.copyMap(), s.lost("grant")
 }
 
-func (s *memMetadata) ReadMap(_ context.Context, id block.VolumeID) (Map, error) {
+func (s *memMetadata) ReadMap(_ context.Context, id block.VolumeID) (core.Map, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.failed("read"); err != nil {
-		return Map{}, err
+		return core.Map{}, err
 	}
 	if s.deleted || id != s.m.Volume.ID {
-		return Map{}, block.ErrNotFound
+		return core.Map{}, block.ErrNotFound
 	}
 	return s.copyMap(), nil
 }
 
-func (s *memMetadata) PlaceRuns(_ context.Context, _ block.VolumeID, g block.Generation, runs []block.RunIndex) ([]Run, error) {
+func (s *memMetadata) PlaceRuns(_ context.Context, _ block.VolumeID, g block.Generation, runs []block.RunIndex) ([]core.Run, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.failed("place"); err != nil {
 		return nil, err
 	}
-	var placed []Run
+	var placed []core.Run
 	for _, r := range runs {
-		placed = append(placed, Run{Index: r, Disks: s.place(r)})
+		placed = append(placed, core.Run{Index: r, Disks: s.place(r)})
 	}
 	return placed, nil
 }
 
 // ReplaceDisk replaces the first leaving disk with one that place returns and that does not hold
 // the extent group yet.
-func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.Generation, run block.RunIndex) (Run, error) {
+func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.Generation, run block.RunIndex) (core.Run, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.failed("replace"); err != nil {
-		return Run{}, err
+		return core.Run{}, err
 	}
-	i := slices.IndexFunc(s.m.Runs, func(r Run) bool { return r.Index == run })
+	i := slices.IndexFunc(s.m.Runs, func(r core.Run) bool { return r.Index == run })
 	if i < 0 {
-		return Run{}, fmt.Errorf("%w: run %d", block.ErrNotFound, run)
+		return core.Run{}, fmt.Errorf("%w: run %d", block.ErrNotFound, run)
 	}
-	r := Run{Index: run, Disks: slices.Clone(s.m.Runs[i].Disks)}
+	r := core.Run{Index: run, Disks: slices.Clone(s.m.Runs[i].Disks)}
 	if s.m.Planned {
 		return s.plannedPlacement(r), nil
 	}
 	leaves := func(d block.DiskID) bool {
-		return slices.ContainsFunc(s.m.Members, func(m Membership) bool { return m.Disk == d && m.Leaving })
+		return slices.ContainsFunc(s.m.Members, func(m core.Membership) bool { return m.Disk == d && m.Leaving })
 	}
 	from := slices.IndexFunc(r.Disks, leaves)
 	if from < 0 {
@@ -630,13 +632,13 @@ func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.G
 	}
 	to := slices.DeleteFunc(slices.Clone(s.place(run)), func(d block.DiskID) bool { return slices.Contains(r.Disks, d) || leaves(d) })
 	if len(to) == 0 {
-		return Run{}, fmt.Errorf("%w: no disk is left for run %d", block.ErrNoSpace, run)
+		return core.Run{}, fmt.Errorf("%w: no disk is left for run %d", block.ErrNoSpace, run)
 	}
 	r.Disks[from] = to[0]
 	return r, nil
 }
 
-func (s *memMetadata) Propose(_ context.Context, f Fence, c Command) (block.Version, error) {
+func (s *memMetadata) Propose(_ context.Context, f core.Fence, c core.Command) (block.Version, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	call := fmt.Sprintf("%T", c)[len("core."):]
@@ -648,51 +650,51 @@ func (s *memMetadata) Propose(_ context.Context, f Fence, c Command) (block.Vers
 	}
 	s.m.Volume.Version++
 	switch c := c.(type) {
-	case Takeover:
+	case core.Takeover:
 		s.m.Members, s.m.Opened = slices.Clone(c.Members), true
 		if c.RaiseCacheEpoch {
 			s.m.Volume.CacheEpoch++
 		}
-	case CommitRuns:
+	case core.CommitRuns:
 		s.m.Members = append(s.m.Members, c.Members...)
 		s.m.Runs = append(s.m.Runs, c.Runs...)
-		slices.SortFunc(s.m.Runs, func(a, b Run) int { return int(a.Index) - int(b.Index) })
-	case Leave:
-		i := slices.IndexFunc(s.m.Members, func(m Membership) bool { return m.Disk == c.Disk })
+		slices.SortFunc(s.m.Runs, func(a, b core.Run) int { return int(a.Index) - int(b.Index) })
+	case core.Leave:
+		i := slices.IndexFunc(s.m.Members, func(m core.Membership) bool { return m.Disk == c.Disk })
 		s.m.Members[i].In = false
-		s.events = append(s.events, Event{Type: core.EventMemberLeft, Disk: c.Disk})
-	case Join:
-		i := slices.IndexFunc(s.m.Members, func(m Membership) bool { return m.Disk == c.Member.Disk })
+		s.events = append(s.events, core.Event{Type: core.EventMemberLeft, Disk: c.Disk})
+	case core.Join:
+		i := slices.IndexFunc(s.m.Members, func(m core.Membership) bool { return m.Disk == c.Member.Disk })
 		s.m.Members[i] = c.Member
-	case MoveRun:
+	case core.MoveRun:
 		s.moveRun(c.Run)
 		s.m.Members = append(s.m.Members, c.Members...)
-	case DropReplica:
+	case core.DropReplica:
 		for _, r := range s.m.Runs {
 			if slices.Contains(c.Runs, r.Index) {
-				s.moveRun(Run{Index: r.Index, Disks: without(r.Disks, c.Disk)})
+				s.moveRun(core.Run{Index: r.Index, Disks: without(r.Disks, c.Disk)})
 			}
 		}
-	case ConfirmWriteThrough:
+	case core.ConfirmWriteThrough:
 		s.m.Volume.WriteThrough, s.m.Volume.WantsWriteThrough = true, false
-	case TakeCut:
-		i := slices.IndexFunc(s.m.Cuts, func(p PendingCut) bool { return p.Volume == c.Volume && p.Generation < c.Generation })
+	case core.TakeCut:
+		i := slices.IndexFunc(s.m.Cuts, func(p core.PendingCut) bool { return p.Volume == c.Volume && p.Generation < c.Generation })
 		if i < 0 {
 			s.m.Volume.Version--
 			return 0, fmt.Errorf("%w: %+v", block.ErrPrecondition, c)
 		}
 		s.m.Cuts[i].Generation = c.Generation
-	case FinishCut:
-		s.m.Cuts = slices.DeleteFunc(s.m.Cuts, func(p PendingCut) bool { return p.Volume == c.Volume })
-	case ConfirmSize:
+	case core.FinishCut:
+		s.m.Cuts = slices.DeleteFunc(s.m.Cuts, func(p core.PendingCut) bool { return p.Volume == c.Volume })
+	case core.ConfirmSize:
 		s.m.Volume.Size = c.Size
-	case ConfirmDetach:
-		s.m.Attachments = slices.DeleteFunc(s.m.Attachments, func(a Attachment) bool { return a.ID == c.Attachment })
+	case core.ConfirmDetach:
+		s.m.Attachments = slices.DeleteFunc(s.m.Attachments, func(a core.Attachment) bool { return a.ID == c.Attachment })
 	}
 	return s.m.Volume.Version, s.lost(call)
 }
 
-func (s *memMetadata) ReportEvent(_ context.Context, e Event) error {
+func (s *memMetadata) ReportEvent(_ context.Context, e core.Event) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.events = append(s.events, e)
@@ -700,7 +702,7 @@ func (s *memMetadata) ReportEvent(_ context.Context, e Event) error {
 }
 
 // edit changes the map as an administrator's command would.
-func (s *memMetadata) edit(f func(*Map)) {
+func (s *memMetadata) edit(f func(*core.Map)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f(&s.m)

@@ -10,18 +10,19 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // fillingReplicas makes the replicas of a rig Fillers, and counts the calls of repairs.
 type fillingReplicas struct {
-	Replicas
+	core.Replicas
 	older bool // the servers answer ErrUnsupported
 
 	mu    sync.Mutex
 	calls map[string]int
 }
 
-func (r *fillingReplicas) Member(ctx context.Context, v VolumeInfo, disk block.DiskID) (Member, error) {
+func (r *fillingReplicas) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (core.Member, error) {
 	m, err := r.Replicas.Member(ctx, v, disk)
 	if err != nil {
 		return nil, err
@@ -36,7 +37,7 @@ func (r *fillingReplicas) count(call string) {
 }
 
 type fillingMember struct {
-	Member
+	core.Member
 	all *fillingReplicas
 }
 
@@ -79,13 +80,13 @@ func TestMigrationReadsDataOnceAndNoHoles(t *testing.T) {
 			r.m.cfg.Replicas = replicas
 			c := r.open("/1/1")
 			c.must(c.write(0, block4k(1)))
-			r.meta.edit(func(m *Map) {
+			r.meta.edit(func(m *core.Map) {
 				m.Members[0].Leaving = true
 				r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to.disk} }
 			})
 			r.m.Changed(r.meta.m.Volume.ID)
 			testkit.Eventually(t, 10*time.Second, "the extent group has moved", func() bool {
-				return r.read(func(m *Map) bool { return m.Runs[0].Disks[0] == to.disk })
+				return r.read(func(m *core.Map) bool { return m.Runs[0].Disks[0] == to.disk })
 			})
 			to.set(func() {
 				if !bytes.HasPrefix(to.data, block4k(1)) {

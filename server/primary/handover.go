@@ -96,10 +96,10 @@ func (m *Manager) claim(id block.VolumeID) (o *opening, busy <-chan struct{}) {
 // handOver closes the volume and returns the requests that have not started. On success, orderly
 // reports whether no previous primary can still serve reads.
 func (v *volume) handOver(ctx context.Context) (orderly bool, err error) {
-	_ = v.drain(ctx, (*Core).HandOver) // on a timeout, close fails too and reports it
+	_ = v.drain(ctx, (*core.Core).HandOver) // on a timeout, close fails too and reports it
 	err = v.close(ctx)
 	var follow []block.Stream
-	v.event(func(c *Core) { follow, orderly = c.GiveBack(err == nil && v.durable), c.OnlyReader() })
+	v.event(func(c *core.Core) { follow, orderly = c.GiveBack(err == nil && v.durable), c.OnlyReader() })
 	for _, s := range follow {
 		s.Moved()
 	}

@@ -51,11 +51,11 @@ func (v *volume) startEarlySyncs() (<-chan error, error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	s := v.core.Status()
-	recovering := func(m MemberStatus) bool { return m.State == MemberAway || m.State == MemberJoining }
+	recovering := func(m core.MemberStatus) bool { return m.State == core.MemberAway || m.State == core.MemberJoining }
 	if !v.core.Active() || s.Hung || s.Problem != "" && !s.Degraded || slices.ContainsFunc(s.Members, recovering) {
 		return nil, fmt.Errorf("%w: volume %s is blocked, resyncing or closing", block.ErrUnavailable, v.name)
 	}
-	replicas := core.PlanFinalSync(v.core).Copies
+	replicas := v.core.PlanFinalSync().Copies
 	results := make(chan error, len(replicas))
 	for _, r := range replicas {
 		member := r.Member

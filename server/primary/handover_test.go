@@ -11,6 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // H40: in a handover under load, started requests are answered and synced, and the rest are
@@ -191,7 +192,7 @@ func TestH21HandOverWithoutACopy(t *testing.T) {
 	c.must(c.write(0, block4k(1)))
 	r.disk.set(func() { r.disk.available, r.disk.syncErr = false, block.ErrIO })
 	r.m.DiskChanged(r.disk.disk)
-	testkit.Eventually(t, 10*time.Second, "the loss of the copy", func() bool { return r.m.Status()[0].Members[0].State == MemberAway })
+	testkit.Eventually(t, 10*time.Second, "the loss of the copy", func() bool { return r.m.Status()[0].Members[0].State == core.MemberAway })
 	c.must(r.m.HandOver(t.Context(), r.meta.m.Volume.ID, func(context.Context, bool) error { return nil }))
 	select {
 	case <-c.s.closed:

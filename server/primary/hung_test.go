@@ -29,13 +29,13 @@ func (m *memMember) hang(call string) (release func()) {
 // extents.
 func (r *rig) written(run block.RunIndex, extents int64, copies ...*memMember) {
 	g := r.disk.geometry
-	r.meta.edit(func(m *Map) {
-		placed := Run{Index: run}
+	r.meta.edit(func(m *core.Map) {
+		placed := core.Run{Index: run}
 		for _, cp := range copies {
 			cp.born[run] = true
 			cp.mark(int64(run)*g.RunSize(), extents*g.ExtentSize)
 			placed.Disks = append(placed.Disks, cp.disk)
-			m.Members = append(m.Members, Membership{Disk: cp.disk, In: true, Incarnation: cp.incarnation})
+			m.Members = append(m.Members, core.Membership{Disk: cp.disk, In: true, Incarnation: cp.incarnation})
 		}
 		m.Runs = append(m.Runs, placed)
 	})
@@ -112,7 +112,7 @@ func TestSuccessionDoesNotWaitForAHungCopy(t *testing.T) {
 		c.must(c.write(0, block4k(1)))
 		defer r.disks.members[2].hang("")()
 		c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(2)})
-		r.meta.edit(func(m *Map) { m.Generation, m.Node = m.Generation+1, "n2" })
+		r.meta.edit(func(m *core.Map) { m.Generation, m.Node = m.Generation+1, "n2" })
 		r.m.Changed(r.meta.m.Volume.ID)
 		<-c.s.closed
 		if req := c.wait(); !errors.Is(req.Err, block.ErrShutdown) {

@@ -19,13 +19,13 @@ const (
 
 // openWith opens the volume that mp describes and passes mp to its core. If the volume has just
 // closed as idle, it is opened again.
-func (m *Manager) openWith(ctx context.Context, mp Map) (*volume, error) {
+func (m *Manager) openWith(ctx context.Context, mp core.Map) (*volume, error) {
 	for {
 		v, err := m.open(ctx, mp)
 		if err != nil {
 			return nil, err
 		}
-		v.event(func(c *Core) {
+		v.event(func(c *core.Core) {
 			c.Learn(mp)
 			err = c.Over()
 		})
@@ -58,7 +58,7 @@ func (m *Manager) CheckReplicas(disk block.DiskID, ids []block.VolumeID) {
 	for _, id := range ids {
 		if o := m.volumes[id]; o != nil && o.v != nil && !m.closed {
 			v := o.v
-			m.wg.Go(func() { v.event(func(c *Core) { c.CheckReplica(disk) }) })
+			m.wg.Go(func() { v.event(func(c *core.Core) { c.CheckReplica(disk) }) })
 		}
 	}
 }

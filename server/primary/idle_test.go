@@ -18,19 +18,19 @@ func TestSessionMeetsClosingVolume(t *testing.T) {
 		c := r.open("")
 		c.must(c.write(0, block4k(1)))
 		c.d.Disconnect()
-		var attachments []Attachment
-		swap := func(m *Map) { attachments, m.Attachments = m.Attachments, attachments }
+		var attachments []core.Attachment
+		swap := func(m *core.Map) { attachments, m.Attachments = m.Attachments, attachments }
 		r.meta.edit(swap)
 		v := r.m.opened(r.meta.m.Volume.ID)
 		r.m.Changed(v.id)
 		for i := range 3 { // notice the write, sync, clear the dirty bits
-			v.event(func(c *Core) { c.Tick(clock.Boot() + time.Duration(i)*time.Minute) })
+			v.event(func(c *core.Core) { c.Tick(clock.Boot() + time.Duration(i)*time.Minute) })
 			synctest.Wait()
 		}
 		v.mu.Lock()
 		v.core.CloseIfIdle()
 		over := v.core.Over()
-		v.core.Take(new(Output)) // the ticker holds the Retire action
+		v.core.Take(new(core.Output)) // the ticker holds the Retire action
 		v.mu.Unlock()
 		if !errors.Is(over, core.ErrIdle) {
 			t.Fatalf("the core did not close: %v", over)

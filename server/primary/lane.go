@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/iosched"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
@@ -12,7 +13,7 @@ import (
 // their results to the core in batches.
 type lane struct {
 	v    *volume
-	cp   *Copy
+	cp   *core.Copy
 	sync laneSync
 
 	meters, diskMeters *replicaMeters // a guest shares its host's
@@ -27,7 +28,7 @@ type lane struct {
 type results struct {
 	mu       sync.Mutex
 	free     *completion
-	finished []*IO
+	finished []*core.IO
 	synced   []*laneSync
 }
 
@@ -35,13 +36,13 @@ type results struct {
 // Settle, because Settle uses only the lane.
 type completion struct {
 	lane *lane // never changes
-	io   *IO
+	io   *core.IO
 	next *completion
 }
 
 var _ block.Completion = (*completion)(nil)
 
-func newLane(v *volume, cp *Copy) *lane {
+func newLane(v *volume, cp *core.Copy) *lane {
 	l := &lane{v: v, cp: cp, results: new(results), meters: new(replicaMeters), diskMeters: v.m.meters.of(cp.Disk)}
 	if host := cp.Host(); host != nil {
 		l.results, l.meters = host.Tag.(*lane).results, host.Tag.(*lane).meters
@@ -51,7 +52,7 @@ func newLane(v *volume, cp *Copy) *lane {
 }
 
 // start starts an IO whose space is reserved, with its early sync if possible.
-func (l *lane) start(io *IO, in *iosched.Batch) {
+func (l *lane) start(io *core.IO, in *iosched.Batch) {
 	replica := member.Of(io.Member)
 	r := iosched.Request{Context: l.v.ctx, IO: &io.IO, Reserved: io.Op.Mutates(), Done: l.completion(io)}
 	if io.EarlySync && replica.ChainsSyncs && l.sync.chain() {
@@ -60,7 +61,7 @@ func (l *lane) start(io *IO, in *iosched.Batch) {
 	replica.Start(r, in)
 }
 
-func (l *lane) completion(io *IO) *completion {
+func (l *lane) completion(io *core.IO) *completion {
 	q := l.results
 	q.mu.Lock()
 	defer q.mu.Unlock()

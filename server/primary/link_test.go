@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/link"
 )
 
@@ -46,7 +47,7 @@ func overPipes(t testing.TB, r *rig) *linkDisks {
 
 func linkBy(t testing.TB, r *rig, ln net.Listener, dial func(context.Context) (net.Conn, error)) *linkDisks {
 	srv := link.New(link.Config{Cluster: linkCluster, Log: slog.New(slog.DiscardHandler), Open: func(ctx context.Context, h link.Hello) (link.Copy, error) {
-		m, err := r.disks.Member(ctx, VolumeInfo{}, h.Disk)
+		m, err := r.disks.Member(ctx, core.VolumeInfo{}, h.Disk)
 		if err != nil {
 			return nil, err
 		}
@@ -65,7 +66,7 @@ func linkBy(t testing.TB, r *rig, ln net.Listener, dial func(context.Context) (n
 	return d
 }
 
-func (d *linkDisks) Member(ctx context.Context, v VolumeInfo, disk block.DiskID) (Member, error) {
+func (d *linkDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (core.Member, error) {
 	m, err := d.memDisks.Member(ctx, v, disk)
 	if _, far := m.(*farMember); err != nil || !far {
 		return m, err

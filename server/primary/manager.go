@@ -18,8 +18,8 @@ import (
 
 // Config configures a Manager. Metadata, Replicas, Geometry and Node are required.
 type Config struct {
-	Metadata Metadata
-	Replicas Replicas
+	Metadata core.Metadata
+	Replicas core.Replicas
 	Geometry block.Geometry // the cluster's
 	Node     string         // this server's name in grants
 	Log      *slog.Logger   // nil disables logging
@@ -29,11 +29,8 @@ type Config struct {
 // CopyOrder is a Replicas that orders the copies of snapshots to a disk.
 type CopyOrder interface {
 	// NewHold returns a Hold that calls wake, from another goroutine, when its answer may have changed.
-	NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) Hold
+	NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) core.Hold
 }
-
-// Hold delays a snapshot's resync or move until its relatives have reached the disk.
-type Hold = core.Hold
 
 // Manager opens volumes for clients and closes them when they are idle. It satisfies
 // nbd.Exports. Safe for concurrent use.
@@ -42,11 +39,11 @@ type Manager struct {
 	log        *slog.Logger
 	ctx        context.Context // cancelled by Close to end background work
 	cancel     context.CancelFunc
-	wg         sync.WaitGroup // the manager's own goroutines
-	events     chan Event     // queue for the reporter; events that overflow are only logged
-	checks     chan struct{}  // limits how many maps of closed volumes are read at once
-	migrations chan struct{}  // limits concurrent migrations
-	rebuilds   chan struct{}  // likewise, for runs that lack a replica
+	wg         sync.WaitGroup  // the manager's own goroutines
+	events     chan core.Event // queue for the reporter; events that overflow are only logged
+	checks     chan struct{}   // limits how many maps of closed volumes are read at once
+	migrations chan struct{}   // limits concurrent migrations
+	rebuilds   chan struct{}   // likewise, for runs that lack a replica
 
 	snapshotRebuilds chan struct{} // like rebuilds, for snapshots
 
@@ -100,7 +97,7 @@ func New(cfg Config) (*Manager, error) {
 	}
 	m := &Manager{
 		cfg: cfg, log: cfg.Log, witness: newWitness(cfg.Metadata),
-		events: make(chan Event, eventsKept), checks: make(chan struct{}, maxChecks),
+		events: make(chan core.Event, eventsKept), checks: make(chan struct{}, maxChecks),
 		migrations: make(chan struct{}, maxMigrations), rebuilds: make(chan struct{}, maxMigrations), snapshotRebuilds: make(chan struct{}, maxMigrations),
 		volumes: make(map[block.VolumeID]*opening), toCheck: make(map[block.VolumeID]*workCheck),
 		lookups: make(callQueue, maxLookups), grants: make(callQueue, maxGrants),
@@ -158,7 +155,7 @@ func (m *Manager) Changed(id block.VolumeID) {
 			return
 		}
 		v := o.v
-		m.wg.Go(func() { v.event((*Core).Changed) })
+		m.wg.Go(func() { v.event((*core.Core).Changed) })
 		return
 	}
 	m.check(id)
@@ -214,14 +211,16 @@ func (m *Manager) openIfNeeded(id block.VolumeID) error {
 }
 
 // SpaceChanged reports that a disk may have free space again. It does not block.
-func (m *Manager) SpaceChanged() { m.broadcast((*Core).SpaceChanged) }
+func (m *Manager) SpaceChanged() { m.broadcast((*core.Core).SpaceChanged) }
 
 // DiskChanged reports that a disk failed or was opened. It does not block.
-func (m *Manager) DiskChanged(disk block.DiskID) { m.broadcast(func(c *Core) { c.DiskChanged(disk) }) }
+func (m *Manager) DiskChanged(disk block.DiskID) {
+	m.broadcast(func(c *core.Core) { c.DiskChanged(disk) })
+}
 
 // broadcast delivers an event to every open volume. It uses a new goroutine, because the event may
 // start I/O.
-func (m *Manager) broadcast(f func(*Core)) {
+func (m *Manager) broadcast(f func(*core.Core)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.closed {
@@ -248,11 +247,11 @@ func (m *Manager) list() []*volume {
 }
 
 // Status returns the status of all open volumes in order of id.
-func (m *Manager) Status() []VolumeStatus {
+func (m *Manager) Status() []core.VolumeStatus {
 	m.mu.Lock()
 	list := m.list()
 	m.mu.Unlock()
-	all := make([]VolumeStatus, 0, len(list))
+	all := make([]core.VolumeStatus, 0, len(list))
 	for _, v := range list {
 		v.mu.Lock()
 		all = append(all, v.core.Status())
@@ -314,7 +313,7 @@ func (m *Manager) runTicker() {
 // report logs an event and queues it for the cluster's event history. Membership events are only
 // logged, because their commands already add them to the history. So is a replica's failure, which
 // the history shows by its consequence.
-func (m *Manager) report(e Event) {
+func (m *Manager) report(e core.Event) {
 	m.log.Info(e.Message, "event", e.Type, "volume_id", e.Volume, "disk_id", e.Disk)
 	if e.Type == core.EventMemberLeft || e.Type == core.EventMemberJoined || e.Type == core.EventReplicaUnreachable {
 		return

@@ -16,11 +16,12 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-func (r *rig) read(f func(m *Map) bool) bool {
+func (r *rig) read(f func(m *core.Map) bool) bool {
 	r.meta.mu.Lock()
 	defer r.meta.mu.Unlock()
 	return f(&r.meta.m)
@@ -220,7 +221,7 @@ func TestH72DetachIsConfirmedWhenDrained(t *testing.T) {
 	gate := make(chan struct{})
 	r.disk.set(func() { r.disk.gate = gate })
 	c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(2)})
-	r.meta.edit(func(m *Map) { m.Attachments[0].Revoking = true })
+	r.meta.edit(func(m *core.Map) { m.Attachments[0].Revoking = true })
 	r.m.Changed(r.meta.m.Volume.ID)
 	if err := <-c.s.closed; !errors.Is(err, block.ErrPermission) {
 		t.Errorf("closed with %v", err)
@@ -228,17 +229,17 @@ func TestH72DetachIsConfirmedWhenDrained(t *testing.T) {
 	if _, err := r.tryOpen(""); !errors.Is(err, block.ErrPermission) {
 		t.Errorf("a revoked token: %v", err)
 	}
-	if r.read(func(m *Map) bool { return len(m.Attachments) == 0 }) {
+	if r.read(func(m *core.Map) bool { return len(m.Attachments) == 0 }) {
 		t.Error("confirmed while a write was in flight")
 	}
 	r.disk.set(func() { r.disk.gate = nil })
 	close(gate)
-	testkit.Eventually(t, 10*time.Second, "the confirmation", func() bool { return r.read(func(m *Map) bool { return len(m.Attachments) == 0 }) })
+	testkit.Eventually(t, 10*time.Second, "the confirmation", func() bool { return r.read(func(m *core.Map) bool { return len(m.Attachments) == 0 }) })
 	c.wait()
 }
 
 func TestIntentOfAClosedVolumeIsConfirmed(t *testing.T) {
-	r := newRig(t, func(m *Map) {
+	r := newRig(t, func(m *core.Map) {
 		m.Generation, m.Node = 3, "n1"
 		m.Volume.WantedSize = 2 * rigSize
 		m.Attachments[0].Revoking = true
@@ -250,7 +251,7 @@ func TestIntentOfAClosedVolumeIsConfirmed(t *testing.T) {
 	r.m.Changed(r.meta.m.Volume.ID)
 	r.m.Changed(r.meta.m.Volume.ID)
 	testkit.Eventually(t, 10*time.Second, "the confirmation", func() bool {
-		return r.read(func(m *Map) bool { return m.Volume.Size == 2*rigSize && len(m.Attachments) == 0 })
+		return r.read(func(m *core.Map) bool { return m.Volume.Size == 2*rigSize && len(m.Attachments) == 0 })
 	})
 	if r.meta.grants != 1 {
 		t.Errorf("%d grants", r.meta.grants)
@@ -259,7 +260,7 @@ func TestIntentOfAClosedVolumeIsConfirmed(t *testing.T) {
 
 // A detach that arrives while a client is opening the volume is confirmed even if the open fails.
 func TestChangeDuringAFailedGrantIsConfirmed(t *testing.T) {
-	r := newRig(t, func(m *Map) { m.Generation, m.Node = 3, "n1" })
+	r := newRig(t, func(m *core.Map) { m.Generation, m.Node = 3, "n1" })
 	granting, answer := make(chan struct{}), make(chan struct{})
 	r.meta.fail = func(call string) error {
 		if call != "grant" {
@@ -278,19 +279,19 @@ func TestChangeDuringAFailedGrantIsConfirmed(t *testing.T) {
 		opened <- err
 	}()
 	<-granting
-	r.meta.edit(func(m *Map) { m.Attachments[0].Revoking = true })
+	r.meta.edit(func(m *core.Map) { m.Attachments[0].Revoking = true })
 	r.m.Changed(r.meta.m.Volume.ID)
 	close(answer)
 	if err := <-opened; !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("opened with %v", err)
 	}
-	testkit.Eventually(t, 10*time.Second, "the confirmation", func() bool { return r.read(func(m *Map) bool { return len(m.Attachments) == 0 }) })
+	testkit.Eventually(t, 10*time.Second, "the confirmation", func() bool { return r.read(func(m *core.Map) bool { return len(m.Attachments) == 0 }) })
 }
 
 func TestNothingToConfirmOpensNothing(t *testing.T) {
-	for name, edit := range map[string]func(*Map){
-		"another node's": func(m *Map) { m.Generation, m.Node, m.Attachments[0].Revoking = 3, "n2", true },
-		"no intent":      func(m *Map) { m.Generation, m.Node = 3, "n1" },
+	for name, edit := range map[string]func(*core.Map){
+		"another node's": func(m *core.Map) { m.Generation, m.Node, m.Attachments[0].Revoking = 3, "n2", true },
+		"no intent":      func(m *core.Map) { m.Generation, m.Node = 3, "n1" },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t, edit)
@@ -310,7 +311,7 @@ func TestNothingToConfirmOpensNothing(t *testing.T) {
 func TestGrowthReachesTheClient(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("")
-	r.meta.edit(func(m *Map) { m.Volume.WantedSize = 2 * rigSize })
+	r.meta.edit(func(m *core.Map) { m.Volume.WantedSize = 2 * rigSize })
 	r.m.Changed(r.meta.m.Volume.ID)
 	testkit.Eventually(t, 10*time.Second, "the new size", func() bool { return c.d.Info().Size == 2*rigSize })
 	got, err := c.read(2*rigSize-4096, 4096)
@@ -373,10 +374,10 @@ func TestOpenOnAnUnknownNodeIsNotPermanent(t *testing.T) {
 
 func TestOpenGivesUpWithItsContext(t *testing.T) {
 	faults := new(fault.Set)
-	r := newRig(t, func(m *Map) {
+	r := newRig(t, func(m *core.Map) {
 		disk := block.DiskID{UUID: id(1)}
-		m.Runs = []Run{{Index: 0, Disks: []block.DiskID{disk}}}
-		m.Members = []Membership{{Disk: disk, In: true}}
+		m.Runs = []core.Run{{Index: 0, Disks: []block.DiskID{disk}}}
+		m.Members = []core.Membership{{Disk: disk, In: true}}
 	})
 	r.m.cfg.Fault = faults
 	testkit.Check(t, faults.Arm(fault.Rule{Point: "primary.seal", Hold: true}))
@@ -424,7 +425,7 @@ func TestCloseFinishesAndSyncs(t *testing.T) {
 }
 
 func TestDescribe(t *testing.T) {
-	r := newRig(t, func(m *Map) { m.Attachments[0].ReadOnly = true })
+	r := newRig(t, func(m *core.Map) { m.Attachments[0].ReadOnly = true })
 	info, err := r.m.Describe(t.Context(), r.name(""))
 	if err != nil || info.Size != rigSize || !info.ReadOnly || info.PreferredBlock != 4096 || r.meta.grants != 0 {
 		t.Errorf("%+v, %v, %d grants", info, err, r.meta.grants)
@@ -436,7 +437,7 @@ func TestDescribe(t *testing.T) {
 	if err := c.write(0, block4k(1)); !errors.Is(err, block.ErrReadOnly) {
 		t.Errorf("a write to a read-only attachment: %v", err)
 	}
-	r.meta.edit(func(m *Map) { m.Volume.CacheEpoch = 2 })
+	r.meta.edit(func(m *core.Map) { m.Volume.CacheEpoch = 2 })
 	if _, err := r.m.Describe(t.Context(), r.name("/1/1")); !errors.Is(err, block.ErrCacheLost) {
 		t.Error(err)
 	}
@@ -448,8 +449,8 @@ func TestNewAttachmentIsFound(t *testing.T) {
 	r.open("")
 	old := r.secret
 	r.secret = bytes.Repeat([]byte{8}, 32)
-	r.meta.edit(func(m *Map) {
-		m.Attachments = append(m.Attachments, Attachment{ID: block.AttachmentID{UUID: id(6)}, Node: "c2", ReadOnly: true, TokenDigest: sha256.Sum256(r.secret)})
+	r.meta.edit(func(m *core.Map) {
+		m.Attachments = append(m.Attachments, core.Attachment{ID: block.AttachmentID{UUID: id(6)}, Node: "c2", ReadOnly: true, TokenDigest: sha256.Sum256(r.secret)})
 	})
 	r.open("")
 	r.secret = old

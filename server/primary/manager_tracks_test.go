@@ -24,7 +24,7 @@ func TestTracks(t *testing.T) {
 		expect(true, "while open")
 		r.m.retire(r.m.opened(id), core.ErrIdle)
 		expect(true, "after closing as idle")
-		r.meta.edit(func(m *Map) { m.Node = "another" })
+		r.meta.edit(func(m *core.Map) { m.Node = "another" })
 		r.m.Changed(id)
 		expect(false, "after a grant to another node")
 	})

@@ -12,11 +12,12 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // newMembersRig returns a rig whose volume has three replicas, two of them remote.
 func newMembersRig(t testing.TB) *rig {
-	r := newRig(t, func(m *Map) { m.Volume.Replicas = 3 })
+	r := newRig(t, func(m *core.Map) { m.Volume.Replicas = 3 })
 	r.addFar(2, 2*rigSize)
 	var disks []block.DiskID
 	for _, m := range r.disks.members {
@@ -86,7 +87,7 @@ func (r *rig) comeAndGo(t *testing.T, rnd *rand.Rand, cut func(block.DiskID)) {
 	trouble.Wait()
 	testkit.Eventually(t, 10*time.Second, "all members are in", func() bool {
 		in := 0
-		r.read(func(m *Map) bool {
+		r.read(func(m *core.Map) bool {
 			for _, mb := range m.Members {
 				if mb.In {
 					in++
@@ -110,7 +111,7 @@ func TestRunsMoveUnderLoad(t *testing.T) {
 		r := newMembersRig(t)
 		spare, first := r.addFar(1, 2*rigSize)[0], r.meta.place
 		r.meta.place = func(run block.RunIndex) []block.DiskID { // called with the map locked
-			if slices.ContainsFunc(r.meta.m.Runs, func(x Run) bool { return x.Index == run }) {
+			if slices.ContainsFunc(r.meta.m.Runs, func(x core.Run) bool { return x.Index == run }) {
 				return []block.DiskID{spare.disk}
 			}
 			return first(run)
@@ -134,20 +135,20 @@ func TestRunsMoveUnderLoad(t *testing.T) {
 			})
 		}
 		for _, m := range r.disks.members[:3] {
-			testkit.Eventually(t, 10*time.Second, "a run is there", func() bool { return r.read(func(m *Map) bool { return len(m.Runs) > 0 }) })
-			r.meta.edit(func(mp *Map) {
+			testkit.Eventually(t, 10*time.Second, "a run is there", func() bool { return r.read(func(m *core.Map) bool { return len(m.Runs) > 0 }) })
+			r.meta.edit(func(mp *core.Map) {
 				for i := range mp.Members {
 					mp.Members[i].Leaving = mp.Members[i].Disk == m.disk
 				}
 			})
 			r.m.Changed(r.meta.m.Volume.ID)
 			testkit.Eventually(t, 10*time.Second, "the disk has no run any more, and forgot them", func() bool {
-				return r.read(func(mp *Map) bool {
-					return !slices.ContainsFunc(mp.Runs, func(x Run) bool { return slices.Contains(x.Disks, m.disk) }) &&
-						!slices.ContainsFunc(mp.Members, func(mb Membership) bool { return mb.Disk == m.disk && mb.Moved > 0 })
+				return r.read(func(mp *core.Map) bool {
+					return !slices.ContainsFunc(mp.Runs, func(x core.Run) bool { return slices.Contains(x.Disks, m.disk) }) &&
+						!slices.ContainsFunc(mp.Members, func(mb core.Membership) bool { return mb.Disk == m.disk && mb.Moved > 0 })
 				})
 			})
-			r.meta.edit(func(*Map) { spare = m })
+			r.meta.edit(func(*core.Map) { spare = m })
 		}
 		close(stop)
 		clients.Wait()

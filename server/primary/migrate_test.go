@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // An extent group migrates, and is removed from its old disk while BLOCK_STATUS is querying that
@@ -21,7 +22,7 @@ func TestStatusOfARunThatMoves(t *testing.T) {
 	c.must(c.write(0, bytes.Repeat([]byte{1}, 64<<10)))
 	r.disk.asked = func() {
 		r.disk.asked = nil
-		r.meta.edit(func(m *Map) {
+		r.meta.edit(func(m *core.Map) {
 			m.Members[0].Leaving = true
 			r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to.disk} }
 		})
@@ -45,7 +46,7 @@ func TestMoveAndHandOver(t *testing.T) {
 	to := r.addFar(1, 2*rigSize)[0]
 	c := r.open("/1/1")
 	c.must(c.write(0, block4k(1)))
-	r.meta.edit(func(m *Map) {
+	r.meta.edit(func(m *core.Map) {
 		m.Members[0].Leaving = true
 		r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to.disk} }
 		r.meta.lose = func(call string) error {
@@ -58,7 +59,7 @@ func TestMoveAndHandOver(t *testing.T) {
 	})
 	r.m.Changed(r.meta.m.Volume.ID)
 	testkit.Eventually(t, 10*time.Second, "the run has moved", func() bool {
-		return r.read(func(m *Map) bool { return m.Runs[0].Disks[0] == to.disk })
+		return r.read(func(m *core.Map) bool { return m.Runs[0].Disks[0] == to.disk })
 	})
 	c.must(c.write(0, block4k(2)))
 	before := 0
@@ -80,7 +81,7 @@ func TestMoveOfAClosedVolume(t *testing.T) {
 	c := r.open("/1/1")
 	c.must(c.write(0, block4k(1)))
 	asked, answer := make(chan struct{}), make(chan struct{})
-	r.meta.edit(func(m *Map) {
+	r.meta.edit(func(m *core.Map) {
 		m.Members[0].Leaving = true
 		r.meta.place = func(block.RunIndex) []block.DiskID {
 			close(asked)

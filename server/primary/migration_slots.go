@@ -4,7 +4,6 @@ import (
 	"context"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // maxSnapshotsPerTarget keeps snapshots that yield on one disk from holding all of a server's slots.
@@ -39,8 +38,8 @@ func (v *volume) slotsFor(run block.RunIndex) migrationSlots {
 	switch {
 	case !v.core.Degraded(run):
 		return migrationSlots{v.m.migrations}
-	case core.RebuildYields(v.core, run):
-		return v.m.snapshotSlots(core.PlannedTarget(v.core))
+	case v.core.RebuildYields(run):
+		return v.m.snapshotSlots(v.core.PlannedTarget())
 	}
 	return migrationSlots{v.m.rebuilds}
 }

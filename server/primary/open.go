@@ -36,7 +36,7 @@ func (m *Manager) Open(ctx context.Context, exportName string, s block.Stream) (
 	}
 	d := newDevice(v, s, n)
 	d.conn.Attachment = id
-	v.event(func(c *Core) { c.Connect(&d.conn) })
+	v.event(func(c *core.Core) { c.Connect(&d.conn) })
 	select {
 	case err = <-d.answer:
 	case <-ctx.Done():
@@ -111,7 +111,7 @@ func (m *Manager) find(ctx context.Context, n name) (*volume, block.AttachmentID
 }
 
 // findAttachment returns the attachment whose token has this digest, unless it is being detached.
-func findAttachment(m *Map, digest [32]byte) (found Attachment, ok bool) {
+func findAttachment(m *core.Map, digest [32]byte) (found core.Attachment, ok bool) {
 	for _, a := range m.Attachments {
 		if same := subtle.ConstantTimeCompare(a.TokenDigest[:], digest[:]); same == 1 && !a.Revoking {
 			found, ok = a, true
@@ -149,7 +149,7 @@ func (m *Manager) opened(id block.VolumeID) *volume {
 
 // open returns the volume that mp describes, opening it if necessary. Concurrent callers share one
 // attempt.
-func (m *Manager) open(ctx context.Context, mp Map) (*volume, error) {
+func (m *Manager) open(ctx context.Context, mp core.Map) (*volume, error) {
 	id := mp.Volume.ID
 	m.mu.Lock()
 	if m.closed {
@@ -173,7 +173,7 @@ func (m *Manager) open(ctx context.Context, mp Map) (*volume, error) {
 
 // grant makes this server the primary of the volume that mp describes. The entry is ready after the
 // grant, but sessions are answered only after the takeover.
-func (m *Manager) grant(mp Map, o *opening) {
+func (m *Manager) grant(mp core.Map, o *opening) {
 	id := mp.Volume.ID
 	ctx, cancel := context.WithTimeout(m.ctx, openTimeout)
 	defer cancel()
@@ -183,7 +183,7 @@ func (m *Manager) grant(mp Map, o *opening) {
 	}
 	before := mp
 	if err == nil {
-		mp, err = queued(ctx, m.grants, func(ctx context.Context) (Map, error) { return m.cfg.Metadata.Grant(ctx, id) })
+		mp, err = queued(ctx, m.grants, func(ctx context.Context) (core.Map, error) { return m.cfg.Metadata.Grant(ctx, id) })
 	}
 	if err == nil && mp.Node != m.cfg.Node { // the map already shows a later grant
 		err = fmt.Errorf("%w: node %q became the primary of volume %s while it was being opened here", block.ErrUnavailable, mp.Node, id)
@@ -208,7 +208,7 @@ func (m *Manager) grant(mp Map, o *opening) {
 	close(o.ready)
 	m.mu.Unlock()
 	m.log.Info("volume opened", "volume_id", id, "generation", mp.Generation)
-	o.v.event(func(c *Core) {
+	o.v.event(func(c *core.Core) {
 		if changed {
 			c.Changed()
 		}

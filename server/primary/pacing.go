@@ -64,7 +64,7 @@ func (m *Manager) BusyDisks() []block.DiskID {
 	return slices.Collect(maps.Keys(p.busyUntil))
 }
 
-func (p *pacer) markBusy(replicas []*Copy, now time.Duration) {
+func (p *pacer) markBusy(replicas []*core.Copy, now time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.busyUntil == nil {
@@ -143,10 +143,10 @@ func (v *volume) untilUrgent() context.Context {
 
 func (v *volume) awaitTurn(a core.AskTurn) {
 	step := pace.Step{From: a.From, Bytes: a.Length, Busy: len(v.m.BusyDisks()) > 0}
-	turn := core.TurnAsked(a)
+	turn := a.Turn()
 	stream := v.m.streamTo(a.To, turn.Work)
 	permit := stream.Wait(v.untilUrgent(), step)
-	v.event(func(c *Core) {
+	v.event(func(c *core.Core) {
 		turn.Ticket, a.Window = permit.Ticket, permit.Window
 		if paced := permit.Ticket != 0; !c.TurnCame(a, paced) && paced {
 			stream.Done(permit.Ticket, pace.Result{Unused: a.Length})

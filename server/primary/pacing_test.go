@@ -43,15 +43,15 @@ func rebuildWithOtherSlotsTaken(t *testing.T, snapshot bool) {
 		others <- struct{}{}
 	}
 	r.disk.set(func() { r.disk.born = map[block.RunIndex]bool{0: true} })
-	r.meta.edit(func(m *Map) {
+	r.meta.edit(func(m *core.Map) {
 		m.Volume.Snapshot = snapshot
-		m.Volume.Replicas, m.Runs = 2, []Run{{Disks: []block.DiskID{r.disk.disk, lost}}}
-		m.Members = []Membership{{Disk: r.disk.disk, In: true}, {Disk: lost, Leaving: true}}
+		m.Volume.Replicas, m.Runs = 2, []core.Run{{Disks: []block.DiskID{r.disk.disk, lost}}}
+		m.Members = []core.Membership{{Disk: r.disk.disk, In: true}, {Disk: lost, Leaving: true}}
 		r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to} }
 	})
 	r.open("/1/1")
 	testkit.Eventually(t, 10*time.Second, "the replica is rebuilt", func() bool {
-		return r.read(func(m *Map) bool { return slices.Contains(m.Runs[0].Disks, to) })
+		return r.read(func(m *core.Map) bool { return slices.Contains(m.Runs[0].Disks, to) })
 	})
 }
 
@@ -71,7 +71,7 @@ func TestSnapshotsForOneDiskLeaveSlotsForAnother(t *testing.T) {
 
 // digestLog is a Member that records the length of each comparison. Its content is all zeros.
 type digestLog struct {
-	Member
+	core.Member
 	lengths []int64
 }
 
@@ -93,10 +93,10 @@ func TestSteadyRepairUsesSmallPiecesWhileClientsAreActive(t *testing.T) {
 		"yielding stream": {busy: true, paced: true, yielding: true, want: whole},
 	} {
 		t.Run(name, func(t *testing.T) {
-			v := &volume{m: new(Manager), ctx: t.Context(), core: new(Core)}
+			v := &volume{m: new(Manager), ctx: t.Context(), core: new(core.Core)}
 			source := new(digestLog)
-			a := Equalise{
-				From: &Copy{Member: source}, To: &Copy{Member: new(digestLog)},
+			a := core.Equalise{
+				From: &core.Copy{Member: source}, To: &core.Copy{Member: new(digestLog)},
 				Length: length, Paced: test.paced, MayBeSlow: test.yielding,
 			}
 			v.m.streamTo(a.To.Disk, core.WorkRebuild).Wait(t.Context(), pace.Step{Bytes: length, Busy: test.busy})

@@ -1,6 +1,9 @@
 package primary
 
-import "github.com/gabion-storage/gabion/server/replica/member"
+import (
+	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
+)
 
 // The driver's part in telling slow replicas from dead ones: it passes on what the members observe,
 // and which calls wait for them. The core decides. See "Slow or dead" in LOAD.md.
@@ -26,7 +29,7 @@ func (v *volume) reportProgress() {
 
 // beginStep lets the core watch a call to a replica until end is called. An action may involve
 // several replicas, and only its single calls show which one hangs.
-func (v *volume) beginStep(cp *Copy) (end func()) {
+func (v *volume) beginStep(cp *core.Copy) (end func()) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	began := v.core.BeginStep(cp)

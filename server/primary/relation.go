@@ -29,43 +29,41 @@ type Lineage interface {
 // RunMapReader is a Metadata that can leave out the other extent groups of a map. Each group of a
 // snapshot reads its sibling's map, so whole maps would cost the square of the volume's size.
 type RunMapReader interface {
-	ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (Map, error)
+	ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (core.Map, error)
 }
 
 // relationDriver schedules the calls of a relation. Call and ReadRunMap pass their result to then,
 // at once or later.
 type relationDriver interface {
 	Lineage
-	Call(cp *Copy, do func(context.Context) error, then func(error))
-	ReadRunMap(id block.VolumeID, run block.RunIndex, then func(Map, error))
+	Call(cp *core.Copy, do func(context.Context) error, then func(error))
+	ReadRunMap(id block.VolumeID, run block.RunIndex, then func(core.Map, error))
 }
 
 // relating carries out a core.Relation, one call at a time.
 type relating struct {
 	*core.Relation
 	driver     relationDriver
-	survey     Survey
+	survey     core.Survey
 	run        block.RunIndex
 	generation block.Generation
 	done       func()
 
 	attempts int
-	sibling  Map // as the attempt began
+	sibling  core.Map // as the attempt began
 	blocks   []block.BlockSet
 }
 
 // comparison is one kind of call on one replica, for the whole extent group.
 type comparison struct {
 	kind block.ComparisonKind
-	on   *Copy
+	on   *core.Copy
 }
 
 // Relate carries out the part of a Survey that precedes FindData, and then calls done. It cannot
 // fail: FindData then finds all data.
-//
-// Deprecated: only the simulator needs it outside this package.
-func Relate(a Survey, g block.Generation, driver relationDriver, done func()) {
-	r := &relating{Relation: core.RelationOf(a), driver: driver, survey: a, run: a.Geometry.Run(a.Offset), generation: g, done: done}
+func Relate(a core.Survey, g block.Generation, driver relationDriver, done func()) {
+	r := &relating{Relation: a.Relation(), driver: driver, survey: a, run: a.Geometry.Run(a.Offset), generation: g, done: done}
 	switch {
 	case r.Relation == nil || len(r.Sources) > len(block.Comparison{}.Verified):
 		done()
@@ -78,7 +76,7 @@ func Relate(a Survey, g block.Generation, driver relationDriver, done func()) {
 	}
 }
 
-func onEach(kind block.ComparisonKind, replicas []*Copy) (list []comparison) {
+func onEach(kind block.ComparisonKind, replicas []*core.Copy) (list []comparison) {
 	for _, cp := range replicas {
 		list = append(list, comparison{kind, cp})
 	}
@@ -104,7 +102,7 @@ func (r *relating) attempt() {
 		r.done()
 		return
 	}
-	r.driver.ReadRunMap(id, r.run, func(m Map, err error) {
+	r.driver.ReadRunMap(id, r.run, func(m core.Map, err error) {
 		r.sibling = m
 		if calls := r.plan(); err == nil && len(calls) > 0 {
 			r.compare(calls, r.confirm)
@@ -115,7 +113,7 @@ func (r *relating) attempt() {
 }
 
 func (r *relating) chooseSibling() (id block.VolumeID) {
-	nearestOn := func(replicas ...*Copy) block.VolumeID {
+	nearestOn := func(replicas ...*core.Copy) block.VolumeID {
 		return r.driver.Sibling(r.Volume.ID, r.run, sortedDisks(replicas))
 	}
 	switch r.Purpose {
@@ -130,7 +128,7 @@ func (r *relating) chooseSibling() (id block.VolumeID) {
 	return nearestOn(r.Target)
 }
 
-func sortedDisks(replicas []*Copy) (disks []block.DiskID) {
+func sortedDisks(replicas []*core.Copy) (disks []block.DiskID) {
 	for _, cp := range replicas {
 		disks = append(disks, cp.Disk)
 	}
@@ -145,7 +143,7 @@ func (r *relating) plan() []comparison {
 		other.Checksums != own.Checksums || other.Unchecked != own.Unchecked || other.Size < r.survey.Offset+r.survey.Length {
 		return nil
 	}
-	sources := slices.DeleteFunc(slices.Clone(r.Sources), func(cp *Copy) bool { return !r.siblingOn(cp).In })
+	sources := slices.DeleteFunc(slices.Clone(r.Sources), func(cp *core.Copy) bool { return !r.siblingOn(cp).In })
 	switch {
 	case r.Purpose == core.ForHeir && len(sources) == len(r.Sources):
 		return onEach(block.AddDifferences, sources)
@@ -161,17 +159,17 @@ func (r *relating) plan() []comparison {
 }
 
 // siblingOn returns the sibling's record on a replica's disk, or zero if its group is not there.
-func (r *relating) siblingOn(cp *Copy) Membership {
-	n := slices.IndexFunc(r.sibling.Members, func(m Membership) bool { return m.Disk == cp.Disk })
-	if n < 0 || !slices.ContainsFunc(r.sibling.Runs, func(run Run) bool { return run.Index == r.run && slices.Contains(run.Disks, cp.Disk) }) {
-		return Membership{}
+func (r *relating) siblingOn(cp *core.Copy) core.Membership {
+	n := slices.IndexFunc(r.sibling.Members, func(m core.Membership) bool { return m.Disk == cp.Disk })
+	if n < 0 || !slices.ContainsFunc(r.sibling.Runs, func(run core.Run) bool { return run.Index == r.run && slices.Contains(run.Disks, cp.Disk) }) {
+		return core.Membership{}
 	}
 	return r.sibling.Members[n]
 }
 
 // confirm uses the comparisons if the sibling has not changed meanwhile.
 func (r *relating) confirm(ok bool) {
-	r.driver.ReadRunMap(r.sibling.Volume.ID, r.run, func(m Map, err error) {
+	r.driver.ReadRunMap(r.sibling.Volume.ID, r.run, func(m core.Map, err error) {
 		switch {
 		case err != nil || m.Volume.Version != r.sibling.Volume.Version:
 			if ok && err == nil && len(m.Move.Runs) < len(r.sibling.Move.Runs) {

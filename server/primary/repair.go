@@ -26,13 +26,13 @@ type Filler interface {
 }
 
 // equalise carries out an Equalise and reports its result.
-func (v *volume) equalise(a Equalise) {
-	began, turn := time.Now(), core.TurnOf(a.Op)
+func (v *volume) equalise(a core.Equalise) {
+	began, turn := time.Now(), a.Op.Turn()
 	copied, of, err := v.repair(a, turn.Work)
 	if a.Paced {
 		v.m.endTurn(a.To.Disk, turn, a.Length-copied, copied, time.Since(began))
 	}
-	v.event(func(c *Core) { c.Equalised(a, copied, of, err) })
+	v.event(func(c *core.Core) { c.Equalised(a, copied, of, err) })
 }
 
 // diskPair names the repairs between two disks that share a limit. Paced ones have their own, so
@@ -56,7 +56,7 @@ func (m *Manager) repairSlot(key diskPair) (release func()) {
 
 // repair compares a range of two replicas block by block and copies the blocks that differ. of is
 // the replica that caused err.
-func (v *volume) repair(a Equalise, work core.Work) (copied int64, of *Copy, err error) {
+func (v *volume) repair(a core.Equalise, work core.Work) (copied int64, of *core.Copy, err error) {
 	size := int64(equalise.MaxStep)
 	if a.Paced && !a.MayBeSlow && v.m.streamTo(a.To.Disk, work).Contended() {
 		size = equalise.ContendedStep
@@ -65,7 +65,7 @@ func (v *volume) repair(a Equalise, work core.Work) (copied int64, of *Copy, err
 		From: member.Of(a.From.Member), To: member.Of(a.To.Member), Generation: v.core.Generation(), Sequence: a.Sequence,
 		Offset: a.Offset, Length: a.Length, All: a.All, Resyncs: a.Resyncs(), Migrates: a.Migrates(),
 	}
-	sides := [2]*Copy{equalise.Source: a.From, equalise.Target: a.To}
+	sides := [2]*core.Copy{equalise.Source: a.From, equalise.Target: a.To}
 	for _, part := range job.Split(size) {
 		release := v.m.repairSlot(diskPair{a.From.Disk, a.To.Disk, a.Paced})
 		r := v.repairStep(part, sides)
@@ -78,7 +78,7 @@ func (v *volume) repair(a Equalise, work core.Work) (copied int64, of *Copy, err
 }
 
 // repairStep runs one step. The calls of a batch run concurrently, the first on this goroutine.
-func (v *volume) repairStep(job equalise.Job, sides [2]*Copy) equalise.Result {
+func (v *volume) repairStep(job equalise.Job, sides [2]*core.Copy) equalise.Result {
 	buf := repairBuffers.Get().(*[core.RepairStep]byte)
 	defer repairBuffers.Put(buf)
 	run := func(c equalise.Call) error {
@@ -105,7 +105,7 @@ func (v *volume) repairStep(job equalise.Job, sides [2]*Copy) equalise.Result {
 
 // readDirtyBits returns the union of several replicas' dirty bits. of is the replica that caused
 // err.
-func (v *volume) readDirtyBits(a ReadMarks) (all []block.ExtentMarks, of *Copy, err error) {
+func (v *volume) readDirtyBits(a core.ReadMarks) (all []block.ExtentMarks, of *core.Copy, err error) {
 	for _, cp := range a.Of {
 		end := v.beginStep(cp)
 		list, err := cp.Member.Marks(v.ctx, v.core.Generation())

@@ -5,11 +5,12 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // run starts the IOs of a request.
-func (v *volume) run(op *Op, s *scratch) {
+func (v *volume) run(op *core.Op, s *scratch) {
 	if r := op.Req; r.Op == block.OpRead {
 		if op.Resumed() || r.Data != nil || r.Stream.TryReadBuffer(r) { // it may have waited for its buffer
 			v.read(op, s)
@@ -35,7 +36,7 @@ func (v *volume) run(op *Op, s *scratch) {
 }
 
 // read fills the buffer of a read.
-func (v *volume) read(op *Op, s *scratch) {
+func (v *volume) read(op *core.Op, s *scratch) {
 	r := op.Req
 	for i := range op.IOs {
 		io := &op.IOs[i]
@@ -48,7 +49,7 @@ var errMustWait = errors.New("reserving space would wait for a disk")
 
 // reserve reserves space for all IOs of a mutation, or for none. With an error it returns the index
 // of the IO that caused it.
-func reserve(op *Op, s *scratch, wait bool) (failed int, err error) {
+func reserve(op *core.Op, s *scratch, wait bool) (failed int, err error) {
 	for i := range op.IOs {
 		io := &op.IOs[i]
 		if err = io.Copy.Tag.(*lane).reserve(io, s, wait); err != nil {
@@ -62,7 +63,7 @@ func reserve(op *Op, s *scratch, wait bool) (failed int, err error) {
 }
 
 // reserve reserves space for one IO. Only one thread of a lane waits for its disk.
-func (l *lane) reserve(io *IO, s *scratch, wait bool) error {
+func (l *lane) reserve(io *core.IO, s *scratch, wait bool) error {
 	replica := member.Of(io.Member)
 	switch {
 	case replica.TryReserve(&io.IO):
@@ -77,7 +78,7 @@ func (l *lane) reserve(io *IO, s *scratch, wait bool) error {
 }
 
 // write starts the IOs of a mutation, unless reserve has returned an error.
-func (v *volume) write(op *Op, failed int, err error, s *scratch) {
+func (v *volume) write(op *core.Op, failed int, err error, s *scratch) {
 	if err != nil {
 		failOne(op, failed, err, s)
 		return
@@ -87,7 +88,7 @@ func (v *volume) write(op *Op, failed int, err error, s *scratch) {
 
 // start starts the IOs of an op, the remote ones first because they take longest. The op may be
 // reused as soon as its last IO has started.
-func start(op *Op, s *scratch) {
+func start(op *core.Op, s *scratch) {
 	ios, left := op.IOs, len(op.IOs)
 	for _, remote := range [...]bool{true, false} {
 		for i := 0; i < len(ios) && left > 0; i++ {
@@ -107,7 +108,7 @@ func start(op *Op, s *scratch) {
 }
 
 // failOne finishes an op that was not executed because its i-th IO failed to start.
-func failOne(op *Op, i int, err error, s *scratch) {
+func failOne(op *core.Op, i int, err error, s *scratch) {
 	op.IOs[i].Err, op.Undone = err, true
 	for k := range op.IOs {
 		s.finished = append(s.finished, &op.IOs[k])

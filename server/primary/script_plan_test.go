@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // planVerb executes a verb that stands for the planner or an operator. The core learns of the
@@ -14,9 +15,9 @@ import (
 func (s *script) planVerb(verb string, args []string) {
 	switch verb {
 	case "move": // [from=A] [to=B] [runs=1,0]; without arguments, cancels the move
-		s.meta.edit(func(m *Map) { m.Move = moveOf(args) })
+		s.meta.edit(func(m *core.Map) { m.Move = moveOf(args) })
 	case "set": // write-through | flush | on-full=error | on-full=wait
-		s.meta.edit(func(m *Map) {
+		s.meta.edit(func(m *core.Map) {
 			v := &m.Volume
 			if onFull, ok := option(args, "on-full"); ok {
 				v.WaitWhenFull = onFull == "wait"
@@ -25,11 +26,11 @@ func (s *script) planVerb(verb string, args []string) {
 			}
 		})
 	case "limit": // [iops=N] [throughput=N]
-		s.meta.edit(func(m *Map) {
+		s.meta.edit(func(m *core.Map) {
 			m.Volume.Limits = block.Limits{IOPS: number(args, "iops", 0), Throughput: number(args, "throughput", 0)}
 		})
 	case "remedy": // none | move | mark-out: the answer to ReportFull
-		s.remedy = Remedy(slices.Index(remedyNames, args[0]))
+		s.remedy = core.Remedy(slices.Index(remedyNames, args[0]))
 	case "flag": // A [full] [leaving]: sets the computed fields of a membership
 		for i := range s.meta.m.Members {
 			if m := &s.meta.m.Members[i]; m.Disk == diskID(args[0]) {
@@ -43,9 +44,9 @@ func (s *script) planVerb(verb string, args []string) {
 	}
 }
 
-var remedyNames = []string{RemedyNone: "none", RemedyMove: "move", RemedyMarkOut: "mark-out"}
+var remedyNames = []string{core.RemedyNone: "none", core.RemedyMove: "move", core.RemedyMarkOut: "mark-out"}
 
-func moveOf(args []string) (m Move) {
+func moveOf(args []string) (m core.Move) {
 	if name, ok := option(args, "from"); ok {
 		m.From = diskID(name)
 	}
@@ -62,21 +63,21 @@ func moveOf(args []string) (m Move) {
 }
 
 // answerPlan makes the calls that concern moves and full disks.
-func (s *script) answerPlan(a Action) {
+func (s *script) answerPlan(a core.Action) {
 	c := s.core
 	switch a := a.(type) {
-	case Replace:
+	case core.Replace:
 		run, err := s.meta.ReplaceDisk(context.Background(), s.meta.m.Volume.ID, c.Generation(), a.Run)
 		s.printf("replace %d:%s: %s", a.Run, diskNames(run.Disks), errorName(err))
 		c.Replaced(run, err)
-	case ArriveRun:
+	case core.ArriveRun:
 		err := s.next("fail arrive")
 		s.printf("arrive %d on %s: %s", a.Run, diskName(a.Copy.Disk), errorName(err))
 		c.Arrived(a.Copy, err)
-	case SettleRuns:
+	case core.SettleRuns:
 		s.printf("settle %s keep %v delete %v", diskName(a.Copy.Disk), a.Here, a.Gone)
 		c.Settled(a, s.next("fail settle"))
-	case ReportFull:
+	case core.ReportFull:
 		name, err := "placement", s.next("fail full")
 		if !a.Disk.IsZero() {
 			name = diskName(a.Disk)
@@ -94,7 +95,7 @@ func diskNames(disks []block.DiskID) (names string) {
 }
 
 // plannedPlacement applies the stored move to a run.
-func (s *memMetadata) plannedPlacement(r Run) Run {
+func (s *memMetadata) plannedPlacement(r core.Run) core.Run {
 	switch m := s.m.Move; {
 	case !slices.Contains(m.Runs, r.Index) || m.To.IsZero():
 	case m.From.IsZero():
@@ -106,8 +107,8 @@ func (s *memMetadata) plannedPlacement(r Run) Run {
 }
 
 // moveRun changes the placement of a run, and strikes it off the stored move.
-func (s *memMetadata) moveRun(next Run) {
-	i := slices.IndexFunc(s.m.Runs, func(r Run) bool { return r.Index == next.Index })
+func (s *memMetadata) moveRun(next core.Run) {
+	i := slices.IndexFunc(s.m.Runs, func(r core.Run) bool { return r.Index == next.Index })
 	for n, m := range s.m.Members {
 		if slices.Contains(s.m.Runs[i].Disks, m.Disk) && !slices.Contains(next.Disks, m.Disk) {
 			s.m.Members[n].Moved = s.m.Generation
@@ -115,7 +116,7 @@ func (s *memMetadata) moveRun(next Run) {
 	}
 	s.m.Runs[i] = next
 	if s.m.Move.Runs = without(s.m.Move.Runs, next.Index); len(s.m.Move.Runs) == 0 {
-		s.m.Move = Move{}
+		s.m.Move = core.Move{}
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/equalise"
 )
 
@@ -57,7 +58,7 @@ func TestScripts(t *testing.T) {
 
 func runScript(t *testing.T, text string) string {
 	s := &script{
-		t: t, conns: map[string]*Conn{}, reqs: map[string]*block.Request{}, ops: map[*block.Request]*Op{},
+		t: t, conns: map[string]*core.Conn{}, reqs: map[string]*block.Request{}, ops: map[*block.Request]*core.Op{},
 		held: map[string]bool{}, names: map[*block.Request]string{}, fails: map[string][]string{},
 	}
 	lines := bufio.NewScanner(strings.NewReader(text))
@@ -77,21 +78,21 @@ func runScript(t *testing.T, text string) string {
 type script struct {
 	t     *testing.T
 	out   strings.Builder
-	core  *Core
+	core  *core.Core
 	meta  *memMetadata
 	disks memDisks
 	now   time.Duration
 
-	conns map[string]*Conn
+	conns map[string]*core.Conn
 	reqs  map[string]*block.Request
 	names map[*block.Request]string
-	ops   map[*block.Request]*Op // running
+	ops   map[*block.Request]*core.Op // running
 	held  map[string]bool
-	wait  []Action // on hold
+	wait  []core.Action // on hold
 	fails map[string][]string
 
 	reply  func() // delivers the result of the last command; "hold reply" delays it
-	remedy Remedy
+	remedy core.Remedy
 	quiet  bool
 }
 
@@ -215,13 +216,13 @@ func (s *script) verb(verb string, args []string) {
 		}
 		return
 	case "grant": // "orderly": the previous primary handed over to this one
-		var before Map
+		var before core.Map
 		if has(args, "orderly") {
-			before = Map{Node: "n1", Generation: s.meta.m.Generation, Orderly: true}
+			before = core.Map{Node: "n1", Generation: s.meta.m.Generation, Orderly: true}
 		}
 		m, err := s.meta.Grant(context.Background(), s.meta.m.Volume.ID)
 		testkit.Check(s.t, err)
-		s.core = NewCore(block.Geometry{ExtentSize: scriptExtent}, m, s.now, before)
+		s.core = core.New(block.Geometry{ExtentSize: scriptExtent}, m, s.now, before)
 		s.core.CheckInvariants(func(err error) { s.t.Fatal(err) })
 	case "usurp": // another server gets the grant
 		if _, err := s.meta.Grant(context.Background(), s.meta.m.Volume.ID); err != nil {
@@ -231,7 +232,7 @@ func (s *script) verb(verb string, args []string) {
 	case "go": // [kind]: answers held calls; [grow:A], [sync:A]: only those of one disk
 		s.letGo(args)
 	case "connect": // name [attachment=1] [epoch=1] [session=0] [stream=N attempt=N [generation=N]]
-		cn := &Conn{Attachment: block.AttachmentID{UUID: id(byte(number(args, "attachment", 1)))},
+		cn := &core.Conn{Attachment: block.AttachmentID{UUID: id(byte(number(args, "attachment", 1)))},
 			Epoch: block.CacheEpoch(number(args, "epoch", 1)), Number: block.SessionNumber(number(args, "session", 0)), Tag: args[0]}
 		cn.Attempt = attemptOf(args)
 		s.conns[args[0]] = cn
@@ -251,17 +252,17 @@ func (s *script) verb(verb string, args []string) {
 	case "attach", "detach": // attachment
 		s.attach(verb, byte(number(args, "id", 1)))
 	case "resize":
-		s.meta.edit(func(m *Map) { m.Volume.WantedSize = number(args, "to", 0) })
+		s.meta.edit(func(m *core.Map) { m.Volume.WantedSize = number(args, "to", 0) })
 	case "cut": // volume [revert]: requests a clone; "uncut" deletes it
-		s.meta.edit(func(m *Map) {
-			m.Cuts = append(m.Cuts, PendingCut{Volume: block.VolumeID{UUID: id(args[0][0])}, Name: args[0], Size: m.Volume.Size, Revert: slices.Contains(args, "revert")})
+		s.meta.edit(func(m *core.Map) {
+			m.Cuts = append(m.Cuts, core.PendingCut{Volume: block.VolumeID{UUID: id(args[0][0])}, Name: args[0], Size: m.Volume.Size, Revert: slices.Contains(args, "revert")})
 		})
 	case "uncut":
-		s.meta.edit(func(m *Map) {
-			m.Cuts = slices.DeleteFunc(slices.Clone(m.Cuts), func(p PendingCut) bool { return p.Name == args[0] })
+		s.meta.edit(func(m *core.Map) {
+			m.Cuts = slices.DeleteFunc(slices.Clone(m.Cuts), func(p core.PendingCut) bool { return p.Name == args[0] })
 		})
 	case "touch": // an administrator's command that changes nothing of interest
-		s.meta.edit(func(*Map) {})
+		s.meta.edit(func(*core.Map) {})
 		return
 	case "delete":
 		s.meta.deleted = true
@@ -334,7 +335,7 @@ func (s *script) volume(args []string) {
 	s.meta.lose = func(call string) error { return s.next("lose " + call) }
 	onFull, _ := option(args, "on-full")
 	size := number(args, "size", 4*scriptRun)
-	s.meta.m = Map{Volume: VolumeInfo{
+	s.meta.m = core.Map{Volume: core.VolumeInfo{
 		ID: block.VolumeID{UUID: id(0xee)}, Name: "v", Size: size, WantedSize: size, WriteThrough: has(args, "write-through"),
 		WaitWhenFull: onFull != "error", BlockSize: 4096, Replicas: int(number(args, "replicas", 1)), Version: 1, CacheEpoch: 1,
 	}}
@@ -355,24 +356,24 @@ func (s *script) volume(args []string) {
 		}
 		index, disks, _ := strings.Cut(r, ":")
 		n, _ := strconv.Atoi(index)
-		s.meta.m.Runs = append(s.meta.m.Runs, Run{Index: block.RunIndex(n), Disks: disksOf(disks)})
+		s.meta.m.Runs = append(s.meta.m.Runs, core.Run{Index: block.RunIndex(n), Disks: disksOf(disks)})
 		for _, d := range disksOf(disks) {
-			if !slices.ContainsFunc(s.meta.m.Members, func(m Membership) bool { return m.Disk == d }) {
+			if !slices.ContainsFunc(s.meta.m.Members, func(m core.Membership) bool { return m.Disk == d }) {
 				s.meta.m.Members = append(s.meta.m.Members,
-					Membership{Disk: d, In: !strings.Contains(out, diskName(d)), Incarnation: s.member(diskName(d)).incarnation})
+					core.Membership{Disk: d, In: !strings.Contains(out, diskName(d)), Incarnation: s.member(diskName(d)).incarnation})
 			}
 		}
 	}
 	if d, ok := option(args, "emptied"); ok { // a member whose extent groups have all moved away
 		s.meta.m.Members = append(s.meta.m.Members,
-			Membership{Disk: diskID(d), In: true, Incarnation: s.member(d).incarnation})
+			core.Membership{Disk: diskID(d), In: true, Incarnation: s.member(d).incarnation})
 	}
 	s.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{diskID("A")} }
 }
 
 func (s *script) attachment(n byte) {
 	s.meta.m.Attachments = append(s.meta.m.Attachments,
-		Attachment{ID: block.AttachmentID{UUID: id(n)}, Node: fmt.Sprintf("c%d", n), TokenDigest: sha256.Sum256([]byte{n})})
+		core.Attachment{ID: block.AttachmentID{UUID: id(n)}, Node: fmt.Sprintf("c%d", n), TokenDigest: sha256.Sum256([]byte{n})})
 }
 
 func (s *script) member(name string) *memMember {
@@ -439,7 +440,7 @@ func (s *script) next(call string) error {
 }
 
 func (s *script) attach(verb string, n byte) {
-	s.meta.edit(func(m *Map) {
+	s.meta.edit(func(m *core.Map) {
 		if verb == "attach" {
 			s.attachment(n)
 			return
@@ -490,7 +491,7 @@ func (s *script) finish(args []string) {
 // settle runs the core, answering every call that is not on hold.
 func (s *script) settle() {
 	for {
-		var o Output
+		var o core.Output
 		s.core.Now(s.now)
 		s.core.Take(&o)
 		if len(o.Start)+len(o.Done)+len(o.Actions) == 0 {
@@ -510,7 +511,7 @@ func (s *script) settle() {
 	}
 }
 
-func describeWait(w Wait) string {
+func describeWait(w core.Wait) string {
 	text := [...]string{"none", "replica", "flush", "lease", "metadata", "queue"}[w.Reason]
 	if !w.Disk.IsZero() {
 		text += " " + diskName(w.Disk)
@@ -527,7 +528,7 @@ func describeWait(w Wait) string {
 	return text
 }
 
-func describeIOs(op *Op) string {
+func describeIOs(op *core.Op) string {
 	var b strings.Builder
 	for _, io := range op.IOs {
 		if io.Copy == nil {
@@ -543,49 +544,49 @@ func describeIOs(op *Op) string {
 }
 
 // kind is an action's name for hold and go.
-func kind(a Action) string {
+func kind(a core.Action) string {
 	switch a := a.(type) {
-	case SealCopy:
+	case core.SealCopy:
 		return "seal"
-	case AskPromise:
+	case core.AskPromise:
 		return "promise"
-	case SyncCopy:
+	case core.SyncCopy:
 		return "sync"
-	case BirthRuns:
+	case core.BirthRuns:
 		return "birth"
-	case GrowCopy:
+	case core.GrowCopy:
 		return "grow"
-	case ClearMarks:
+	case core.ClearMarks:
 		return "clear"
-	case RestoreRuns:
+	case core.RestoreRuns:
 		return "restore"
-	case ReadMarks:
+	case core.ReadMarks:
 		return "marks"
-	case Equalise, Check:
+	case core.Equalise, core.Check:
 		return "equalise"
-	case CutCopy:
+	case core.CutCopy:
 		return "cut"
-	case FinishCopy:
+	case core.FinishCopy:
 		return "finish-cut"
-	case Place:
+	case core.Place:
 		return "place"
-	case Replace:
+	case core.Replace:
 		return "replace"
-	case ArriveRun:
+	case core.ArriveRun:
 		return "arrive"
-	case SettleRuns:
+	case core.SettleRuns:
 		return "settle"
-	case ReportFull:
+	case core.ReportFull:
 		return "full"
-	case Send:
+	case core.Send:
 		return strings.TrimPrefix(fmt.Sprintf("%T", a.Command), "core.")
-	case ReadMap:
+	case core.ReadMap:
 		return "read"
 	}
 	return ""
 }
 
-func (s *script) action(a Action) {
+func (s *script) action(a core.Action) {
 	if k := kind(a); k != "" && s.held[k] {
 		s.printf("hold %s", k)
 		s.wait = append(s.wait, a)
@@ -603,13 +604,13 @@ func (s *script) letGo(kinds []string) {
 	for _, a := range waiting {
 		of := ""
 		switch a := a.(type) {
-		case GrowCopy:
+		case core.GrowCopy:
 			of = diskName(a.Copy.Disk)
-		case SyncCopy:
+		case core.SyncCopy:
 			of = diskName(a.Copy.Disk)
-		case CutCopy:
+		case core.CutCopy:
 			of = diskName(a.Copy.Disk)
-		case FinishCopy:
+		case core.FinishCopy:
 			of = diskName(a.Copy.Disk)
 		}
 		if slices.Contains(kinds, kind(a)) || slices.Contains(kinds, kind(a)+":"+of) {
@@ -624,10 +625,10 @@ func (s *script) letGo(kinds []string) {
 }
 
 // answer makes the call of an action.
-func (s *script) answer(a Action) {
+func (s *script) answer(a core.Action) {
 	ctx, c := context.Background(), s.core
 	switch a := a.(type) {
-	case SealCopy:
+	case core.SealCopy:
 		m, err := s.disks.Member(ctx, a.Volume, a.Copy.Disk)
 		var sealed block.Sealed
 		if err == nil {
@@ -637,27 +638,27 @@ func (s *script) answer(a Action) {
 		}
 		s.printf("seal %s born %v: %s", diskName(a.Copy.Disk), a.Seal.Born, errorName(err))
 		c.Sealed(a.Copy, m, sealed, err)
-	case AskPromise:
+	case core.AskPromise:
 		err := s.next("fail promise")
 		if err != nil {
 			s.printf("promise %s: %s", diskName(a.Copy.Disk), errorName(err))
 		}
 		c.Promised(a.Copy, err)
-	case EndPromise:
+	case core.EndPromise:
 		s.printf("end promise %s", diskName(a.Member.Disk()))
-	case SyncCopy:
+	case core.SyncCopy:
 		err := s.next("fail sync")
 		s.printf("sync %s: %s", diskName(a.Copy.Disk), errorName(err))
 		c.Synced(a.Copy, err)
-	case BirthRuns:
+	case core.BirthRuns:
 		err := s.next("fail birth")
 		s.printf("birth %s %v: %s", diskName(a.Copy.Disk), a.Runs, errorName(err))
 		c.Born(a.Copy, err)
-	case GrowCopy:
+	case core.GrowCopy:
 		err := s.next("fail grow")
 		s.printf("grow %s to %dM: %s", diskName(a.Copy.Disk), a.Size>>20, errorName(err))
 		c.Grown(a.Copy, err)
-	case ClearMarks:
+	case core.ClearMarks:
 		kinds := ""
 		if !a.Equal {
 			kinds = ", unflushed only"
@@ -666,52 +667,52 @@ func (s *script) answer(a Action) {
 		}
 		s.printf("clear %s up to %d%s", diskName(a.Copy.Disk), a.Upto, kinds)
 		c.Cleared(a.Copy, nil)
-	case RestoreRuns:
+	case core.RestoreRuns:
 		err := s.next("fail restore")
 		s.printf("restore %s %v: %s", diskName(a.Copy.Disk), a.Runs, errorName(err))
 		c.Restored(a.Copy, err)
-	case CutCopy:
+	case core.CutCopy:
 		err := s.next("fail cut")
 		s.printf("cut %s %v for %s@%d, %dM: %s", diskName(a.Copy.Disk), a.Cut.Runs, a.Cut.Name, a.Cut.Generation, a.Cut.Size>>20, errorName(err))
 		c.Cut(a, err)
-	case FinishCopy:
+	case core.FinishCopy:
 		err := s.next("fail finish-cut")
 		s.printf("finish %s on %s: %s", volumeName(a.Volume), diskName(a.Copy.Disk), errorName(err))
 		c.CopyFinished(a, err)
-	case EndCut:
+	case core.EndCut:
 		s.printf("end cut of %s on %s", volumeName(a.Volume), diskName(a.Member.Disk()))
-	case ReadMarks:
+	case core.ReadMarks:
 		s.marks(a)
-	case Equalise:
+	case core.Equalise:
 		s.equalise(a)
-	case Check:
+	case core.Check:
 		s.check(a)
-	case HangUp:
+	case core.HangUp:
 		s.printf("release %s", diskName(a.Member.Disk()))
-	case Place:
+	case core.Place:
 		runs, err := s.meta.PlaceRuns(ctx, s.meta.m.Volume.ID, c.Generation(), a.Runs)
 		s.printf("place %v: %s", a.Runs, errorName(err))
 		c.Placed(runs, err)
-	case Send:
+	case core.Send:
 		v, err := s.meta.Propose(ctx, a.Fence, a.Command)
 		s.printf("send %s at %d: %s", describeCommand(a.Command), a.Fence.Version, errorName(err))
 		if s.reply = func() { c.Proposed(v, err) }; !s.held["reply"] {
 			s.reply()
 		}
-	case ReadMap:
+	case core.ReadMap:
 		m, err := s.meta.ReadMap(ctx, s.meta.m.Volume.ID)
 		s.printf("read map: version %d %s", m.Volume.Version, errorName(err))
 		c.MapRead(m, err)
-	case Answer:
+	case core.Answer:
 		s.printf("answer %s: %s", a.Conn.Tag, errorName(a.Err))
 		if served := c.Info(a.Conn).Served; a.Err == nil && !served.IsZero() {
 			s.printf("served in epoch %d, generation %d, as of stream %d", served.CacheEpoch, served.Generation, c.Info(a.Conn).Census.Streams)
 		}
-	case CloseConn:
+	case core.CloseConn:
 		s.printf("close %s: %s", a.Conn.Tag, errorName(a.Reason))
-	case Report:
+	case core.Report:
 		s.printf("event %s", a.Event.Type)
-	case Retire:
+	case core.Retire:
 		s.printf("retire: %s", errorName(a.Reason))
 	default:
 		s.answerPlan(a)
@@ -719,7 +720,7 @@ func (s *script) answer(a Action) {
 }
 
 // marks reads the dirty bits that a script set with "mark A 0:3".
-func (s *script) marks(a ReadMarks) {
+func (s *script) marks(a core.ReadMarks) {
 	err := s.next("fail marks")
 	var all []block.ExtentMarks
 	names := ""
@@ -733,7 +734,7 @@ func (s *script) marks(a ReadMarks) {
 }
 
 // equalise performs a repair. A failure is attributed to the target.
-func (s *script) equalise(a Equalise) {
+func (s *script) equalise(a core.Equalise) {
 	err := s.next("fail equalise")
 	if !a.Migrates() || a.Offset%scriptRun == 0 || err != nil { // one step stands for a migration
 		s.printf("equalise %s from %s [%dk+%dk]#%d: %s", diskName(a.To.Disk), diskName(a.From.Disk), a.Offset>>10, a.Length>>10, a.Sequence, errorName(err))
@@ -741,9 +742,9 @@ func (s *script) equalise(a Equalise) {
 	s.core.Equalised(a, a.Length, a.To, err)
 }
 
-func describeCommand(c Command) string {
+func describeCommand(c core.Command) string {
 	switch c := c.(type) {
-	case Takeover:
+	case core.Takeover:
 		var b strings.Builder
 		for _, m := range c.Members {
 			fmt.Fprintf(&b, " %s@%d", diskName(m.Disk), m.Admitted)
@@ -755,7 +756,7 @@ func describeCommand(c Command) string {
 			b.WriteString(" raise")
 		}
 		return "takeover" + b.String()
-	case CommitRuns:
+	case core.CommitRuns:
 		var b strings.Builder
 		for _, r := range c.Runs {
 			fmt.Fprintf(&b, " %d:", r.Index)
@@ -770,7 +771,7 @@ func describeCommand(c Command) string {
 			}
 		}
 		return "commit" + b.String()
-	case Leave:
+	case core.Leave:
 		if c.Full {
 			return "leave " + diskName(c.Disk) + " full"
 		}
@@ -778,24 +779,24 @@ func describeCommand(c Command) string {
 			return "leave " + diskName(c.Disk) + " restarted"
 		}
 		return "leave " + diskName(c.Disk)
-	case Join:
+	case core.Join:
 		return "join " + diskName(c.Member.Disk)
-	case MoveRun:
+	case core.MoveRun:
 		return fmt.Sprintf("move %d:%s", c.Run.Index, diskNames(c.Run.Disks))
-	case DropReplica:
+	case core.DropReplica:
 		return fmt.Sprintf("drop %s from %v", diskName(c.Disk), c.Runs)
-	case ConfirmWriteThrough:
+	case core.ConfirmWriteThrough:
 		return "confirm write-through"
-	case TakeCut:
+	case core.TakeCut:
 		if c.Identical {
 			return fmt.Sprintf("take identical %s@%d", volumeName(c.Volume), c.Generation)
 		}
 		return fmt.Sprintf("take %s@%d", volumeName(c.Volume), c.Generation)
-	case FinishCut:
+	case core.FinishCut:
 		return "finish " + volumeName(c.Volume)
-	case ConfirmSize:
+	case core.ConfirmSize:
 		return fmt.Sprintf("confirm %dM", c.Size>>20)
-	case ConfirmDetach:
+	case core.ConfirmDetach:
 		return fmt.Sprintf("confirm detach %d", c.Attachment.UUID[0])
 	}
 	return "?"

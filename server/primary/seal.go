@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
@@ -18,17 +19,17 @@ type sealCall struct {
 }
 
 // seal carries out a SealCopy. It has no deadline: the core watches its progress.
-func (v *volume) seal(a SealCopy) {
+func (v *volume) seal(a core.SealCopy) {
 	var replica *member.Replica
 	var sealed block.Sealed
 	ctx, cancel := context.WithCancel(v.ctx)
 	defer cancel()
 	call := &sealCall{cancel: cancel}
-	v.event(func(c *Core) { c.SealQueued(a.Copy, true) })
+	v.event(func(c *core.Core) { c.SealQueued(a.Copy, true) })
 	err := v.hit(faultpoint.PrimarySeal)
 	if err == nil {
 		err = v.m.sealQueue(a.Copy.Disk).run(ctx, func() (err error) {
-			v.event(func(c *Core) {
+			v.event(func(c *core.Core) {
 				v.seals[a.Copy] = call
 				c.SealQueued(a.Copy, false)
 			})
@@ -36,7 +37,7 @@ func (v *volume) seal(a SealCopy) {
 			return err
 		})
 	}
-	v.event(func(c *Core) {
+	v.event(func(c *core.Core) {
 		delete(v.seals, a.Copy)
 		if call.abort != nil && err != nil && !errors.Is(err, block.ErrStale) {
 			err = call.abort
@@ -56,7 +57,7 @@ func (v *volume) seal(a SealCopy) {
 }
 
 // sealMember connects to a replica and seals it.
-func (v *volume) sealMember(ctx context.Context, a SealCopy, call *sealCall) (*member.Replica, block.Sealed, error) {
+func (v *volume) sealMember(ctx context.Context, a core.SealCopy, call *sealCall) (*member.Replica, block.Sealed, error) {
 	found, err := v.m.cfg.Replicas.Member(ctx, a.Volume, a.Copy.Disk)
 	if err != nil {
 		return nil, block.Sealed{}, err
@@ -78,7 +79,7 @@ func (v *volume) sealMember(ctx context.Context, a SealCopy, call *sealCall) (*m
 
 // restoreChosen makes a replica usable that an operator chose because no better one exists. It
 // fills missing extents with zeros, and accepts a rolled-back disk.
-func (v *volume) restoreChosen(ctx context.Context, replica *member.Replica, a SealCopy, s *block.Sealed) error {
+func (v *volume) restoreChosen(ctx context.Context, replica *member.Replica, a core.SealCopy, s *block.Sealed) error {
 	g := v.core.Generation()
 	if len(s.Lost) == 0 && s.Generation >= a.Seal.Admitted {
 		return nil
@@ -95,7 +96,7 @@ func (v *volume) restoreChosen(ctx context.Context, replica *member.Replica, a S
 	return err
 }
 
-func (v *volume) abortSeal(a AbortSeal) {
+func (v *volume) abortSeal(a core.AbortSeal) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if call := v.seals[a.Copy]; call != nil {

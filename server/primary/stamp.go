@@ -25,7 +25,7 @@ var errNoStamps = fmt.Errorf("%w: stamps cannot be stored", block.ErrUnsupported
 
 // witness combines the stamps of all volumes of a server into few metadata commands.
 type witness struct {
-	metadata Metadata
+	metadata core.Metadata
 	// Both are unbuffered, so reports are taken in order of arrival, and each volume has at most one
 	// in each.
 	routine, urgent chan testimony
@@ -33,16 +33,16 @@ type witness struct {
 
 // testimony is a report whose caller waits for the outcome.
 type testimony struct {
-	report ReportStamps
+	report core.ReportStamps
 	done   chan error // capacity 1
 }
 
-func newWitness(m Metadata) *witness {
+func newWitness(m core.Metadata) *witness {
 	return &witness{metadata: m, routine: make(chan testimony), urgent: make(chan testimony)}
 }
 
 // submit queues a report in routine or urgent, and waits until it is committed.
-func submit(ctx context.Context, queue chan<- testimony, report ReportStamps) error {
+func submit(ctx context.Context, queue chan<- testimony, report core.ReportStamps) error {
 	t := testimony{report, make(chan error, 1)}
 	select {
 	case queue <- t:
@@ -78,7 +78,7 @@ func (w *witness) run(ctx context.Context) {
 
 // commit sends a report together with those that wait behind it.
 func (w *witness) commit(ctx context.Context, first testimony, queue <-chan testimony) {
-	batch, reports := []testimony{first}, []ReportStamps{first.report}
+	batch, reports := []testimony{first}, []core.ReportStamps{first.report}
 	for more := true; more && len(batch) < witnessBatch; {
 		select {
 		case t := <-queue:
@@ -88,7 +88,7 @@ func (w *witness) commit(ctx context.Context, first testimony, queue <-chan test
 		}
 	}
 	err := errNoStamps
-	if reporter, ok := w.metadata.(StampReporter); ok {
+	if reporter, ok := w.metadata.(core.StampReporter); ok {
 		ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 		err = reporter.ReportStamps(ctx, reports)
 		cancel()
@@ -99,18 +99,18 @@ func (w *witness) commit(ctx context.Context, first testimony, queue <-chan test
 }
 
 // stamp executes StoreStamp or ReportStamps.
-func (v *volume) stamp(a Action) {
+func (v *volume) stamp(a core.Action) {
 	switch a := a.(type) {
-	case StoreStamp:
+	case core.StoreStamp:
 		err := v.storeStamp(v.ctx, a)
-		v.event(func(c *Core) { c.StampStored(a, err) })
-	case ReportStamps:
+		v.event(func(c *core.Core) { c.StampStored(a, err) })
+	case core.ReportStamps:
 		err := submit(v.ctx, v.m.witness.routine, a)
-		v.event(func(c *Core) { c.StampsReported(a, err) })
+		v.event(func(c *core.Core) { c.StampsReported(a, err) })
 	}
 }
 
-func (v *volume) storeStamp(ctx context.Context, a StoreStamp) error {
+func (v *volume) storeStamp(ctx context.Context, a core.StoreStamp) error {
 	return member.Of(a.Copy.Member).StoreStamp(ctx, v.core.Generation(), a.Stamp)
 }
 
@@ -127,15 +127,15 @@ func (v *volume) stampFinally(ctx context.Context, plan core.FinalSync, syncErrs
 	for i, cp := range plan.Copies {
 		if errs[i] == nil {
 			calls.Go(func() {
-				errs[i] = v.await(ctx, func() error { return v.storeStamp(ctx, StoreStamp{Copy: cp, Stamp: plan.Stamp}) })
+				errs[i] = v.await(ctx, func() error { return v.storeStamp(ctx, core.StoreStamp{Copy: cp, Stamp: plan.Stamp}) })
 			})
 		}
 	}
 	calls.Wait()
-	report := ReportStamps{Fence: Fence{Volume: v.id, Generation: v.core.Generation()}}
+	report := core.ReportStamps{Fence: core.Fence{Volume: v.id, Generation: v.core.Generation()}}
 	for i, cp := range plan.Copies {
 		if errs[i] == nil {
-			report.Replicas = append(report.Replicas, ReplicaStamp{Disk: cp.Disk, Stamp: plan.Stamp})
+			report.Replicas = append(report.Replicas, core.ReplicaStamp{Disk: cp.Disk, Stamp: plan.Stamp})
 		}
 	}
 	return len(report.Replicas) > 0 && submit(ctx, v.m.witness.urgent, report) == nil && len(report.Replicas) == len(plan.Copies)

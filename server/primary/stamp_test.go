@@ -7,15 +7,17 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // batchRecorder is a Metadata that notes the size of each batch of stamps.
 type batchRecorder struct {
-	Metadata
+	core.Metadata
 	sizes []int
 }
 
-func (r *batchRecorder) ReportStamps(_ context.Context, reports []ReportStamps) error {
+func (r *batchRecorder) ReportStamps(_ context.Context, reports []core.ReportStamps) error {
 	r.sizes = append(r.sizes, len(reports))
 	return nil
 }
@@ -29,7 +31,7 @@ func TestStampsAreCommittedAtABoundedRate(t *testing.T) {
 		var volumes sync.WaitGroup
 		for range 2*witnessBatch + 1 {
 			volumes.Go(func() {
-				if err := submit(ctx, w.routine, ReportStamps{}); err != nil {
+				if err := submit(ctx, w.routine, core.ReportStamps{}); err != nil {
 					t.Error(err)
 				}
 			})
@@ -37,7 +39,7 @@ func TestStampsAreCommittedAtABoundedRate(t *testing.T) {
 		synctest.Wait()
 		go w.run(ctx)
 		synctest.Wait()
-		if err := submit(ctx, w.urgent, ReportStamps{}); err != nil || time.Since(began) > 0 {
+		if err := submit(ctx, w.urgent, core.ReportStamps{}); err != nil || time.Since(began) > 0 {
 			t.Errorf("a closing volume waited %v: %v", time.Since(began), err)
 		}
 		volumes.Wait()

@@ -11,17 +11,7 @@ import (
 // surveyEntries limits the descriptors that a survey asks for at a time.
 const surveyEntries = 4096
 
-// The arguments and results of FindData.
-//
-// Deprecated: only the simulator needs them outside this package.
-type (
-	// Survey asks replicas which regions of an extent group may hold data.
-	Survey = core.Survey
-	// Regions is a set of the regions of one extent group.
-	Regions = core.Regions
-)
-
-func (v *volume) survey(a Survey) {
+func (v *volume) survey(a core.Survey) {
 	if lineage, ok := v.m.cfg.Replicas.(Lineage); ok {
 		Relate(a, v.core.Generation(), blockingDriver{lineage, v}, func() {})
 	}
@@ -31,7 +21,7 @@ func (v *volume) survey(a Survey) {
 			end := v.beginStep(cp)
 			data := FindData(v.ctx, a, v.core.Generation(), cp.Member)
 			end()
-			v.event(func(c *Core) { c.Surveyed(a, cp, data) })
+			v.event(func(c *core.Core) { c.Surveyed(a, cp, data) })
 		})
 	}
 	running.Wait()
@@ -43,16 +33,16 @@ type blockingDriver struct {
 	v *volume
 }
 
-func (d blockingDriver) Call(cp *Copy, do func(context.Context) error, then func(error)) {
+func (d blockingDriver) Call(cp *core.Copy, do func(context.Context) error, then func(error)) {
 	end := d.v.beginStep(cp)
 	err := do(d.v.ctx)
 	end()
 	then(err)
 }
 
-func (d blockingDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then func(Map, error)) {
+func (d blockingDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then func(core.Map, error)) {
 	m := d.v.m
-	then(queued(d.v.ctx, m.queries, func(ctx context.Context) (Map, error) {
+	then(queued(d.v.ctx, m.queries, func(ctx context.Context) (core.Map, error) {
 		if reader, ok := m.cfg.Metadata.(RunMapReader); ok {
 			return reader.ReadRunMap(ctx, id, run)
 		}
@@ -63,16 +53,14 @@ func (d blockingDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then f
 // FindData carries out a Survey on one replica. It relies on Member.Status, which reports a hole only
 // where the checksums expect zeros. After an error, the rest of the range counts as data: the repairs
 // that visit it deal with the cause.
-//
-// Deprecated: only the simulator needs it outside this package.
-func FindData(ctx context.Context, a Survey, g block.Generation, m Member) (data Regions) {
+func FindData(ctx context.Context, a core.Survey, g block.Generation, m core.Member) (data core.Regions) {
 	first, region, end := a.Geometry.Extent(a.Offset), a.Geometry.RegionSize(), a.Offset+a.Length
 	add := func(from, to int64) {
 		for x := a.Geometry.Extent(from); x <= a.Geometry.Extent(to-1); x++ {
 			data[x-first] |= a.Geometry.Regions(x, from, to-from)
 		}
 	}
-	if r := core.RelationOf(a); r != nil && (r.Selected != nil || r.Purpose == core.ForHeir) {
+	if r := a.Relation(); r != nil && (r.Selected != nil || r.Purpose == core.ForHeir) {
 		for n, set := range r.Selected {
 			off := a.Offset + int64(n)*block.MaxFill
 			for start, stop := range set.Spans(block.MaxFill) { // as one step

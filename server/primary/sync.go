@@ -5,12 +5,13 @@ import (
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/internal/latency"
 	"github.com/gabion-storage/gabion/server/iosched"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // SyncPoster is a Poster whose syncs need no goroutine either.
 type SyncPoster interface {
-	Poster
+	core.Poster
 	// PostSync starts a Sync and returns at once. c is completed exactly once.
 	PostSync(g block.Generation, c block.Completion)
 	// ChainsSyncs reports whether the replica's server supports PostThenSync.

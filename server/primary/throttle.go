@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/clock"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
@@ -52,7 +53,7 @@ func (d *device) announce(l block.Limits) {
 	}
 }
 
-func (d *device) overrun() { d.v.event(func(c *Core) { c.Overrun(&d.conn) }) }
+func (d *device) overrun() { d.v.event(func(c *core.Core) { c.Overrun(&d.conn) }) }
 
 // onSharedDisk reports whether another volume has recently used the disk of a replica in service.
-func onSharedDisk(cp *Copy) bool { return cp.ServesClients() && member.Of(cp.Member).Shared() }
+func onSharedDisk(cp *core.Copy) bool { return cp.ServesClients() && member.Of(cp.Member).Shared() }

@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/clock"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // Once the burst allowance is used up, the alarm starts every request.
@@ -19,7 +20,7 @@ func TestThrottledRequestsAllocateNothing(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("")
 	c.must(c.write(0, make([]byte, 16<<20)))
-	r.meta.edit(func(m *Map) { m.Volume.Limits.IOPS = 500 })
+	r.meta.edit(func(m *core.Map) { m.Volume.Limits.IOPS = 500 })
 	r.m.Changed(r.meta.m.Volume.ID)
 	run := batches(t, r, block.OpWrite, false, 32)
 	for deadline := time.Now().Add(time.Minute); r.m.Status()[0].ThrottledTime == 0; run() {
@@ -40,7 +41,7 @@ type sharedMember struct{ *memMember }
 
 func (sharedMember) Shared() bool { return true }
 
-func (d sharedDisks) Member(ctx context.Context, v VolumeInfo, disk block.DiskID) (Member, error) {
+func (d sharedDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (core.Member, error) {
 	m, err := d.memDisks.Member(ctx, v, disk)
 	if local, ok := m.(*memMember); ok {
 		m = sharedMember{local}
@@ -120,7 +121,7 @@ func (s *limitedStream) Limit(l block.Limits, overrun func()) { s.limits, s.over
 
 // inDebt returns a volume whose next request must wait for weeks, and a device's connection to it.
 func inDebt(t *testing.T) (*rig, *client, *limitedStream) {
-	r := newRig(t, func(m *Map) { m.Volume.Limits.Throughput = 1 })
+	r := newRig(t, func(m *core.Map) { m.Volume.Limits.Throughput = 1 })
 	s := &limitedStream{memStream: newStream()}
 	d, err := r.m.Open(t.Context(), r.name("/1/1"), s)
 	if err != nil {
@@ -130,7 +131,7 @@ func inDebt(t *testing.T) (*rig, *client, *limitedStream) {
 	c := &client{t: t, s: s.memStream, d: d}
 	c.must(c.write(0, make([]byte, 1<<20)))
 	// The deadlines of all further requests lie an hour ahead, and the core's time stands still.
-	r.m.opened(r.meta.m.Volume.ID).event(func(c *Core) { c.Now(clock.Boot() + time.Hour) })
+	r.m.opened(r.meta.m.Volume.ID).event(func(c *core.Core) { c.Now(clock.Boot() + time.Hour) })
 	return r, c, s
 }
 

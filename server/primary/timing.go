@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/latency"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // This file times the replicas' writes and syncs. See LATENCY.md.
@@ -37,13 +38,13 @@ func (d *diskMeters) of(disk block.DiskID) *replicaMeters {
 // writeTimer times the first write of a volume after each tick. The volume's mu guards it.
 type writeTimer struct {
 	due   bool
-	op    *Op // being timed, or nil
-	left  int // its outstanding IOs
+	op    *core.Op // being timed, or nil
+	left  int      // its outstanding IOs
 	began latency.Instant
 }
 
 // started picks the next write among ops that are about to start.
-func (t *writeTimer) started(ops []*Op) {
+func (t *writeTimer) started(ops []*core.Op) {
 	if !t.due || t.op != nil {
 		return
 	}
@@ -61,7 +62,7 @@ func (t *writeTimer) started(ops []*Op) {
 }
 
 // finished must be called before the core learns of the IO, which may free its op.
-func (t *writeTimer) finished(io *IO) {
+func (t *writeTimer) finished(io *core.IO) {
 	if io.Request() != t.op {
 		return
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/clock"
 	"github.com/gabion-storage/gabion/server/iosched"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
@@ -24,13 +25,13 @@ type volume struct {
 	wg          sync.WaitGroup // every goroutine of this volume
 
 	mu     sync.Mutex
-	core   *Core
+	core   *core.Core
 	wakeup wakeup
 	pacing pacing
 	alarm  alarm
 	timer  writeTimer
-	seals  map[*Copy]*sealCall // under way
-	idle   chan struct{}       // created by drain; closed when no request is running
+	seals  map[*core.Copy]*sealCall // under way
+	idle   chan struct{}            // created by drain; closed when no request is running
 	// resizing is closed when the pending ConfirmSize returns. It is nil if none is pending.
 	resizing chan struct{}
 	callDone chan struct{}  // closed when a call returns; nil unless locate is waiting
@@ -44,10 +45,10 @@ const metadataTimeout = 10 * time.Second
 // scratch is one goroutine's working memory for pump. It is pooled, so that requests allocate
 // nothing.
 type scratch struct {
-	out        Output
-	finished   []*IO
+	out        core.Output
+	finished   []*core.IO
 	synced     []*laneSync
-	unbuffered []*Op // started reads that got no buffer
+	unbuffered []*core.Op // started reads that got no buffer
 	batch      iosched.Batch
 	ofStream   bool // the goroutine serves only one stream
 }
@@ -56,14 +57,14 @@ type scratch struct {
 func (s *scratch) reported() bool { return len(s.finished)+len(s.unbuffered) == 0 }
 
 // newVolume returns a volume that starts working at its first event.
-func newVolume(m *Manager, mp, before Map) *volume {
-	v := &volume{m: m, id: mp.Volume.ID, name: mp.Volume.ID.String(), core: NewCore(m.cfg.Geometry, mp, clock.Boot(), before)}
-	v.seals = map[*Copy]*sealCall{}
+func newVolume(m *Manager, mp, before core.Map) *volume {
+	v := &volume{m: m, id: mp.Volume.ID, name: mp.Volume.ID.String(), core: core.New(m.cfg.Geometry, mp, clock.Boot(), before)}
+	v.seals = map[*core.Copy]*sealCall{}
 	v.core.TakeTurns()
 	v.core.SkipHoles()
 	if order, ok := m.cfg.Replicas.(CopyOrder); ok {
-		wake := func() { v.event(func(*Core) {}) }
-		v.core.FollowRelatives(func(to block.DiskID) Hold { return order.NewHold(v.id, to, wake) })
+		wake := func() { v.event(func(*core.Core) {}) }
+		v.core.FollowRelatives(func(to block.DiskID) core.Hold { return order.NewHold(v.id, to, wake) })
 	}
 	if m.brokenInvariant != nil {
 		v.core.CheckInvariants(m.brokenInvariant)
@@ -88,7 +89,7 @@ func (v *volume) over() bool {
 }
 
 // event calls f on the core under its lock and executes the resulting work.
-func (v *volume) event(f func(*Core)) {
+func (v *volume) event(f func(*core.Core)) {
 	s := v.scratchPool.Get().(*scratch)
 	v.mu.Lock()
 	v.core.Now(clock.Boot())
@@ -166,25 +167,25 @@ func (v *volume) finish(s *scratch) {
 }
 
 // do executes an action: directly if it cannot block, and otherwise on a new goroutine.
-func (v *volume) do(a Action, s *scratch) {
+func (v *volume) do(a core.Action, s *scratch) {
 	switch a := a.(type) {
-	case SyncCopy:
+	case core.SyncCopy:
 		a.Copy.Tag.(*lane).sync.start(&s.batch)
-	case EndPromise:
+	case core.EndPromise:
 		a.Member.EndPromise(v.core.Generation())
-	case EndCut:
+	case core.EndCut:
 		a.Member.EndCut(v.core.Generation(), a.Volume)
-	case Answer:
+	case core.Answer:
 		a.Conn.Tag.(*device).answer <- a.Err
-	case CloseConn:
+	case core.CloseConn:
 		a.Conn.Stream.Close(a.Reason)
-	case Report:
+	case core.Report:
 		v.m.report(a.Event)
-	case Retire:
+	case core.Retire:
 		v.m.retire(v, a.Reason)
-	case AbortSeal:
+	case core.AbortSeal:
 		v.abortSeal(a)
-	case MoveOver:
+	case core.MoveOver:
 		v.endMigration()
 	default:
 		v.wg.Go(func() {
@@ -196,7 +197,7 @@ func (v *volume) do(a Action, s *scratch) {
 
 // tick reports the time, the replicas' progress, shared disks and closed links to the core.
 func (v *volume) tick(now time.Duration) {
-	v.event(func(c *Core) {
+	v.event(func(c *core.Core) {
 		v.reportProgress()
 		c.SharesDisk(slices.ContainsFunc(c.Copies(), onSharedDisk))
 		c.Tick(now)

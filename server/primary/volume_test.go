@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // rig is a manager over one volume, one disk and a metadata service in memory.
@@ -27,16 +28,16 @@ type rig struct {
 
 const rigSize = 64 << 20
 
-func newRig(t testing.TB, edit func(*Map)) *rig {
+func newRig(t testing.TB, edit func(*core.Map)) *rig {
 	t.Helper()
 	g := block.Geometry{ExtentSize: block.MinExtentSize}
 	disk := block.DiskID{UUID: id(1)}
 	r := &rig{t: t, secret: bytes.Repeat([]byte{7}, 32), disk: newMember(disk, g, 2*rigSize)}
 	r.meta = &memMetadata{place: func(block.RunIndex) []block.DiskID { return []block.DiskID{disk} }}
-	r.meta.m = Map{Volume: VolumeInfo{
+	r.meta.m = core.Map{Volume: core.VolumeInfo{
 		ID: block.VolumeID{UUID: id(9)}, Name: "v", Size: rigSize, WantedSize: rigSize, WaitWhenFull: true,
 		BlockSize: 4096, Replicas: 1, Version: 1, CacheEpoch: 1,
-	}, Attachments: []Attachment{{ID: block.AttachmentID{UUID: id(5)}, Node: "c1", TokenDigest: sha256.Sum256(r.secret)}}}
+	}, Attachments: []core.Attachment{{ID: block.AttachmentID{UUID: id(5)}, Node: "c1", TokenDigest: sha256.Sum256(r.secret)}}}
 	if edit != nil {
 		edit(&r.meta.m)
 	}
@@ -221,7 +222,7 @@ func TestSecondOpenSeesData(t *testing.T) {
 
 // retireForTest ends a volume as a deposition would.
 func (m *Manager) retireForTest(v *volume) {
-	v.event(func(c *Core) { c.Learn(Map{Generation: c.Generation() + 1}) })
+	v.event(func(c *core.Core) { c.Learn(core.Map{Generation: c.Generation() + 1}) })
 }
 
 func TestRefusals(t *testing.T) {

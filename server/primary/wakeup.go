@@ -35,7 +35,7 @@ func (v *volume) beginWakeup() {
 
 func (v *volume) awaitWakeup() {
 	held := v.m.waking.enter(v.ctx)
-	v.event(func(c *Core) {
+	v.event(func(c *core.Core) {
 		v.admitted(held)
 		c.Resume()
 	})

@@ -3,6 +3,7 @@ package storagenode
 import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/storagenode/lineage"
 )
 
@@ -11,7 +12,7 @@ var (
 	_ primary.CopyOrder = replicaConnector{}
 )
 
-func (c replicaConnector) NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) primary.Hold {
+func (c replicaConnector) NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) core.Hold {
 	return c.order.Hold(snapshot, to, wake)
 }
 

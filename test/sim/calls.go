@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -15,13 +15,13 @@ import (
 // call makes one call on a replica. It takes effect once after a delay, and is answered after
 // another. If the process ends in between, the effect stays but no answer comes. If the link
 // breaks, the answer is an error.
-func (v *volume) call(k kind, on primary.Member, effect func() error, answer func(error)) {
+func (v *volume) call(k kind, on core.Member, effect func() error, answer func(error)) {
 	begin := v.prepare(k, on, effect, answer)
 	memberOf(on).there(v.delay(k), begin)
 }
 
 // prepare returns the part of a call that runs on the replica's node.
-func (v *volume) prepare(k kind, on primary.Member, effect func() error, answer func(error)) (begin func()) {
+func (v *volume) prepare(k kind, on core.Member, effect func() error, answer func(error)) (begin func()) {
 	m := memberOf(on)
 	return v.blocking(k, m, effect, m.expect(answer))
 }
@@ -72,7 +72,7 @@ func (v *volume) transfer(k kind, m *member, io *block.IO, commit bool, ended, a
 }
 
 // ask is a call that waits for no disk.
-func (v *volume) ask(on primary.Member, effect func() error, answer func(error)) {
+func (v *volume) ask(on core.Member, effect func() error, answer func(error)) {
 	m := memberOf(on)
 	owner := m.disk.host.server
 	life := owner.life
@@ -104,7 +104,7 @@ func (v *volume) delay(k kind) time.Duration {
 }
 
 // run executes an operation that the core started.
-func (v *volume) run(op *primary.Op) {
+func (v *volume) run(op *core.Op) {
 	if op.Req.Op == block.OpRead && op.Req.Data == nil && !v.giveBuffer(op) {
 		return
 	}
@@ -130,10 +130,10 @@ func (v *volume) run(op *primary.Op) {
 	}
 }
 
-func (v *volume) runIO(io *primary.IO) {
+func (v *volume) runIO(io *core.IO) {
 	done := func(err error) {
 		io.Err = err
-		v.event(func(c *primary.Core) { c.Finished(io) })
+		v.event(func(c *core.Core) { c.Finished(io) })
 	}
 	switch {
 	case io.Copy == nil: // unallocated: zeros
@@ -150,7 +150,7 @@ func (v *volume) runIO(io *primary.IO) {
 }
 
 // read uses a private buffer, because data may arrive after the link broke and the request ended.
-func (v *volume) read(io *primary.IO, done func(error)) {
+func (v *volume) read(io *core.IO, done func(error)) {
 	v.noteStranded(io)
 	m, r, header := memberOf(io.Member), io.IO, 0
 	if m.link == nil {
@@ -164,7 +164,7 @@ func (v *volume) read(io *primary.IO, done func(error)) {
 }
 
 // write sends a copy of the operation, since it may take effect after its request was answered.
-func (v *volume) write(io *primary.IO, done func(error)) {
+func (v *volume) write(io *core.IO, done func(error)) {
 	m, w, r := io.Member, io.IO, io.Request().Req
 	var chained func()
 	if io.Chained = io.EarlySync && memberOf(m).chains(w.Sequence); io.Chained {
@@ -181,7 +181,7 @@ func (v *volume) write(io *primary.IO, done func(error)) {
 	}, done)
 }
 
-func (v *volume) prepareSync(cp *primary.Copy) (begin func()) {
+func (v *volume) prepareSync(cp *core.Copy) (begin func()) {
 	m := cp.Member
 	return v.prepare(syncs, m, func() error {
 		memberOf(m).disk.posted.meet(v.id, "a sync")
@@ -192,5 +192,5 @@ func (v *volume) prepareSync(cp *primary.Copy) (begin func()) {
 		v.noteSync(m, err)
 		v.tracef("disk %d: sync: %s", diskOf(m), outcome(err))
 		return err
-	}, func(err error) { v.event(func(c *primary.Core) { c.Synced(cp, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.Synced(cp, err) }) })
 }

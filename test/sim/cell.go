@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metadata/metadatatest"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // fate is the outcome of one call to the metadata service.
@@ -191,11 +191,11 @@ func outcome(err error) string {
 }
 
 // read is a linearizable read of a volume's map.
-func (c *cell) read(kind string, id block.VolumeID, done func(primary.Map, error)) {
+func (c *cell) read(kind string, id block.VolumeID, done func(core.Map, error)) {
 	f := c.fate(kind)
 	if f != answered {
 		c.tracef("cell: %s is %s", kind, f)
-		c.after(c.between(time.Millisecond, time.Second), func() { done(primary.Map{}, errNoLeader) })
+		c.after(c.between(time.Millisecond, time.Second), func() { done(core.Map{}, errNoLeader) })
 		return
 	}
 	c.after(c.between(time.Millisecond, 5*time.Millisecond), func() {

@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
@@ -20,7 +21,7 @@ var checkKinds = [...]kind{
 }
 
 // check runs the production checker.
-func (v *volume) check(a primary.Check) {
+func (v *volume) check(a core.Check) {
 	buffer := v.takeBuffer()
 	k := primary.NewChecker(a, v.core.Generation(), v.rand.Uint64(), buffer)
 	runBatches(v, k, a.Offset, func(c primary.CheckCall) replicaCall {
@@ -30,34 +31,34 @@ func (v *volume) check(a primary.Check) {
 		v.releaseBuffer(buffer, r.Err)
 		v.tracef("volume: check of [%d, +%d) seq %d, disks %v to %v, equal %t: %s, stopped %t, %d bytes copied, lost %v, conflicts %v",
 			a.Offset, a.Length, a.Sequence, disksOf(a.Sources), disksOf(a.Targets), a.Equal, outcome(r.Err), r.Stopped, r.Copied, r.Lost, r.Conflicts)
-		v.event(func(c *primary.Core) { c.Checked(a, r) })
+		v.event(func(c *core.Core) { c.Checked(a, r) })
 	})
 }
 
-func disksOf(replicas []*primary.Copy) (numbers []int) {
+func disksOf(replicas []*core.Copy) (numbers []int) {
 	for _, cp := range replicas {
 		numbers = append(numbers, diskOf(cp.Member))
 	}
 	return numbers
 }
 
-func (v *volume) listStale(a primary.ListStale) {
+func (v *volume) listStale(a core.ListStale) {
 	m, g := a.Copy.Member, v.core.Generation()
 	var regions []block.ExtentMarks
 	v.call(looks, m, func() (err error) {
 		regions, err = memberOf(m).Stale(context.Background(), g)
 		return err
-	}, func(err error) { v.event(func(c *primary.Core) { c.StaleListed(a.Copy, regions, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.StaleListed(a.Copy, regions, err) }) })
 }
 
-func (v *volume) reportScrub(a primary.ReportScrub) {
+func (v *volume) reportScrub(a core.ReportScrub) {
 	life := v.life
 	cmd := &metapb.Command{Kind: &metapb.Command_ReportScrub{ReportScrub: adapt.ScrubRequest(v.id, v.core.Generation(), a.Scrub)}}
 	v.propose("report-scrub", cmd, func(r metadata.Result, err error) {
 		if err == nil {
 			err = r.Err
 		}
-		v.post(life, func() { v.event(func(c *primary.Core) { c.ScrubReported(a, err) }) })
+		v.post(life, func() { v.event(func(c *core.Core) { c.ScrubReported(a, err) }) })
 	})
 }
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -90,7 +90,7 @@ func TestPartialWriteDoesNotRestartAResync(t *testing.T) {
 	s.until("the resync has begun", func() bool { return len(late.held[looks]) > 0 })
 	w := dev.submit(write(victimAt, grain))
 	s.run(500 * time.Millisecond)
-	if m := s.server.find(s.id).core.Status().Members; !slices.ContainsFunc(m, func(m primary.MemberStatus) bool { return m.State == primary.MemberJoining }) {
+	if m := s.server.find(s.id).core.Status().Members; !slices.ContainsFunc(m, func(m core.MemberStatus) bool { return m.State == core.MemberJoining }) {
 		s.failf("the write ended the resync: %v", m)
 	}
 	late.release(looks)

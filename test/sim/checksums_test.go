@@ -13,7 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/image"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -49,7 +49,7 @@ func (s *sim) flip(name string, off int64, disks ...*disk) {
 }
 
 func (s *sim) hasReported(event string) bool {
-	return slices.ContainsFunc(s.reports, func(e primary.Event) bool { return e.Type == event })
+	return slices.ContainsFunc(s.reports, func(e core.Event) bool { return e.Type == event })
 }
 
 func (s *sim) awaitsReport(event string) {
@@ -254,7 +254,7 @@ func TestAPowerCutReportsWhatNothingSettles(t *testing.T) {
 	s, dev := rotBesideWrites(t)
 	s.afterBlackoutOfFlushed(dev)
 	s.awaitsReport("BlocksUnverified")
-	i := slices.IndexFunc(s.reports, func(e primary.Event) bool { return e.Type == "BlocksUnverified" })
+	i := slices.IndexFunc(s.reports, func(e core.Event) bool { return e.Type == "BlocksUnverified" })
 	if !strings.Contains(s.reports[i].Message, fmt.Sprint("offset ", victimAt)) {
 		s.failf("the report misses the damage: %v", s.reports[i])
 	}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/test/checker"
 )
 
@@ -71,7 +71,7 @@ func (n *network) taken(f *metapb.FencedCommand) {
 func (s *sim) pending() bool { return s.volume().GetSource().GetPending() }
 
 // cutCopy starts cloning a replica. Writes that the core failed to pause would show in the clone.
-func (v *volume) cutCopy(a primary.CutCopy) {
+func (v *volume) cutCopy(a core.CutCopy) {
 	if m := v.net.moments[a.Cut.Volume]; m.at != v.now {
 		m.at, m.by[v.core.Generation()] = v.now, m.now()
 	}
@@ -80,19 +80,19 @@ func (v *volume) cutCopy(a primary.CutCopy) {
 		err := a.Member.Cut(context.Background(), v.core.Generation(), a.Cut)
 		v.tracef("disk %d: cut for generation %d: %s", diskOf(a.Member), a.Cut.Generation, outcome(err))
 		return err
-	}, func(err error) { v.event(func(c *primary.Core) { c.Cut(a, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.Cut(a, err) }) })
 }
 
 // finishCopy completes a clone's replica atomically, after a delay. Until then the two volumes
 // share their unchanged data.
-func (v *volume) finishCopy(a primary.FinishCopy) {
+func (v *volume) finishCopy(a core.FinishCopy) {
 	v.later(v.between(0, 3*time.Second), func() {
 		v.call(births, a.Member, func() error {
 			memberOf(a.Member).disk.posted.meet(v.id, "the commit of a snapshot or clone")
 			err := a.Member.FinishCut(context.Background(), v.core.Generation(), a.Volume)
 			v.tracef("disk %d: the cut is finished: %s", diskOf(a.Member), outcome(err))
 			return err
-		}, func(err error) { v.event(func(c *primary.Core) { c.CopyFinished(a, err) }) })
+		}, func(err error) { v.event(func(c *core.Core) { c.CopyFinished(a, err) }) })
 	})
 }
 

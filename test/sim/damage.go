@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -84,7 +84,7 @@ func overwritten(off int64, p []byte) func(vfs.File) error {
 }
 
 // judgeEvent fails the run if an event reports damage that nothing explains.
-func (n *network) judgeEvent(e primary.Event) {
+func (n *network) judgeEvent(e core.Event) {
 	var all harm
 	for _, s := range n.servers {
 		for _, d := range s.host.disks {

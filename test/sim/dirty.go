@@ -3,10 +3,10 @@ package sim
 import (
 	"context"
 
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
-func (v *volume) clearMarks(a primary.ClearMarks) {
+func (v *volume) clearMarks(a core.ClearMarks) {
 	ctx, m, g := context.Background(), a.Copy.Member, v.core.Generation()
 	v.call(clears, m, func() (err error) {
 		if a.Expire {
@@ -17,5 +17,5 @@ func (v *volume) clearMarks(a primary.ClearMarks) {
 		}
 		v.tracef("disk %d: clear marks up to %d, equal %t, expire %t: %s", diskOf(m), a.Upto, a.Equal, a.Expire, outcome(err))
 		return err
-	}, func(err error) { v.event(func(c *primary.Core) { c.Cleared(a.Copy, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.Cleared(a.Copy, err) }) })
 }

@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // faults injects failures at random times. Each run uses a subset of the kinds, so that frequent
@@ -256,7 +256,7 @@ func (f *faults) fill() {
 
 func (f *faults) spaceChanged() {
 	for _, s := range f.net.servers {
-		s.allCores((*primary.Core).SpaceChanged)
+		s.allCores((*core.Core).SpaceChanged)
 	}
 }
 

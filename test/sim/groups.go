@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
@@ -30,10 +30,10 @@ func cutGroup(name string, sources ...*sim) (members []*sim) {
 
 // meetGroup makes a primary's call to the leader's barrier. The call and its answer can each be
 // lost or late.
-func (v *volume) meetGroup(step primary.MeetGroup) {
+func (v *volume) meetGroup(step core.MeetGroup) {
 	life, c := v.life, v.cell
 	var api meetGroupAPI
-	convert := func() (primary.GroupAttempt, error) {
+	convert := func() (core.GroupAttempt, error) {
 		return adapt.Metadata{API: &api}.MeetGroup(context.Background(), v.id, v.core.Generation(), step)
 	}
 	_, _ = convert() // only to record the request
@@ -41,7 +41,7 @@ func (v *volume) meetGroup(step primary.MeetGroup) {
 		api.response, api.err = r, err
 		attempt, err := convert()
 		c.tracef("cell: volume %.8s meets its group in attempt %d: attempt %d, %s", v.id, step.Paused, attempt.ID, outcome(err))
-		c.after(delay, func() { v.post(life, func() { v.event(func(c *primary.Core) { c.GroupMet(step, attempt, err) }) }) })
+		c.after(delay, func() { v.post(life, func() { v.event(func(c *core.Core) { c.GroupMet(step, attempt, err) }) }) })
 	}
 	f := c.fate("meet")
 	if f != answered || v.blind {

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // handOverTime is how long a handover waits for running requests.
@@ -31,7 +31,7 @@ func (s *server) handOverTo(id block.VolumeID, successor string) {
 func (v *volume) handOver() {
 	v.tracef("volume: is handed over")
 	v.leaves = true
-	v.event((*primary.Core).HandOver)
+	v.event((*core.Core).HandOver)
 	v.stopWhenQuiet(v.now + handOverTime)
 }
 
@@ -42,14 +42,14 @@ func (v *volume) stopWhenQuiet(until time.Duration) {
 			return
 		}
 		quiet := v.core.Running() == 0
-		var live []primary.Member
+		var live []core.Member
 		for _, m := range v.core.Status().Members {
-			if m.State == primary.MemberIn {
-				i := slices.IndexFunc(v.copies, func(cp *primary.Copy) bool { return cp.Disk == m.Disk })
+			if m.State == core.MemberIn {
+				i := slices.IndexFunc(v.copies, func(cp *core.Copy) bool { return cp.Disk == m.Disk })
 				live = append(live, v.copies[i].Member)
 			}
 		}
-		v.event((*primary.Core).Stop)
+		v.event((*core.Core).Stop)
 		if quiet {
 			v.lastSyncs(live)
 		} else {
@@ -58,7 +58,7 @@ func (v *volume) stopWhenQuiet(until time.Duration) {
 	})
 }
 
-func (v *volume) lastSyncs(live []primary.Member) {
+func (v *volume) lastSyncs(live []core.Member) {
 	ctx, g, left, durable := context.Background(), v.core.Generation(), len(live), true
 	if left == 0 {
 		v.givenBack(true, true)
@@ -84,7 +84,7 @@ func (v *volume) lastSyncs(live []primary.Member) {
 // in-sync replica, if there is one. This server refuses the volume until the outcome is known.
 func (v *volume) givenBack(durable, inOrder bool) {
 	orderly := false
-	v.event(func(c *primary.Core) {
+	v.event(func(c *core.Core) {
 		c.GiveBack(durable)
 		orderly = c.OnlyReader()
 	})

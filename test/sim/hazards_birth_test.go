@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // The hazards of resizing, allocation and full disks.
@@ -214,7 +214,7 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 		s.waits(20*time.Second, w)
 		s.disk(0).rules.Clear()
 		s.disk(0).roomAgain()
-		s.server.allCores((*primary.Core).SpaceChanged)
+		s.server.allCores((*core.Core).SpaceChanged)
 		s.within(10*time.Second, "it resumes by itself", func() bool { return w.done })
 		s.done(w)
 		s.unbroken(n1, 1)

@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/image"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -59,7 +59,7 @@ func (n *network) allDisks() (list []*disk) {
 	return list
 }
 
-func (v *volume) storeLayout(a primary.StoreLayout) {
+func (v *volume) storeLayout(a core.StoreLayout) {
 	m, g := a.Copy.Member, v.core.Generation()
 	v.call(records, m, func() error {
 		err := memberOf(m).StoreLayout(context.Background(), g, a.Layout)
@@ -69,11 +69,11 @@ func (v *volume) storeLayout(a primary.StoreLayout) {
 		delete(l.records, memberOf(m).disk)
 		v.net.judgeLayouts(v.id)
 		return err
-	}, func(err error) { v.event(func(c *primary.Core) { c.LayoutStored(a, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.LayoutStored(a, err) }) })
 }
 
 // noteErased records that a disk has discarded its content of some extent groups.
-func (v *volume) noteErased(m primary.Member, err error, runs ...block.RunIndex) {
+func (v *volume) noteErased(m core.Member, err error, runs ...block.RunIndex) {
 	if err != nil {
 		return
 	}

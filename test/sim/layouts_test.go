@@ -7,7 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // These scenarios hold back layout records, so that the invariants in layouts.go see the moments
@@ -57,7 +57,7 @@ func TestJoinIsAnnounced(t *testing.T) {
 	b.hold(records)
 	c.hold(records)
 	s.net.join(c.host.server)
-	resyncing := func(m primary.MemberStatus) bool { return m.State == primary.MemberJoining }
+	resyncing := func(m core.MemberStatus) bool { return m.State == core.MemberJoining }
 	if s.run(4 * time.Second); slices.ContainsFunc(s.status().Members, resyncing) {
 		s.failf("a replica was resynced while its own record had it in sync")
 	}

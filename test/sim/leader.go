@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/raft/service/servicetest"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
@@ -147,7 +147,7 @@ func (c *cell) answer(kind string, id block.VolumeID, call func(*metadata.View),
 }
 
 // reportFull answers ReportFull.
-func (c *cell) reportFull(id block.VolumeID, a primary.ReportFull, done func(primary.Remedy, error)) {
+func (c *cell) reportFull(id block.VolumeID, a core.ReportFull, done func(core.Remedy, error)) {
 	in := &metapb.ReportFullRequest{VolumeId: id.String()}
 	if !a.Disk.IsZero() {
 		in.DiskId = a.Disk.String()
@@ -161,7 +161,7 @@ func (c *cell) reportFull(id block.VolumeID, a primary.ReportFull, done func(pri
 		c.count("remedy: %s", lower(remedy))
 		c.plan()
 		c.after(c.replyDelay(), func() { done(adapt.Remedy(remedy), nil) })
-	}, func(err error) { done(primary.RemedyNone, err) })
+	}, func(err error) { done(core.RemedyNone, err) })
 }
 
 // checkLeave is the leader's part of a Leave. It sets how many replicas must stay in sync, from the
@@ -189,7 +189,7 @@ func placing(v *metadata.View, id block.VolumeID) placement.Request {
 }
 
 // place answers PlaceRuns.
-func (c *cell) place(node string, id block.VolumeID, runs []block.RunIndex, done func([]primary.Run, error)) {
+func (c *cell) place(node string, id block.VolumeID, runs []block.RunIndex, done func([]core.Run, error)) {
 	c.answer("place", id, func(v *metadata.View) {
 		q := placing(v, id)
 		q.Runs, q.Near = runs, node
@@ -223,14 +223,14 @@ func (c *cell) chooseDisks(q placement.Request) (placed []*metapb.Run, err error
 }
 
 // replace answers ReplaceDisk.
-func (c *cell) replace(id block.VolumeID, run block.RunIndex, done func(primary.Run, error)) {
+func (c *cell) replace(id block.VolumeID, run block.RunIndex, done func(core.Run, error)) {
 	c.answer("replace", id, func(v *metadata.View) {
 		runs, err := adapt.Runs([]*metapb.Run{c.nextPlacement(v, id, run)})
 		if err != nil {
 			c.failf("sim: %v", err)
 		}
 		c.after(c.replyDelay(), func() { done(runs[0], nil) })
-	}, func(err error) { done(primary.Run{}, err) })
+	}, func(err error) { done(core.Run{}, err) })
 }
 
 func (c *cell) nextPlacement(v *metadata.View, id block.VolumeID, run block.RunIndex) *metapb.Run {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
@@ -36,7 +36,7 @@ func (v *volume) reach(id block.DiskID) *member {
 }
 
 // open finds the replica in the process that has the disk.
-func (m *member) open(v primary.VolumeInfo) (err error) {
+func (m *member) open(v core.VolumeInfo) (err error) {
 	d := m.disk
 	if !d.isOpen() {
 		return fmt.Errorf("%w: disk %d", block.ErrUnavailable, d.n)
@@ -50,7 +50,7 @@ func (m *member) open(v primary.VolumeInfo) (err error) {
 }
 
 // asMember returns the interface that the core sees: a Poster for a remote replica.
-func (m *member) asMember() primary.Member {
+func (m *member) asMember() core.Member {
 	if m.link != nil {
 		return far{m}
 	}
@@ -60,7 +60,7 @@ func (m *member) asMember() primary.Member {
 // far is a remote replica. The simulator carries its requests over the link itself.
 type far struct{ *member }
 
-var _ primary.Poster = far{}
+var _ core.Poster = far{}
 
 func (far) Post(*block.IO, block.Completion) { panic("sim: nothing is posted to a link") }
 
@@ -76,7 +76,7 @@ func (f far) Err() error {
 func (f far) Close() { f.link.fail("closed") }
 
 // linkOf returns the link to a remote replica, and otherwise nil. m may be nil.
-func linkOf(m primary.Member) *link {
+func linkOf(m core.Member) *link {
 	if m == nil {
 		return nil
 	}
@@ -84,7 +84,7 @@ func linkOf(m primary.Member) *link {
 }
 
 // memberOf is the inverse of asMember.
-func memberOf(m primary.Member) *member {
+func memberOf(m core.Member) *member {
 	if f, ok := m.(far); ok {
 		return f.member
 	}

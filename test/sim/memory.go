@@ -2,18 +2,18 @@ package sim
 
 import (
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // readMemory models the tightest memory budget: a connection has a buffer for one read, which keeps
 // it until it is answered.
 type readMemory struct {
 	holder  *block.Request
-	waiting []*primary.Op
+	waiting []*core.Op
 }
 
 // giveBuffer gives a started read its buffer. It returns false if the read must wait for one.
-func (v *volume) giveBuffer(op *primary.Op) bool {
+func (v *volume) giveBuffer(op *core.Op) bool {
 	r := op.Req
 	if m := &r.Slot.(*conn).memory; v.switches.tightMemory {
 		if m.holder != nil {

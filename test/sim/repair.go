@@ -6,21 +6,21 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/equalise"
 )
 
 // This file schedules the calls of the production repair code.
 
 // readMarks reads the replicas' dirty bits one after another and merges them.
-func (v *volume) readMarks(a primary.ReadMarks, left []*primary.Copy, all []block.ExtentMarks) {
+func (v *volume) readMarks(a core.ReadMarks, left []*core.Copy, all []block.ExtentMarks) {
 	if len(left) == 0 {
 		v.dirty = 0
 		for _, x := range all {
 			v.dirty += bits.OnesCount64(x.Regions)
 		}
 		v.tracef("volume: %d extents are marked", len(all))
-		v.event(func(c *primary.Core) { c.Marked(a, all, nil, nil) })
+		v.event(func(c *core.Core) { c.Marked(a, all, nil, nil) })
 		return
 	}
 	cp, g := left[0], v.core.Generation()
@@ -31,7 +31,7 @@ func (v *volume) readMarks(a primary.ReadMarks, left []*primary.Copy, all []bloc
 		return err
 	}, func(err error) {
 		if err != nil {
-			v.event(func(c *primary.Core) { c.Marked(a, nil, cp, err) })
+			v.event(func(c *core.Core) { c.Marked(a, nil, cp, err) })
 			return
 		}
 		v.readMarks(a, left[1:], equalise.MergeDirtyBits(all, marks))
@@ -42,7 +42,7 @@ func (v *volume) readMarks(a primary.ReadMarks, left []*primary.Copy, all []bloc
 var equaliseKinds = [...]kind{equalise.Digests: looks, equalise.Reads: reads, equalise.Writes: repairs}
 
 // equalise carries out an Equalise, in steps of either size that production uses.
-func (v *volume) equalise(a primary.Equalise) {
+func (v *volume) equalise(a core.Equalise) {
 	job := equalise.Job{
 		From: memberOf(a.From.Member), To: memberOf(a.To.Member), Generation: v.core.Generation(), Sequence: a.Sequence,
 		Offset: a.Offset, Length: a.Length, All: a.All, Resyncs: a.Resyncs(), Migrates: a.Migrates(),
@@ -50,8 +50,8 @@ func (v *volume) equalise(a primary.Equalise) {
 	v.runSteps(a, job.Split(oneOf[int64](v.rand, equalise.ContendedStep, equalise.MaxStep)), 0)
 }
 
-func (v *volume) runSteps(a primary.Equalise, left []equalise.Job, copied int64) {
-	sides := [2]*primary.Copy{equalise.Source: a.From, equalise.Target: a.To}
+func (v *volume) runSteps(a core.Equalise, left []equalise.Job, copied int64) {
+	sides := [2]*core.Copy{equalise.Source: a.From, equalise.Target: a.To}
 	buffer := v.takeBuffer()
 	step := equalise.NewStep(left[0], v.rand.Uint64(), buffer)
 	runBatches(v, step, left[0].Offset, func(c equalise.Call) replicaCall {
@@ -59,7 +59,7 @@ func (v *volume) runSteps(a primary.Equalise, left []equalise.Job, copied int64)
 	}, func() {
 		r := step.Result()
 		v.releaseBuffer(buffer, r.Err)
-		var of *primary.Copy
+		var of *core.Copy
 		if copied += r.Copied; r.Err != nil {
 			of = sides[r.Of]
 		} else if len(left) > 1 {
@@ -68,7 +68,7 @@ func (v *volume) runSteps(a primary.Equalise, left []equalise.Job, copied int64)
 		}
 		v.tracef("volume: disk %d made equal to %d in [%d, +%d) seq %d, %d bytes copied: %s",
 			diskOf(a.To.Member), diskOf(a.From.Member), a.Offset, a.Length, a.Sequence, copied, outcome(r.Err))
-		v.event(func(c *primary.Core) { c.Equalised(a, copied, of, r.Err) })
+		v.event(func(c *core.Core) { c.Equalised(a, copied, of, r.Err) })
 	})
 }
 
@@ -81,7 +81,7 @@ type stepper[Call any] interface {
 // replicaCall is a stepper's call as the scheduler needs it.
 type replicaCall struct {
 	kind kind
-	on   primary.Member
+	on   core.Member
 	do   func(context.Context) error
 }
 
@@ -133,7 +133,7 @@ func (v *volume) releaseBuffer(buffer []byte, err error) {
 
 // takeTurn models pacing: now and then a step of a resync or migration waits before it locks its
 // range. The seed chooses the window, and a step that waited narrows it until the next one.
-func (v *volume) takeTurn(a primary.AskTurn) {
+func (v *volume) takeTurn(a core.AskTurn) {
 	v.count("step")
 	var wait time.Duration
 	windows := [...]int{16, 1, 16, 4, 8}
@@ -141,5 +141,5 @@ func (v *volume) takeTurn(a primary.AskTurn) {
 	if v.chance(5) {
 		wait, a.Window = v.between(0, 100*time.Millisecond), 1
 	}
-	v.later(wait, func() { v.event(func(c *primary.Core) { c.TurnCame(a, wait > 0) }) })
+	v.later(wait, func() { v.event(func(c *core.Core) { c.TurnCame(a, wait > 0) }) })
 }

@@ -7,14 +7,14 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
 // Disks that return to an earlier state, and the driver's part in the stamps that reveal them.
 
-func (v *volume) storeStamp(a primary.StoreStamp) {
+func (v *volume) storeStamp(a core.StoreStamp) {
 	m, g := a.Copy.Member, v.core.Generation()
 	v.call(records, m, func() error {
 		err := memberOf(m).StoreStamp(context.Background(), g, a.Stamp)
@@ -23,17 +23,17 @@ func (v *volume) storeStamp(a primary.StoreStamp) {
 		delete(l.records, d)
 		l.stamps[d] = max(l.stamps[d], uint64(a.Stamp)) // a failed call may have stored it too
 		return err
-	}, func(err error) { v.event(func(c *primary.Core) { c.StampStored(a, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.StampStored(a, err) }) })
 }
 
-func (v *volume) reportStamps(a primary.ReportStamps) {
+func (v *volume) reportStamps(a core.ReportStamps) {
 	life := v.life
 	cmd := &metapb.Command{Kind: &metapb.Command_ReportStamps{ReportStamps: adapt.StampsRequest(a)}}
 	v.propose("report-stamps", cmd, func(r metadata.Result, err error) {
 		if err == nil {
 			err = r.Err
 		}
-		v.post(life, func() { v.event(func(c *primary.Core) { c.StampsReported(a, err) }) })
+		v.post(life, func() { v.event(func(c *core.Core) { c.StampsReported(a, err) }) })
 	})
 }
 

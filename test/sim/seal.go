@@ -6,19 +6,19 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // The driver's part in connecting to replicas, and in leaving them.
 
-func (v *volume) seal(a primary.SealCopy) {
+func (v *volume) seal(a core.SealCopy) {
 	if !slices.Contains(v.copies, a.Copy) {
 		v.copies = append(v.copies, a.Copy)
 	}
 	m := v.reach(a.Copy.Disk)
 	if m == nil {
 		err := fmt.Errorf("%w: no disk %s", block.ErrUnavailable, a.Copy.Disk)
-		v.later(time.Millisecond, func() { v.event(func(c *primary.Core) { c.Sealed(a.Copy, nil, block.Sealed{}, err) }) })
+		v.later(time.Millisecond, func() { v.event(func(c *core.Core) { c.Sealed(a.Copy, nil, block.Sealed{}, err) }) })
 		return
 	}
 	var sealed block.Sealed
@@ -29,7 +29,7 @@ func (v *volume) seal(a primary.SealCopy) {
 		if err != nil && m.link != nil {
 			m.link.fail("not sealed")
 		}
-		v.event(func(c *primary.Core) { c.Sealed(a.Copy, m.asMember(), sealed, err) })
+		v.event(func(c *core.Core) { c.Sealed(a.Copy, m.asMember(), sealed, err) })
 	}
 	// A link starts with a hello, which tells the replica which attempt is newer.
 	v.ask(m, func() error { return m.open(a.Volume) }, func(err error) {
@@ -65,7 +65,7 @@ func (v *volume) hangUp() {
 }
 
 // abortSeal closes the link of a seal. A local one is waited for.
-func (v *volume) abortSeal(a primary.AbortSeal) {
+func (v *volume) abortSeal(a core.AbortSeal) {
 	if m := v.sealing[a.Copy]; m != nil && m.link != nil {
 		m.link.fail("a seal makes no progress")
 	}

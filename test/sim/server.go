@@ -9,7 +9,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
@@ -66,9 +65,9 @@ func newServer(c *cell, n *network, h *host, cluster block.ClusterID, g block.Ge
 }
 
 // consult reads a volume's map, linearizably or not at all.
-func (s *server) consult(kind string, id block.VolumeID, done func(primary.Map, error)) {
+func (s *server) consult(kind string, id block.VolumeID, done func(core.Map, error)) {
 	if s.blind {
-		s.after(s.between(time.Millisecond, time.Second), func() { done(primary.Map{}, errNoLeader) })
+		s.after(s.between(time.Millisecond, time.Second), func() { done(core.Map{}, errNoLeader) })
 		return
 	}
 	s.cell.read(kind, id, done)
@@ -210,7 +209,7 @@ func (s *server) reopen(d *disk) {
 			return
 		}
 		s.register()
-		s.allCores(func(c *primary.Core) { c.DiskChanged(d.id) })
+		s.allCores(func(c *core.Core) { c.DiskChanged(d.id) })
 	})
 }
 
@@ -291,7 +290,7 @@ func (s *server) find(id block.VolumeID) *volume {
 }
 
 // allCores feeds an event to every open volume.
-func (s *server) allCores(f func(*primary.Core)) {
+func (s *server) allCores(f func(*core.Core)) {
 	for _, v := range slices.Clone(s.volumes) {
 		v.event(f)
 	}
@@ -304,7 +303,7 @@ func (s *server) changed(id block.VolumeID) {
 		return
 	}
 	life := s.life
-	s.consult("confirm", id, func(m primary.Map, err error) {
+	s.consult("confirm", id, func(m core.Map, err error) {
 		s.post(life, func() {
 			switch {
 			case outcome(err) == block.ErrNotFound.Error():
@@ -319,7 +318,7 @@ func (s *server) changed(id block.VolumeID) {
 						s.later(200*time.Millisecond, func() { s.changed(id) })
 						return
 					}
-					v.event(func(c *primary.Core) { c.Learn(m) })
+					v.event(func(c *core.Core) { c.Learn(m) })
 				})
 			}
 		})
@@ -327,7 +326,7 @@ func (s *server) changed(id block.VolumeID) {
 }
 
 // open calls back with the open volume for map m. Concurrent callers share one grant.
-func (s *server) open(m primary.Map, done func(*volume, error)) {
+func (s *server) open(m core.Map, done func(*volume, error)) {
 	v := s.find(m.Volume.ID)
 	if v == nil {
 		v = &volume{server: s, id: m.Volume.ID}
@@ -341,7 +340,7 @@ func (s *server) open(m primary.Map, done func(*volume, error)) {
 	v.waiting = append(v.waiting, done)
 }
 
-func (s *server) grant(v *volume, before primary.Map) {
+func (s *server) grant(v *volume, before core.Map) {
 	life := s.life
 	cmd := &metapb.GrantPrimary{VolumeId: v.id.String(), Node: s.node, Process: s.process.String()}
 	s.propose("grant", &metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: cmd}}, func(r metadata.Result, err error) {
@@ -349,10 +348,10 @@ func (s *server) grant(v *volume, before primary.Map) {
 			err = r.Err
 		}
 		if err != nil {
-			s.post(life, func() { v.opened(primary.Map{}, before, err) })
+			s.post(life, func() { v.opened(core.Map{}, before, err) })
 			return
 		}
-		s.consult("granted", v.id, func(m primary.Map, err error) {
+		s.consult("granted", v.id, func(m core.Map, err error) {
 			if err == nil && m.Node != s.node { // another was granted right after
 				err = errNoLeader
 			}
@@ -371,12 +370,12 @@ func (s *server) handshake(c *conn) {
 		}
 	}
 	life := s.life
-	s.consult("lookup", c.name.volume, func(m primary.Map, err error) {
+	s.consult("lookup", c.name.volume, func(m core.Map, err error) {
 		s.post(life, func() { s.lookedUp(c, m, err) })
 	})
 }
 
-func (s *server) lookedUp(c *conn, m primary.Map, err error) {
+func (s *server) lookedUp(c *conn, m core.Map, err error) {
 	known := false
 	for _, a := range m.Attachments {
 		known = known || a.TokenDigest == c.name.digest && !a.Revoking
@@ -394,7 +393,7 @@ func (s *server) lookedUp(c *conn, m primary.Map, err error) {
 			c.refuse(block.ErrUnavailable)
 			return
 		}
-		v.event(func(core *primary.Core) { core.Learn(m) })
+		v.event(func(k *core.Core) { k.Learn(m) })
 		id, ok := v.core.Authorize(c.name.digest)
 		switch {
 		case ok:

@@ -9,7 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // The simulator counts the state transitions listed in server/primary/REPLICAS.md (replicas) and
@@ -82,7 +82,7 @@ func (w *world) countCommand(before *metadata.View, cmd *metapb.Command) {
 // look counts the replicas' state transitions.
 func (v *volume) look() {
 	if v.was == nil {
-		v.was = map[*primary.Copy]string{}
+		v.was = map[*core.Copy]string{}
 	}
 	for _, cp := range v.copies {
 		was, known := v.was[cp]

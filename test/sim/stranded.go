@@ -4,12 +4,12 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // noteStranded marks a read as tentative if its extent group has a stranded replica. The manual
 // allows an unacknowledged write to appear or disappear after such a read.
-func (v *volume) noteStranded(io *primary.IO) {
+func (v *volume) noteStranded(io *core.IO) {
 	if !v.hasStranded(v.geometry.Run(io.Offset)) {
 		return
 	}
@@ -24,14 +24,14 @@ func (v *volume) noteStranded(io *primary.IO) {
 // hasStranded reports whether an in-sync replica of a group is out of service, and cannot be marked
 // out because another of its groups has no replica in service.
 func (v *volume) hasStranded(run block.RunIndex) bool {
-	states := map[string]primary.MemberState{}
+	states := map[string]core.MemberState{}
 	for _, m := range v.core.Status().Members {
 		states[m.Disk.String()] = m.State
 	}
-	serves := func(disk string) bool { return states[disk] == primary.MemberIn }
+	serves := func(disk string) bool { return states[disk] == core.MemberIn }
 	view := v.cell.state.View()
 	for _, disk := range view.Run(v.id, run).GetDisks() {
-		if states[disk] != primary.MemberAway {
+		if states[disk] != core.MemberAway {
 			continue
 		}
 		for other := range view.Runs(v.id) {

@@ -6,11 +6,12 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/storagenode/lineage"
 )
 
 // survey runs the production survey.
-func (v *volume) survey(a primary.Survey) {
+func (v *volume) survey(a core.Survey) {
 	primary.Relate(a, v.core.Generation(), relationDriver{v}, func() { v.findData(a) })
 }
 
@@ -25,7 +26,7 @@ func (d relationDriver) SharesScrub(id block.VolumeID, scrub uint64) bool {
 	return lineage.SharesScrub(d.cell.state.View(), id, scrub)
 }
 
-func (d relationDriver) Call(cp *primary.Copy, do func(context.Context) error, then func(error)) {
+func (d relationDriver) Call(cp *core.Copy, do func(context.Context) error, then func(error)) {
 	m := cp.Member
 	d.call(looks, m, func() error {
 		memberOf(m).beforeChainEdit()
@@ -36,19 +37,19 @@ func (d relationDriver) Call(cp *primary.Copy, do func(context.Context) error, t
 	}, then)
 }
 
-func (d relationDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then func(primary.Map, error)) {
+func (d relationDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then func(core.Map, error)) {
 	life := d.life
-	d.consult("sibling", id, func(m primary.Map, err error) {
-		m.Runs = slices.DeleteFunc(m.Runs, func(r primary.Run) bool { return r.Index != run })
+	d.consult("sibling", id, func(m core.Map, err error) {
+		m.Runs = slices.DeleteFunc(m.Runs, func(r core.Run) bool { return r.Index != run })
 		d.post(life, func() { then(m, err) })
 	})
 }
 
 // findData asks each replica at a different moment.
-func (v *volume) findData(a primary.Survey) {
+func (v *volume) findData(a core.Survey) {
 	for _, cp := range a.Of {
 		m, g := cp.Member, v.core.Generation()
-		var data primary.Regions
+		var data core.Regions
 		v.call(looks, m, func() error {
 			data = primary.FindData(context.Background(), a, g, m)
 			return nil
@@ -58,7 +59,7 @@ func (v *volume) findData(a primary.Survey) {
 				found[n] = ^uint64(0)
 			}
 			v.tracef("disk %d: survey of [%d, +%d), dirty bits %t: %s, %x", diskOf(m), a.Offset, a.Length, a.Dirty, outcome(err), found)
-			v.event(func(c *primary.Core) { c.Surveyed(a, cp, found) })
+			v.event(func(c *core.Core) { c.Surveyed(a, cp, found) })
 		})
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
@@ -38,10 +38,10 @@ func volumesOf(v *metadata.View) iter.Seq2[block.VolumeID, *metapb.Volume] {
 	}
 }
 
-func mapOf(v *metadata.View, id block.VolumeID) (primary.Map, error) {
+func mapOf(v *metadata.View, id block.VolumeID) (core.Map, error) {
 	m := v.Map(id)
 	if m == nil {
-		return primary.Map{}, block.ErrNotFound
+		return core.Map{}, block.ErrNotFound
 	}
 	return adapt.Map(m)
 }
@@ -59,7 +59,7 @@ var shortKinds = map[string]string{"commit-runs": "commit", "move-run": "move"}
 
 // fenced converts a primary's command to a log entry with the production mappings. Scenarios use
 // the returned kind to select the commands that they delay or drop.
-func fenced(f primary.Fence, cmd primary.Command) (kind string, entry *metapb.Command) {
+func fenced(f core.Fence, cmd core.Command) (kind string, entry *metapb.Command) {
 	c, err := adapt.ProposeRequest(f, cmd).FencedCommand()
 	if err != nil {
 		panic(fmt.Sprintf("sim: %v", err))

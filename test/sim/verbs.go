@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // Steps for scenarios. Requests are in device.go, and faults in host.go and server.go.
@@ -121,11 +121,11 @@ func (s *sim) verify(d *device) {
 }
 
 // status returns the status of the open volume's core.
-func (s *sim) status() primary.VolumeStatus {
+func (s *sim) status() core.VolumeStatus {
 	if v := s.primary().find(s.id); v != nil && v.core != nil {
 		return v.core.Status()
 	}
-	return primary.VolumeStatus{}
+	return core.VolumeStatus{}
 }
 
 // on is the first disk of a node; the volume's primary is on node 0.
@@ -237,8 +237,8 @@ func (s *sim) rejoins(d *disk) (compared int) {
 func (s *sim) catchesUp(d *disk) {
 	s.t.Helper()
 	s.until(fmt.Sprintf("disk %d catches up", d.n), func() bool {
-		return slices.ContainsFunc(s.status().Members, func(m primary.MemberStatus) bool {
-			return m.Disk == d.id && m.State == primary.MemberJoining
+		return slices.ContainsFunc(s.status().Members, func(m core.MemberStatus) bool {
+			return m.Disk == d.id && m.State == core.MemberJoining
 		})
 	})
 }

@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 )
 
@@ -17,15 +17,15 @@ import (
 type volume struct {
 	*server
 	id        block.VolumeID
-	core      *primary.Core // nil: the grant is under way
-	copies    []*primary.Copy
-	was       map[*primary.Copy]string // the replicas' last observed states
-	sealing   map[*primary.Copy]*member
+	core      *core.Core // nil: the grant is under way
+	copies    []*core.Copy
+	was       map[*core.Copy]string // the replicas' last observed states
+	sealing   map[*core.Copy]*member
 	waiting   []func(*volume, error)
 	stuck     bool // its migrations never get a slot
 	early     bool // changed before it was open
-	out       primary.Output
-	failed    []*primary.IO // finished in line
+	out       core.Output
+	failed    []*core.IO    // finished in line
 	busy      bool          // pump runs
 	leaves    bool          // it is handed over
 	successor string        // the node that it is handed to; empty: any
@@ -33,7 +33,7 @@ type volume struct {
 }
 
 // opened is the end of the grant.
-func (v *volume) opened(m, before primary.Map, err error) {
+func (v *volume) opened(m, before core.Map, err error) {
 	waiting := v.waiting
 	v.waiting = nil
 	if err != nil {
@@ -42,15 +42,15 @@ func (v *volume) opened(m, before primary.Map, err error) {
 			v.server.changed(v.id)
 		}
 	} else {
-		v.core = primary.NewCore(v.geometry, m, v.now, before)
-		v.sealing = map[*primary.Copy]*member{}
+		v.core = core.New(v.geometry, m, v.now, before)
+		v.sealing = map[*core.Copy]*member{}
 		v.core.TakeTurns()
 		v.core.SkipHoles()
 		order := copyorder.New(v.cell.state.View) // it does not run, so only ticks end a wait
-		v.core.FollowRelatives(func(to block.DiskID) primary.Hold { return order.Hold(v.id, to, nil) })
+		v.core.FollowRelatives(func(to block.DiskID) core.Hold { return order.Hold(v.id, to, nil) })
 		v.core.CheckInvariants(func(err error) { v.failf("%v", err) })
 		v.tracef("volume: opened in generation %d, cache epoch %d", m.Generation, m.Volume.CacheEpoch)
-		v.event(func(c *primary.Core) {
+		v.event(func(c *core.Core) {
 			c.Tick(v.now)
 			if v.early {
 				c.Changed()
@@ -67,7 +67,7 @@ func (v *volume) changed() {
 		v.early = true
 		return
 	}
-	v.event((*primary.Core).Changed)
+	v.event((*core.Core).Changed)
 }
 
 func (v *volume) connect(c *conn, id block.AttachmentID) {
@@ -76,15 +76,15 @@ func (v *volume) connect(c *conn, id block.AttachmentID) {
 	}
 	c.volume = v
 	c.core = c.identity(id)
-	v.event(func(core *primary.Core) {
-		core.Now(v.now)
-		core.Connect(&c.core)
+	v.event(func(k *core.Core) {
+		k.Now(v.now)
+		k.Connect(&c.core)
 	})
 }
 
 // tick gives the core the time, and reports links that ended while idle.
 func (v *volume) tick() {
-	v.event(func(c *primary.Core) {
+	v.event(func(c *core.Core) {
 		for _, cp := range v.copies {
 			if l := linkOf(cp.Member); l != nil && l.broken {
 				c.LinkLost(cp, l.lost())
@@ -100,7 +100,7 @@ func (v *volume) tick() {
 }
 
 // current returns the member that a replica's calls use, or nil.
-func (v *volume) current(cp *primary.Copy) *member {
+func (v *volume) current(cp *core.Copy) *member {
 	if m := v.sealing[cp]; m != nil || cp.Member == nil {
 		return m
 	}
@@ -108,7 +108,7 @@ func (v *volume) current(cp *primary.Copy) *member {
 }
 
 // event feeds an event to the core and carries out the resulting work.
-func (v *volume) event(f func(*primary.Core)) {
+func (v *volume) event(f func(*core.Core)) {
 	if v.core == nil {
 		return
 	}
@@ -160,30 +160,30 @@ func (v *volume) setAlarm() {
 }
 
 // do carries out an action.
-func (v *volume) do(a primary.Action) {
+func (v *volume) do(a core.Action) {
 	ctx, g := context.Background(), v.core.Generation()
 	switch a := a.(type) {
-	case primary.SealCopy:
+	case core.SealCopy:
 		v.seal(a)
-	case primary.AskPromise:
+	case core.AskPromise:
 		m := a.Copy.Member
-		v.ask(m, func() error { return m.Promise(ctx, g) }, func(err error) { v.event(func(c *primary.Core) { c.Promised(a.Copy, err) }) })
-	case primary.SyncCopy:
+		v.ask(m, func() error { return m.Promise(ctx, g) }, func(err error) { v.event(func(c *core.Core) { c.Promised(a.Copy, err) }) })
+	case core.SyncCopy:
 		v.count("sync: separate")
 		memberOf(a.Copy.Member).there(v.delay(syncs), v.prepareSync(a.Copy))
-	case primary.BirthRuns:
+	case core.BirthRuns:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
 			err := m.Birth(ctx, g, a.Runs)
 			v.tracef("disk %d: birth of %v: %s", diskOf(m), a.Runs, outcome(err))
 			return err
-		}, func(err error) { v.event(func(c *primary.Core) { c.Born(a.Copy, err) }) })
-	case primary.GrowCopy:
+		}, func(err error) { v.event(func(c *core.Core) { c.Born(a.Copy, err) }) })
+	case core.GrowCopy:
 		v.call(grows, a.Copy.Member, func() error { return a.Copy.Member.Grow(ctx, g, a.Size) },
-			func(err error) { v.event(func(c *primary.Core) { c.Grown(a.Copy, err) }) })
-	case primary.ClearMarks:
+			func(err error) { v.event(func(c *core.Core) { c.Grown(a.Copy, err) }) })
+	case core.ClearMarks:
 		v.clearMarks(a)
-	case primary.RestoreRuns:
+	case core.RestoreRuns:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
 			memberOf(m).disk.posted.finish()
@@ -191,8 +191,8 @@ func (v *volume) do(a primary.Action) {
 			v.noteErased(m, err, a.Runs...)
 			v.tracef("disk %d: restore %v: %s", diskOf(m), a.Runs, outcome(err))
 			return err
-		}, func(err error) { v.event(func(c *primary.Core) { c.Restored(a.Copy, err) }) })
-	case primary.ArriveRun:
+		}, func(err error) { v.event(func(c *core.Core) { c.Restored(a.Copy, err) }) })
+	case core.ArriveRun:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
 			memberOf(m).disk.posted.finish()
@@ -200,8 +200,8 @@ func (v *volume) do(a primary.Action) {
 			v.noteErased(m, err, a.Run)
 			v.tracef("disk %d: run %d arrives: %s", diskOf(m), a.Run, outcome(err))
 			return err
-		}, func(err error) { v.event(func(c *primary.Core) { c.Arrived(a.Copy, err) }) })
-	case primary.SettleRuns:
+		}, func(err error) { v.event(func(c *core.Core) { c.Arrived(a.Copy, err) }) })
+	case core.SettleRuns:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
 			memberOf(m).disk.posted.finish()
@@ -209,32 +209,32 @@ func (v *volume) do(a primary.Action) {
 			v.noteErased(m, err, a.Gone...)
 			v.tracef("disk %d: runs %v are here, %v are gone: %s", diskOf(m), a.Here, a.Gone, outcome(err))
 			return err
-		}, func(err error) { v.event(func(c *primary.Core) { c.Settled(a, err) }) })
+		}, func(err error) { v.event(func(c *core.Core) { c.Settled(a, err) }) })
 	default:
 		v.copyData(a)
 	}
 }
 
 // copyData carries out an action of a clone, a repair or a layout record.
-func (v *volume) copyData(a primary.Action) {
+func (v *volume) copyData(a core.Action) {
 	switch a := a.(type) {
-	case primary.StoreLayout:
+	case core.StoreLayout:
 		v.storeLayout(a)
-	case primary.StoreStamp:
+	case core.StoreStamp:
 		v.storeStamp(a)
-	case primary.Check:
+	case core.Check:
 		v.check(a)
-	case primary.Survey:
+	case core.Survey:
 		v.survey(a)
-	case primary.ListStale:
+	case core.ListStale:
 		v.listStale(a)
-	case primary.CutCopy:
+	case core.CutCopy:
 		v.cutCopy(a)
-	case primary.FinishCopy:
+	case core.FinishCopy:
 		v.finishCopy(a)
-	case primary.ReadMarks:
+	case core.ReadMarks:
 		v.readMarks(a, a.Of, nil)
-	case primary.Equalise:
+	case core.Equalise:
 		v.equalise(a)
 	default:
 		v.askCell(a)
@@ -242,41 +242,41 @@ func (v *volume) copyData(a primary.Action) {
 }
 
 // askCell carries out an action addressed to the metadata service.
-func (v *volume) askCell(a primary.Action) {
+func (v *volume) askCell(a core.Action) {
 	switch a := a.(type) {
-	case primary.Place:
+	case core.Place:
 		life := v.life
-		v.cell.place(v.node, v.id, a.Runs, func(runs []primary.Run, err error) {
-			v.post(life, func() { v.event(func(c *primary.Core) { c.Placed(runs, err) }) })
+		v.cell.place(v.node, v.id, a.Runs, func(runs []core.Run, err error) {
+			v.post(life, func() { v.event(func(c *core.Core) { c.Placed(runs, err) }) })
 		})
-	case primary.Replace:
+	case core.Replace:
 		if v.stuck {
 			break
 		}
 		life := v.life
-		v.cell.replace(v.id, a.Run, func(run primary.Run, err error) {
-			v.post(life, func() { v.event(func(c *primary.Core) { c.Replaced(run, err) }) })
+		v.cell.replace(v.id, a.Run, func(run core.Run, err error) {
+			v.post(life, func() { v.event(func(c *core.Core) { c.Replaced(run, err) }) })
 		})
-	case primary.ReportFull:
+	case core.ReportFull:
 		life := v.life
-		v.cell.reportFull(v.id, a, func(r primary.Remedy, err error) {
-			v.post(life, func() { v.event(func(c *primary.Core) { c.FullReported(a, r, err) }) })
+		v.cell.reportFull(v.id, a, func(r core.Remedy, err error) {
+			v.post(life, func() { v.event(func(c *core.Core) { c.FullReported(a, r, err) }) })
 		})
-	case primary.MeetGroup:
+	case core.MeetGroup:
 		v.meetGroup(a)
-	case primary.ReportScrub:
+	case core.ReportScrub:
 		v.reportScrub(a)
-	case primary.ReportStamps:
+	case core.ReportStamps:
 		v.reportStamps(a)
-	case primary.AskTurn:
+	case core.AskTurn:
 		v.takeTurn(a)
-	case primary.MoveOver: // nothing limits moves here
-	case primary.Send:
+	case core.MoveOver: // nothing limits moves here
+	case core.Send:
 		v.send(a)
-	case primary.ReadMap:
+	case core.ReadMap:
 		life := v.life
-		v.consult("map", v.id, func(m primary.Map, err error) {
-			v.post(life, func() { v.event(func(c *primary.Core) { c.MapRead(m, err) }) })
+		v.consult("map", v.id, func(m core.Map, err error) {
+			v.post(life, func() { v.event(func(c *core.Core) { c.MapRead(m, err) }) })
 		})
 	default:
 		v.tell(a)
@@ -284,34 +284,34 @@ func (v *volume) askCell(a primary.Action) {
 }
 
 // tell carries out an action that has no reply.
-func (v *volume) tell(a primary.Action) {
+func (v *volume) tell(a core.Action) {
 	switch a := a.(type) {
-	case primary.EndPromise:
+	case core.EndPromise:
 		v.ask(a.Member, func() error {
 			a.Member.EndPromise(v.core.Generation())
 			return nil
 		}, func(error) {})
-	case primary.EndCut:
+	case core.EndCut:
 		v.ask(a.Member, func() error {
 			a.Member.EndCut(v.core.Generation(), a.Volume)
 			return nil
 		}, func(error) {})
-	case primary.AbortSeal:
+	case core.AbortSeal:
 		v.abortSeal(a)
-	case primary.HangUp:
+	case core.HangUp:
 		v.later(0, far{memberOf(a.Member)}.Close)
-	case primary.CloseConn:
+	case core.CloseConn:
 		c := a.Conn.Tag.(*conn)
 		v.tracef("conn %d: closed by the server: %s", c.n, outcome(a.Reason))
 		v.later(0, c.serverClose)
-	case primary.Answer:
+	case core.Answer:
 		a.Conn.Tag.(*conn).answer(a.Err)
-	case primary.Report:
+	case core.Report:
 		v.tracef("report: %s", a.Event.Type)
 		v.reports = append(v.reports, a.Event)
 		v.count("event: %s", a.Event.Type)
 		v.net.judgeEvent(a.Event)
-	case primary.Retire:
+	case core.Retire:
 		v.tracef("volume: retired: %s", outcome(a.Reason))
 		v.volumes = slices.DeleteFunc(v.volumes, func(o *volume) bool { return o == v })
 		v.hangUp()
@@ -322,9 +322,9 @@ func (v *volume) tell(a primary.Action) {
 }
 
 // diskOf is the number of a member's disk, for the trace.
-func diskOf(m primary.Member) int { return memberOf(m).disk.n }
+func diskOf(m core.Member) int { return memberOf(m).disk.n }
 
-func (v *volume) send(a primary.Send) {
+func (v *volume) send(a core.Send) {
 	life := v.life
 	kind, cmd := fenced(a.Fence, a.Command)
 	v.propose(kind, cmd, func(r metadata.Result, err error) {
@@ -332,7 +332,7 @@ func (v *volume) send(a primary.Send) {
 			err = r.Err
 		}
 		v.post(life, func() {
-			v.event(func(c *primary.Core) { c.Proposed(a.Fence.Version+1, err) })
+			v.event(func(c *core.Core) { c.Proposed(a.Fence.Version+1, err) })
 		})
 	})
 }

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -55,7 +55,7 @@ type conn struct {
 	held   time.Duration
 	unread []*message // arrived, not parsed: the reader is held up
 	volume *volume    // set when it requests admission
-	core   primary.Conn
+	core   core.Conn
 	memory readMemory
 
 	submitted int // requests that the core has
@@ -130,12 +130,12 @@ func (s *server) postConn(c *conn, f func()) {
 // The server's end.
 
 // identity is the connection as the core sees it.
-func (c *conn) identity(id block.AttachmentID) primary.Conn {
+func (c *conn) identity(id block.AttachmentID) core.Conn {
 	n := c.name
 	if !n.relayed {
-		return primary.Conn{Attachment: id, Epoch: n.epoch, Number: n.session, Patient: n.patient, Tag: c}
+		return core.Conn{Attachment: id, Epoch: n.epoch, Number: n.session, Patient: n.patient, Tag: c}
 	}
-	return primary.Conn{Attachment: id, Tag: c, Attempt: block.Attempt{
+	return core.Conn{Attachment: id, Tag: c, Attempt: block.Attempt{
 		Stream: c.dev.stream, Number: uint64(n.session), Last: block.Served{CacheEpoch: n.epoch, Generation: n.generation},
 	}}
 }
@@ -190,11 +190,11 @@ func (c *conn) parse(m *message) {
 		c.server.net.arrived[m.req] = c.now
 	}
 	c.tracef("conn %d: parsed %s", c.n, m.call)
-	c.volume.event(func(core *primary.Core) {
-		if core.Throttles() {
-			core.Now(c.now)
+	c.volume.event(func(k *core.Core) {
+		if k.Throttles() {
+			k.Now(c.now)
 		}
-		core.Submit(&c.core, m.req)
+		k.Submit(&c.core, m.req)
 	})
 }
 
@@ -261,7 +261,7 @@ func (c *conn) serverClose() {
 // disconnect tells the core, once, that the connection has ended.
 func (c *conn) disconnect() {
 	if c.volume != nil {
-		c.volume.event(func(core *primary.Core) { core.Disconnect(&c.core) })
+		c.volume.event(func(k *core.Core) { k.Disconnect(&c.core) })
 	}
 }
 

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/server/primary"
+	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
 // world is the scheduler of one run: a clock, a queue of events in order of
@@ -17,12 +17,12 @@ import (
 type world struct {
 	t           testing.TB
 	seed        uint64
-	dials       int             // connections made
-	reports     []primary.Event // of all cores
-	effects     int             // writes, trims and zeroes that reached a disk
-	dirty       int             // regions that the last resync or reconciliation had to compare
-	transitions map[string]int  // from one state to another: how often
-	buffers     [][]byte        // that repairs no longer use
+	dials       int            // connections made
+	reports     []core.Event   // of all cores
+	effects     int            // writes, trims and zeroes that reached a disk
+	dirty       int            // regions that the last resync or reconciliation had to compare
+	transitions map[string]int // from one state to another: how often
+	buffers     [][]byte       // that repairs no longer use
 	rand        *rand.Rand
 	now         time.Duration
 	queue       events

@@ -42,6 +42,7 @@ type Check struct {
 	Tentative bool // there are more sources, so the check ends at a block that these cannot serve
 	GiveUp    bool // a block that no source's device can read counts as lost
 	Uncached  bool // read the devices instead of the page caches
+	Fetches   bool // it expects to copy most of what it inspects
 	All       bool // write the blocks that are equal too, which sets their dirty bits
 
 	Turn      block.DiskID // AskTurn.To, if it waited for its turn
@@ -49,7 +50,6 @@ type Check struct {
 
 	selected     []block.BlockSet // see Skipped
 	selectedFrom int64
-	fetches      bool
 }
 
 func (Check) action() {}
@@ -115,7 +115,7 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool
 	a.Cautious, a.Store = m.kind.verifies() && !a.Equal, m.kind == kindScrub && m.step.stores
 	a.Turn, a.Leaving, a.selected, a.selectedFrom = m.turn, m.leaving, m.selected, m.selectedFrom
 	if j := m.resyncing; j != nil {
-		a.fetches = j.host != nil || c.info.Snapshot || from.local
+		a.Fetches = j.host != nil || c.info.Snapshot || from.local
 		a.Resync, a.GiveUp = true, j.verifies() && c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter
 		if j.host == nil && m.phase == phaseOptimistic && !c.info.Unchecked {
 			a.Tentative = true

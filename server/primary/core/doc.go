@@ -5,8 +5,7 @@
 // the order of a map. It passes Member values to its driver but never calls them. Package primary
 // drives it in production and test/sim drives it in simulation.
 //
-// Package primary aliases most exported types, so their fields and methods are public API. Several
-// keep older names for compatibility:
+// Several names differ from the manual's terms:
 //
 //	Copy, Member, Membership  a replica's state, I/O interface and metadata record
 //	Run                       extent group: 16 extents that are placed together

@@ -355,7 +355,7 @@ func checkRepairOwners(c *Core, repairs []*repair) error {
 	return err
 }
 
-// checkAction checks that a Check's flags, which are frozen API, form a valid combination.
+// checkAction checks that a Check's flags form a valid combination.
 func checkAction(action Action) error {
 	a, ok := action.(Check)
 	if !ok {

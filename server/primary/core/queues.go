@@ -224,11 +224,3 @@ func (c *Core) LacksBuffer(op *Op) {
 		}
 	}
 }
-
-// AwaitsBuffer takes a started read out of its queue. The driver still executes its IOs.
-//
-// Deprecated: use LacksBuffer.
-func (c *Core) AwaitsBuffer(op *Op) {
-	op.startTime = unknown
-	c.queues.leave(op)
-}

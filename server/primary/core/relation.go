@@ -37,16 +37,11 @@ const (
 // Adopts reports whether the target takes the blocks that are not selected from a sibling.
 func (p Purpose) Adopts() bool { return p == ForRebuild || p == ForReplacement }
 
-// RelationOf returns the relation of a survey, or nil.
-func RelationOf(a Survey) *Relation {
-	if a.into == nil {
-		return nil
-	}
-	return a.into.relation
-}
+// Relation returns the survey's relation, or nil.
+func (a Survey) Relation() *Relation { return a.into.relation }
 
 // Skipped returns the blocks that a check leaves out, in at most block.MaxFill bytes of its range.
-func Skipped(a Check, off, end int64) (skip block.BlockSet) {
+func (a Check) Skipped(off, end int64) (skip block.BlockSet) {
 	for at := off; a.selected != nil && at < end; at += block.FillBlock {
 		if n := at - a.selectedFrom; !a.selected[n/block.MaxFill].Has(n % block.MaxFill) {
 			skip.Add(at - off)
@@ -54,9 +49,6 @@ func Skipped(a Check, off, end int64) (skip block.BlockSet) {
 	}
 	return skip
 }
-
-// Fetches reports whether a check expects to copy most of what it inspects.
-func Fetches(a Check) bool { return a.fetches }
 
 // startRelatedSurvey is startSurvey on the replicas of a relation, which it attaches if the volume is
 // a snapshot with identical replicas.

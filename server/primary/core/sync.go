@@ -174,9 +174,8 @@ type FinalSync struct {
 	Stamp block.Stamp
 }
 
-// PlanFinalSync returns the final sync of a stopped core. It is a function because a method would
-// expose FinalSync through the public alias of Core.
-func PlanFinalSync(c *Core) FinalSync {
+// PlanFinalSync returns the final sync of a stopped core.
+func (c *Core) PlanFinalSync() FinalSync {
 	s := FinalSync{Upto: c.sequence, Complete: true, Equal: c.ReplicasEqual(), Stamp: c.finalStamp()}
 	for _, cp := range c.replicas {
 		if cp.needsFlush() && cp.syncable() { // includes a replica whose Join may be committed

@@ -31,21 +31,20 @@ type Permit struct {
 	Window int // how many steps the driver now runs at a time
 }
 
-// Turn is how a step is paced. The functions that reach it are not methods, which would become
-// public through the aliases of package primary.
+// Turn is how a step is paced.
 type Turn struct {
 	Work   Work
 	Ticket Ticket // the driver may set it before TurnCame
 }
 
-// TurnAsked returns the turn that an action asks for.
-func TurnAsked(a AskTurn) *Turn { return &a.repair.pace }
+// Turn returns the turn that the action asks for.
+func (a AskTurn) Turn() *Turn { return &a.repair.pace }
 
-// TurnOf returns the turn of the op of a running Equalise or Check.
-func TurnOf(op *Op) Turn { return op.repair.pace }
+// Turn returns the turn of the op of a running Equalise or Check.
+func (op *Op) Turn() Turn { return op.repair.pace }
 
 // RebuildYields reports whether the rebuild of a committed run is WorkSnapshotRebuild.
-func RebuildYields(c *Core, run block.RunIndex) bool {
+func (c *Core) RebuildYields(run block.RunIndex) bool {
 	return c.rebuildYields(c.runs.committed(run).replicas)
 }
 
@@ -66,7 +65,7 @@ func (c *Core) rebuildYields(replicas []*Copy) bool {
 }
 
 // PlannedTarget returns the target of the volume's planned move, or zero.
-func PlannedTarget(c *Core) block.DiskID { return c.migration.plan.To }
+func (c *Core) PlannedTarget() block.DiskID { return c.migration.plan.To }
 
 // lookahead is the window in an activity's last permit.
 type lookahead int

@@ -22,7 +22,7 @@ func (m *handled) holdSteps() {
 func (m *handled) admitAll(window int) (work Work, calls []Action) {
 	for ; len(m.held) > 0; m.held = m.held[1:] {
 		if a, ok := m.held[0].(AskTurn); ok {
-			work, a.Window = TurnAsked(a).Work, window
+			work, a.Window = a.Turn().Work, window
 			m.c.TurnCame(a, true)
 			m.pump()
 		} else {

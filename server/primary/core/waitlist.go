@@ -79,11 +79,6 @@ func (c *Core) HeldUntil() (at time.Duration, held bool) {
 	return min(c.throttle.waiting.deadline(), c.throttle.paidUntil()), true
 }
 
-// Hurry does nothing.
-//
-// Deprecated: a handover passes held requests on like any other.
-func (c *Core) Hurry() {}
-
 // Overrun starts a connection's throttled requests beyond the limits. The driver calls it when they
 // keep further requests of a device with a timeout in the socket, where no deadline covers them.
 func (c *Core) Overrun(cn *Conn) {

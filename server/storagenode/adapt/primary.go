@@ -327,7 +327,7 @@ func (m Metadata) ReportStamps(ctx context.Context, reports []core.ReportStamps)
 
 // StampsRequest converts reports to their API request, which is also the command that the Raft log
 // stores.
-func StampsRequest(reports ...primary.ReportStamps) *metapb.ReportStampsRequest {
+func StampsRequest(reports ...core.ReportStamps) *metapb.ReportStampsRequest {
 	req := new(metapb.ReportStampsRequest)
 	for _, report := range reports {
 		v := &metapb.VolumeStamps{VolumeId: report.Fence.Volume.String(), Generation: uint64(report.Fence.Generation)}

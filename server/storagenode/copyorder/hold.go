@@ -23,7 +23,7 @@ const (
 	examineEach = 200 * time.Millisecond
 )
 
-// Hold implements primary.Hold. It is not safe for concurrent use.
+// Hold implements core.Hold. It is not safe for concurrent use.
 type Hold struct {
 	order    *Order
 	snapshot block.VolumeID
