@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // Seals are queued on a healthy disk. On a dead or hung disk they time out together.
@@ -54,7 +55,7 @@ type congestedMember struct{ *memMember }
 
 func (congestedMember) Congested() bool { return true }
 
-func (d congestedDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (core.Member, error) {
+func (d congestedDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
 	m, err := d.memDisks.Member(ctx, v, disk)
 	if local, ok := m.(*memMember); ok {
 		m = congestedMember{local}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // Status implements block.Device. Like a read it waits for leases, but it waits neither for
@@ -57,7 +58,7 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 }
 
 // stable calls Core.Stable under the lock.
-func (v *volume) stable(off, length int64, on core.Member) int64 {
+func (v *volume) stable(off, length int64, on member.Replica) int64 {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.core.Stable(off, length, on)

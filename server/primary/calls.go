@@ -7,7 +7,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // This file executes a core's calls to replicas and to the metadata service, each on its own
@@ -69,7 +68,7 @@ func (v *volume) call(a core.Action) {
 	case core.ReportScrub:
 		v.reportScrub(a)
 	case core.HangUp:
-		member.Of(a.Member).Close()
+		a.Member.Close()
 	case core.Place:
 		v.place(a)
 	case core.Replace:
@@ -102,16 +101,13 @@ func (v *volume) readMap() {
 
 func (v *volume) reportFull(a core.ReportFull) {
 	remedy, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (core.Remedy, error) {
-		if planner, ok := v.m.cfg.Metadata.(core.FullReporter); ok {
-			return planner.ReportFull(ctx, v.id, v.core.Generation(), a.Disk, a.Runs)
-		}
-		return core.RemedyNone, nil
+		return v.m.cfg.Metadata.ReportFull(ctx, v.id, v.core.Generation(), a.Disk, a.Runs)
 	})
 	v.event(func(c *core.Core) { c.FullReported(a, remedy, err) })
 }
 
 func (v *volume) storeLayout(a core.StoreLayout) {
-	err := member.Of(a.Copy.Member).StoreLayout(v.ctx, v.core.Generation(), a.Layout)
+	err := a.Copy.Member.StoreLayout(v.ctx, v.core.Generation(), a.Layout)
 	v.event(func(c *core.Core) { c.LayoutStored(a, err) })
 }
 
@@ -157,13 +153,9 @@ func (v *volume) finishClone(a core.FinishCopy) {
 // meetGroup bypasses the manager's queues. The call waits for other volumes, which may be behind it
 // in a queue.
 func (v *volume) meetGroup(step core.MeetGroup) {
-	var attempt core.GroupAttempt
-	err := fmt.Errorf("%w: the metadata service does not coordinate group snapshots", block.ErrUnsupported)
-	if barrier, ok := v.m.cfg.Metadata.(core.GroupBarrier); ok {
-		ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
-		attempt, err = barrier.MeetGroup(ctx, v.id, v.core.Generation(), step)
-		cancel()
-	}
+	ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
+	attempt, err := v.m.cfg.Metadata.MeetGroup(ctx, v.id, v.core.Generation(), step)
+	cancel()
 	v.event(func(c *core.Core) { c.GroupMet(step, attempt, err) })
 }
 
@@ -222,7 +214,7 @@ func (v *volume) send(a core.Send) {
 
 func (v *volume) clearMarks(a core.ClearMarks) error {
 	if a.Expire {
-		return member.Of(a.Copy.Member).ExpireMarks(v.ctx, v.core.Generation(), a.Upto)
+		return a.Copy.Member.ExpireMarks(v.ctx, v.core.Generation(), a.Upto)
 	}
 	return a.Copy.Member.ClearMarks(v.ctx, v.core.Generation(), a.Upto, a.Equal)
 }

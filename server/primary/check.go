@@ -2,7 +2,6 @@ package primary
 
 import (
 	"context"
-	"fmt"
 	"math/rand/v2"
 	"time"
 
@@ -55,7 +54,7 @@ func (v *volume) runCalls(calls []CheckCall) []error {
 
 func (v *volume) listStale(a core.ListStale) {
 	var regions []block.ExtentMarks
-	err := v.runCalls([]CheckCall{verifierCall(a.Copy, CheckInspects, func(ctx context.Context, replica *member.Replica) (err error) {
+	err := v.runCalls([]CheckCall{verifierCall(a.Copy, CheckInspects, func(ctx context.Context, replica member.Replica) (err error) {
 		regions, err = replica.Stale(ctx, v.core.Generation())
 		return err
 	})})[0]
@@ -64,11 +63,7 @@ func (v *volume) listStale(a core.ListStale) {
 
 func (v *volume) reportScrub(a core.ReportScrub) {
 	_, err := queued(v.ctx, v.m.commands, func(ctx context.Context) (struct{}, error) {
-		reporter, ok := v.m.cfg.Metadata.(core.ScrubReporter)
-		if !ok {
-			return struct{}{}, fmt.Errorf("%w: the metadata service records no scrubs", block.ErrUnsupported)
-		}
-		return struct{}{}, reporter.ReportScrub(ctx, v.id, v.core.Generation(), a.Scrub)
+		return struct{}{}, v.m.cfg.Metadata.ReportScrub(ctx, v.id, v.core.Generation(), a.Scrub)
 	})
 	v.event(func(c *core.Core) { c.ScrubReported(a, err) })
 }

@@ -214,7 +214,7 @@ func (p *checkPlan) planLoss(at int64, blocks []block.Inspected) {
 func (p *checkPlan) resolutions() (calls []CheckCall) {
 	for i, verdicts := range p.verdicts {
 		if len(verdicts) > 0 {
-			calls = append(calls, verifierCall(p.replicas[i], CheckResolves, func(ctx context.Context, v *member.Replica) error {
+			calls = append(calls, verifierCall(p.replicas[i], CheckResolves, func(ctx context.Context, v member.Replica) error {
 				return v.Resolve(ctx, p.generation, verdicts)
 			}))
 		}
@@ -228,7 +228,7 @@ func (p *checkPlan) stores() (calls []CheckCall) {
 		return nil
 	}
 	for _, cp := range p.Targets {
-		calls = append(calls, verifierCall(cp, CheckResolves, func(ctx context.Context, v *member.Replica) error {
+		calls = append(calls, verifierCall(cp, CheckResolves, func(ctx context.Context, v member.Replica) error {
 			return v.Resolve(ctx, p.generation, nil)
 		}))
 	}
@@ -238,8 +238,8 @@ func (p *checkPlan) stores() (calls []CheckCall) {
 // writes returns the calls that copy the winners from the buffer.
 func (p *checkPlan) writes() (calls []CheckCall) {
 	for i, cp := range p.replicas {
-		if target := member.Of(cp.Member); target.Fills && p.Resync {
-			calls = append(calls, p.fills(cp, target, &p.wrong[i])...)
+		if p.Resync {
+			calls = append(calls, p.fills(cp, &p.wrong[i])...)
 			continue
 		}
 		zeros := p.wrong[i].Without(p.data)
@@ -255,11 +255,11 @@ func (p *checkPlan) writes() (calls []CheckCall) {
 }
 
 // fills returns the calls that copy some blocks to a target that is not in sync.
-func (p *checkPlan) fills(cp *core.Copy, target Filler, blocks *block.BlockSet) (calls []CheckCall) {
+func (p *checkPlan) fills(cp *core.Copy, blocks *block.BlockSet) (calls []CheckCall) {
 	add := func(start, end int64, skip block.BlockSet) {
 		written := new(int64)
 		p.filled = append(p.filled, written)
-		calls = append(calls, p.fill(cp, target, start, end, skip, p.onlyZeros(start, end), written))
+		calls = append(calls, p.fill(cp, start, end, skip, p.onlyZeros(start, end), written))
 	}
 	switch length := p.end - p.off; {
 	case blocks.Empty():

@@ -120,12 +120,11 @@ func (k *Checker) inspect() (calls []CheckCall) {
 	for i, cp := range k.replicas {
 		found := make([]block.Inspected, q.Length/block.ChecksumBlock)
 		k.found = append(k.found, found)
-		calls = append(calls, verifierCall(cp, CheckInspects, func(ctx context.Context, v *member.Replica) error {
+		calls = append(calls, verifierCall(cp, CheckInspects, func(ctx context.Context, v member.Replica) error {
 			if i == 0 && k.Fetches { // a copy then reads the blocks once
 				err := v.Fetch(ctx, q, found, k.buffer[:q.Length])
-				if k.fetched = err == nil; !errors.Is(err, block.ErrUnsupported) {
-					return err
-				}
+				k.fetched = err == nil
+				return err
 			}
 			return v.Inspect(ctx, q, found)
 		}))
@@ -133,8 +132,8 @@ func (k *Checker) inspect() (calls []CheckCall) {
 	return calls
 }
 
-func verifierCall(cp *core.Copy, kind CheckCallKind, do func(context.Context, *member.Replica) error) CheckCall {
-	replica := member.Of(cp.Member)
+func verifierCall(cp *core.Copy, kind CheckCallKind, do func(context.Context, member.Replica) error) CheckCall {
+	replica := cp.Member
 	return CheckCall{Copy: cp, Kind: kind, Do: func(ctx context.Context) error { return do(ctx, replica) }}
 }
 
@@ -157,14 +156,14 @@ func (k *Checker) write(cp *core.Copy, start, end int64, zeros bool) CheckCall {
 }
 
 // fill is like write, for a target that is not in sync. It stores the bytes that took space.
-func (k *Checker) fill(cp *core.Copy, target Filler, start, end int64, skip block.BlockSet, zeros bool, written *int64) CheckCall {
+func (k *Checker) fill(cp *core.Copy, start, end int64, skip block.BlockSet, zeros bool, written *int64) CheckCall {
 	f := &block.Fill{Generation: k.generation, Sequence: k.Sequence, Offset: k.off + start, Length: end - start, Skip: skip, Dirty: k.All}
 	if !zeros {
 		f.Data = k.buffer[start:end]
 	}
-	return CheckCall{Copy: cp, Kind: CheckWrites, Do: func(context.Context) error {
+	return verifierCall(cp, CheckWrites, func(_ context.Context, target member.Replica) error {
 		blocks, err := target.Fill(f)
 		*written = blocks.Bytes()
 		return err
-	}}
+	})
 }

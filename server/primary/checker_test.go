@@ -5,7 +5,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // A failed step reports a block as accepted only if its replica has taken the verdict. A retry does not
@@ -20,7 +19,7 @@ func TestAFailedStepReportsOnlyWhatItAccepted(t *testing.T) {
 		{"another replica's verdict", 0, 1, true},
 		{"the read of the winner", 1, 0, true},
 	} {
-		replicas := []*core.Copy{{Member: new(member.Replica)}, {Member: new(member.Replica)}}
+		replicas := []*core.Copy{{}, {}}
 		for n, cp := range replicas {
 			cp.Disk = block.DiskID{UUID: block.UUID{byte(n + 1)}}
 		}

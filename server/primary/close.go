@@ -108,7 +108,7 @@ func (v *volume) await(ctx context.Context, call func() error) error {
 // hangUpAll releases all replicas of a volume that has ended.
 func (v *volume) hangUpAll() {
 	v.mu.Lock()
-	var members []core.Member
+	var members []member.Replica
 	for _, cp := range v.core.Copies() {
 		if cp.Member != nil {
 			members = append(members, cp.Member)
@@ -116,6 +116,6 @@ func (v *volume) hangUpAll() {
 	}
 	v.mu.Unlock()
 	for _, m := range members {
-		member.Of(m).Close()
+		m.Close()
 	}
 }

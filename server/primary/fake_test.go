@@ -1,6 +1,8 @@
 package primary
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"hash/fnv"
@@ -10,13 +12,21 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // memMember is an in-memory replica. It never blocks unless slow is set, and fails on request.
 type memMember struct {
+	member.Local // tests call none of the methods that are missing below
+	queue        *iosched.Queue
+
 	disk        block.DiskID
 	geometry    block.Geometry
 	incarnation block.Incarnation
@@ -27,6 +37,7 @@ type memMember struct {
 	moving    map[block.RunIndex]bool // allocated by Arrive and not yet settled
 	sealed    block.Generation
 	content   block.Generation // below sealed if rolled back and not yet restored
+	stamp     block.Stamp
 	size      int64
 	unflushed bool
 	behind    map[block.ExtentIndex]uint64
@@ -63,6 +74,7 @@ func newMember(disk block.DiskID, g block.Geometry, size int64) *memMember {
 		disk: disk, geometry: g, born: make(map[block.RunIndex]bool), moving: make(map[block.RunIndex]bool), available: true,
 		incarnation: block.Incarnation{Boot: id(0xb0), Process: id(0xc0), Instance: id(0xd0)},
 	}
+	m.queue = iosched.New(nil).Queue(m)
 	if size > 0 { // mmap: only written pages use memory, and the race detector adds none
 		data, err := syscall.Mmap(-1, 0, int(size), syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_ANON|syscall.MAP_PRIVATE)
 		if err != nil {
@@ -77,6 +89,15 @@ func newMember(disk block.DiskID, g block.Geometry, size int64) *memMember {
 func id(b byte) block.UUID { return block.UUID{0: b, 15: b} }
 
 func (m *memMember) Disk() block.DiskID { return m.disk }
+
+func (*memMember) Remote() bool              { return false }
+func (*memMember) Congested() bool           { return false }
+func (*memMember) Standstill() time.Duration { return 0 }
+func (*memMember) Shared() bool              { return false }
+func (*memMember) Err() error                { return nil }
+func (*memMember) Close()                    {}
+
+func (m *memMember) Start(r iosched.Request, in *iosched.Batch) { m.queue.Start(r, in) }
 
 func (m *memMember) stale(g block.Generation) error {
 	if g != m.sealed {
@@ -113,7 +134,7 @@ func (m *memMember) Seal(_ context.Context, by block.Seal) (block.Sealed, error)
 		m.content = g
 	}
 	m.sealed, m.size = g, max(m.size, by.Size)
-	return block.Sealed{Incarnation: m.incarnation, Generation: before, Unflushed: m.unflushed, Lost: m.lost, Unsettled: m.unsettled(by)}, nil
+	return block.Sealed{Incarnation: m.incarnation, Generation: before, Unflushed: m.unflushed, Lost: m.lost, Unsettled: m.unsettled(by), Stamp: m.stamp}, nil
 }
 
 // unsettled lists the extent groups of interrupted migrations; mu is held.
@@ -286,6 +307,10 @@ func (m *memMember) TryPost(io *block.IO, c block.Completion) bool {
 	return posts
 }
 
+func (m *memMember) TryCommit(io *block.IO, c block.Completion) bool { return m.TryPost(io, c) }
+
+func (*memMember) TrySync(block.Generation) bool { return false }
+
 func (m *memMember) Submit(bool) { m.set(func() { m.submitted = true }) }
 
 func (m *memMember) WriteCached(io *block.IO) (bool, error) { return true, m.Write(io) }
@@ -436,6 +461,69 @@ func (m *memMember) ClearMarks(_ context.Context, g block.Generation, upto block
 	return m.stale(g)
 }
 
+func (m *memMember) ExpireMarks(ctx context.Context, g block.Generation, upto block.Sequence) error {
+	return m.ClearMarks(ctx, g, upto, true)
+}
+
+func (*memMember) StoreLayout(context.Context, block.Generation, *block.Layout) error { return nil }
+
+func (m *memMember) StoreStamp(_ context.Context, g block.Generation, s block.Stamp) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.stamp = max(m.stamp, s)
+	return m.stale(g)
+}
+
+func (m *memMember) IsHole(g block.Generation, off, length int64) (bool, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return bytes.Count(m.data[off:off+length], []byte{0}) == int(length), m.stale(g)
+}
+
+// Fill writes the blocks that differ.
+func (m *memMember) Fill(f *block.Fill) (written block.BlockSet, err error) {
+	m.wait("Write")
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for at := int64(0); at < f.Length && err == nil; at += block.FillBlock {
+		io := block.IO{Generation: f.Generation, Op: block.OpWrite, Offset: f.Offset + at, Length: block.FillBlock, Data: zeroBlock[:]}
+		if f.Data != nil {
+			io.Data = f.Data[at:][:block.FillBlock]
+		}
+		if !f.Skip.Has(at) && (f.Dirty || !bytes.HasPrefix(m.data[io.Offset:], io.Data)) {
+			written.Add(at)
+			err = m.write(&io)
+		}
+	}
+	return written, err
+}
+
+var zeroBlock [block.FillBlock]byte
+
+// Offer finds no block on the disk.
+func (*memMember) Offer(f *block.Fill, _ uint64, _ []uint64) (block.BlockSet, error) {
+	return f.Blocks(), nil
+}
+
+// Inspect describes blocks that have no checksums.
+func (m *memMember) Inspect(_ context.Context, q block.Inspection, found []block.Inspected) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for i := range found {
+		found[i] = block.Inspected{Condition: block.Unchecked}
+		if p := m.data[q.Offset+int64(i)*block.ChecksumBlock:][:block.ChecksumBlock]; !bytes.Equal(p, zeroBlock[:]) {
+			found[i].Hash = xxhash.Sum64(p)
+		}
+	}
+	return cmp.Or(m.readErr, m.stale(q.Generation))
+}
+
+func (m *memMember) Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
+	return cmp.Or(m.Inspect(ctx, q, found), m.Read(q.Generation, data, q.Offset))
+}
+
+func (*memMember) Resolve(context.Context, block.Generation, []block.Verdict) error { return nil }
+
 // farMember is a remote replica. Each seal issues a new ticket, so requests sent before the seal
 // are rejected.
 type farMember struct {
@@ -467,23 +555,31 @@ func (m *farMember) Write(io *block.IO) error {
 	return m.write(io)
 }
 
-func (m *farMember) TryWrite(*block.IO) (bool, error)                      { return false, nil }
-func (m *farMember) TryPost(*block.IO, block.Completion) bool              { return false }
-func (m *farMember) Submit(bool)                                           {}
-func (m *farMember) WriteCached(*block.IO) (bool, error)                   { return false, nil }
-func (m *farMember) TryRead(block.Generation, []byte, int64) (bool, error) { return false, nil }
+func (*farMember) Remote() bool              { return true }
+func (*farMember) TryReserve(*block.IO) bool { return true }
 
-func (m *farMember) Post(io *block.IO, c block.Completion) {
-	go func() {
-		var err error
-		if io.Op == block.OpRead {
-			err = m.Read(io.Generation, io.Data, io.Offset)
-		} else {
-			err = m.Write(io)
+// Start runs an operation on its own goroutine. Like a link's server, it reserves space there.
+func (m *farMember) Start(r iosched.Request, _ *iosched.Batch) { go m.run(r) }
+
+func (m *farMember) run(r iosched.Request) {
+	var err error
+	g := r.IO.Generation
+	switch r.IO.Op {
+	case block.OpFlush:
+		err = m.Sync(r.Context, g)
+	case block.OpRead:
+		err = m.Read(g, r.IO.Data, r.IO.Offset)
+	default:
+		if err = m.Reserve(r.IO); err == nil {
+			err = m.Write(r.IO)
 		}
-		c.Complete(err)
-		c.Settle()
-	}()
+	}
+	r.Done.Complete(err)
+	r.Done.Settle()
+	if r.Synced != nil {
+		r.Synced.Complete(m.Sync(r.Context, g))
+		r.Synced.Settle()
+	}
 }
 
 func (m *farMember) Sync(ctx context.Context, g block.Generation) error {
@@ -495,10 +591,6 @@ func (m *farMember) Sync(ctx context.Context, g block.Generation) error {
 	}
 	return m.memMember.Sync(ctx, g)
 }
-
-func (m *farMember) Err() error { return nil }
-
-func (m *farMember) Close() {}
 
 // set changes a field under the member's lock.
 func (m *memMember) set(f func()) {
@@ -517,7 +609,18 @@ func (d *memDisks) CheckUnwritten(context.Context, block.VolumeID, []core.Member
 	return nil
 }
 
-func (d *memDisks) Member(_ context.Context, _ core.VolumeInfo, disk block.DiskID) (core.Member, error) {
+func (*memDisks) NewHold(block.VolumeID, block.DiskID, func()) core.Hold { return noHold{} }
+func (*memDisks) Sibling(block.VolumeID, block.RunIndex, []block.DiskID) (none block.VolumeID) {
+	return none
+}
+func (*memDisks) SharesScrub(block.VolumeID, uint64) bool { return false }
+
+type noHold struct{}
+
+func (noHold) HoldsResync(int64, time.Duration) bool       { return false }
+func (noHold) HoldsRun(block.RunIndex, time.Duration) bool { return false }
+
+func (d *memDisks) Member(_ context.Context, _ core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, m := range d.members {
@@ -536,6 +639,8 @@ func (d *memDisks) Member(_ context.Context, _ core.VolumeInfo, disk block.DiskI
 
 // memMetadata is the metadata service for one volume, in a few lines.
 type memMetadata struct {
+	Metadata // tests call none of the methods that are missing below
+
 	mu      sync.Mutex
 	m       core.Map
 	place   func(block.RunIndex) []block.DiskID
@@ -607,8 +712,7 @@ func (s *memMetadata) PlaceRuns(_ context.Context, _ block.VolumeID, g block.Gen
 	return placed, nil
 }
 
-// ReplaceDisk replaces the first leaving disk with one that place returns and that does not hold
-// the extent group yet.
+// ReplaceDisk applies the stored move.
 func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.Generation, run block.RunIndex) (core.Run, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -619,23 +723,7 @@ func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.G
 	if i < 0 {
 		return core.Run{}, fmt.Errorf("%w: run %d", block.ErrNotFound, run)
 	}
-	r := core.Run{Index: run, Disks: slices.Clone(s.m.Runs[i].Disks)}
-	if s.m.Planned {
-		return s.plannedPlacement(r), nil
-	}
-	leaves := func(d block.DiskID) bool {
-		return slices.ContainsFunc(s.m.Members, func(m core.Membership) bool { return m.Disk == d && m.Leaving })
-	}
-	from := slices.IndexFunc(r.Disks, leaves)
-	if from < 0 {
-		return r, nil
-	}
-	to := slices.DeleteFunc(slices.Clone(s.place(run)), func(d block.DiskID) bool { return slices.Contains(r.Disks, d) || leaves(d) })
-	if len(to) == 0 {
-		return core.Run{}, fmt.Errorf("%w: no disk is left for run %d", block.ErrNoSpace, run)
-	}
-	r.Disks[from] = to[0]
-	return r, nil
+	return s.plannedPlacement(core.Run{Index: run, Disks: slices.Clone(s.m.Runs[i].Disks)}), nil
 }
 
 func (s *memMetadata) Propose(_ context.Context, f core.Fence, c core.Command) (block.Version, error) {
@@ -699,6 +787,26 @@ func (s *memMetadata) ReportEvent(_ context.Context, e core.Event) error {
 	defer s.mu.Unlock()
 	s.events = append(s.events, e)
 	return nil
+}
+
+func (*memMetadata) ReportFull(context.Context, block.VolumeID, block.Generation, block.DiskID, []block.RunIndex) (core.Remedy, error) {
+	return core.RemedyNone, nil
+}
+
+func (*memMetadata) ReserveCopy(context.Context, core.Work, block.DiskID, block.DiskID, bool) (CopyAdvice, error) {
+	return CopyAdvice{}, nil
+}
+
+func (*memMetadata) ReportStamps(context.Context, []core.ReportStamps) error { return nil }
+
+// drain orders a move of all extent groups that are on a disk.
+func drain(m *core.Map, from, to block.DiskID) {
+	m.Move = core.Move{From: from, To: to}
+	for _, r := range m.Runs {
+		if slices.Contains(r.Disks, from) {
+			m.Move.Runs = append(m.Move.Runs, r.Index)
+		}
+	}
 }
 
 // edit changes the map as an administrator's command would.

@@ -58,8 +58,8 @@ func (v *volume) startEarlySyncs() (<-chan error, error) {
 	replicas := v.core.PlanFinalSync().Copies
 	results := make(chan error, len(replicas))
 	for _, r := range replicas {
-		member := r.Member
-		v.wg.Go(func() { results <- member.Sync(v.ctx, s.Generation) })
+		replica := r.Member
+		v.wg.Go(func() { results <- replica.Sync(v.ctx, s.Generation) })
 	}
 	return results, nil
 }

@@ -23,7 +23,8 @@ func TestSessionMeetsClosingVolume(t *testing.T) {
 		r.meta.edit(swap)
 		v := r.m.opened(r.meta.m.Volume.ID)
 		r.m.Changed(v.id)
-		for i := range 3 { // notice the write, sync, clear the dirty bits
+		for i := range 8 { // notice the write, sync, have a stamp witnessed, clear the dirty bits
+			time.Sleep(witnessEvery)
 			v.event(func(c *core.Core) { c.Tick(clock.Boot() + time.Duration(i)*time.Minute) })
 			synctest.Wait()
 		}

@@ -6,7 +6,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // lane is the driver's state for one replica. It starts the replica's IOs and syncs, and reports
@@ -53,12 +52,11 @@ func newLane(v *volume, cp *core.Copy) *lane {
 
 // start starts an IO whose space is reserved, with its early sync if possible.
 func (l *lane) start(io *core.IO, in *iosched.Batch) {
-	replica := member.Of(io.Member)
 	r := iosched.Request{Context: l.v.ctx, IO: &io.IO, Reserved: io.Op.Mutates(), Done: l.completion(io)}
-	if io.EarlySync && replica.ChainsSyncs && l.sync.chain() {
+	if io.EarlySync && l.sync.chain() {
 		io.Chained, r.Synced = true, &l.sync
 	}
-	replica.Start(r, in)
+	io.Member.Start(r, in)
 }
 
 func (l *lane) completion(io *core.IO) *completion {

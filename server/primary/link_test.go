@@ -14,8 +14,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/link"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // linkDisks reaches remote replicas over links that a test can break.
@@ -27,6 +29,16 @@ type linkDisks struct {
 	mu    sync.Mutex
 	conns map[block.DiskID]net.Conn
 }
+
+// servedMember is a remote replica as its own server uses it.
+type servedMember struct {
+	*farMember
+	queue *iosched.Queue
+}
+
+func (m *servedMember) Start(r iosched.Request, in *iosched.Batch)            { m.queue.Start(r, in) }
+func (m *servedMember) WriteCached(*block.IO) (bool, error)                   { return false, nil }
+func (m *servedMember) TryRead(block.Generation, []byte, int64) (bool, error) { return false, nil }
 
 var linkCluster = block.ClusterID{UUID: id(0x77)}
 
@@ -51,7 +63,9 @@ func linkBy(t testing.TB, r *rig, ln net.Listener, dial func(context.Context) (n
 		if err != nil {
 			return nil, err
 		}
-		return m.(*farMember), nil
+		served := &servedMember{farMember: m.(*farMember)}
+		served.queue = iosched.New(nil).Queue(served)
+		return served, nil
 	}})
 	served := make(chan error, 1)
 	go func() { served <- srv.Serve(context.Background(), ln) }()
@@ -66,7 +80,7 @@ func linkBy(t testing.TB, r *rig, ln net.Listener, dial func(context.Context) (n
 	return d
 }
 
-func (d *linkDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (core.Member, error) {
+func (d *linkDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
 	m, err := d.memDisks.Member(ctx, v, disk)
 	if _, far := m.(*farMember); err != nil || !far {
 		return m, err

@@ -14,22 +14,32 @@ import (
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // Config configures a Manager. Metadata, Replicas, Geometry and Node are required.
 type Config struct {
-	Metadata core.Metadata
-	Replicas core.Replicas
+	Metadata Metadata
+	Replicas Replicas
 	Geometry block.Geometry // the cluster's
 	Node     string         // this server's name in grants
 	Log      *slog.Logger   // nil disables logging
 	Fault    *fault.Set     // nil disables fault injection
 }
 
-// CopyOrder is a Replicas that orders the copies of snapshots to a disk.
-type CopyOrder interface {
-	// NewHold returns a Hold that calls wake, from another goroutine, when its answer may have changed.
+// Replicas finds replicas on the disks that this server can reach, and knows how snapshots are related.
+type Replicas interface {
+	// Member returns the volume's replica on a disk, without creating it. ErrUnavailable means that
+	// the disk is absent or unusable at the moment.
+	Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error)
+	// CheckUnwritten returns ErrPrecondition if a disk that is not among members holds written data
+	// of the volume, which no Seal would find. It returns ErrCorrupt if such an image is
+	// unreadable.
+	CheckUnwritten(ctx context.Context, id block.VolumeID, members []core.Membership) error
+	// NewHold orders the copies of snapshots to a disk. The Hold calls wake, from another goroutine,
+	// when its answer may have changed.
 	NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) core.Hold
+	Lineage
 }
 
 // Manager opens volumes for clients and closes them when they are idle. It satisfies

@@ -104,18 +104,16 @@ func (r *rig) comeAndGo(t *testing.T, rnd *rand.Rand, cut func(block.DiskID)) {
 	}
 }
 
+func holds(m *core.Map, disk block.DiskID) bool {
+	return slices.ContainsFunc(m.Runs, func(r core.Run) bool { return slices.Contains(r.Disks, disk) })
+}
+
 // TestRunsMoveUnderLoad drains the disks in turn under load. Each extent group migrates to the
 // previously drained disk.
 func TestRunsMoveUnderLoad(t *testing.T) {
 	seeds(t, 1, func(t *testing.T, rnd *rand.Rand) {
 		r := newMembersRig(t)
-		spare, first := r.addFar(1, 2*rigSize)[0], r.meta.place
-		r.meta.place = func(run block.RunIndex) []block.DiskID { // called with the map locked
-			if slices.ContainsFunc(r.meta.m.Runs, func(x core.Run) bool { return x.Index == run }) {
-				return []block.DiskID{spare.disk}
-			}
-			return first(run)
-		}
+		spare := r.addFar(1, 2*rigSize)[0]
 		overLinks(t, r)
 		var clients sync.WaitGroup
 		stop := make(chan struct{})
@@ -136,19 +134,17 @@ func TestRunsMoveUnderLoad(t *testing.T) {
 		}
 		for _, m := range r.disks.members[:3] {
 			testkit.Eventually(t, 10*time.Second, "a run is there", func() bool { return r.read(func(m *core.Map) bool { return len(m.Runs) > 0 }) })
-			r.meta.edit(func(mp *core.Map) {
-				for i := range mp.Members {
-					mp.Members[i].Leaving = mp.Members[i].Disk == m.disk
-				}
-			})
-			r.m.Changed(r.meta.m.Volume.ID)
 			testkit.Eventually(t, 10*time.Second, "the disk has no run any more, and forgot them", func() bool {
+				if r.read(func(mp *core.Map) bool { return len(mp.Move.Runs) == 0 && holds(mp, m.disk) }) { // clients allocate more
+					r.meta.edit(func(mp *core.Map) { drain(mp, m.disk, spare.disk) })
+					r.m.Changed(r.meta.m.Volume.ID)
+				}
 				return r.read(func(mp *core.Map) bool {
-					return !slices.ContainsFunc(mp.Runs, func(x core.Run) bool { return slices.Contains(x.Disks, m.disk) }) &&
+					return !holds(mp, m.disk) &&
 						!slices.ContainsFunc(mp.Members, func(mb core.Membership) bool { return mb.Disk == m.disk && mb.Moved > 0 })
 				})
 			})
-			r.meta.edit(func(*core.Map) { spare = m })
+			spare = m
 		}
 		close(stop)
 		clients.Wait()

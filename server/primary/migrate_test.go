@@ -23,8 +23,7 @@ func TestStatusOfARunThatMoves(t *testing.T) {
 	r.disk.asked = func() {
 		r.disk.asked = nil
 		r.meta.edit(func(m *core.Map) {
-			m.Members[0].Leaving = true
-			r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to.disk} }
+			drain(m, r.disk.disk, to.disk)
 		})
 		r.m.Changed(r.meta.m.Volume.ID)
 		testkit.Eventually(t, 10*time.Second, "the disk has forgotten the run", func() (gone bool) {
@@ -47,8 +46,7 @@ func TestMoveAndHandOver(t *testing.T) {
 	c := r.open("/1/1")
 	c.must(c.write(0, block4k(1)))
 	r.meta.edit(func(m *core.Map) {
-		m.Members[0].Leaving = true
-		r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to.disk} }
+		drain(m, r.disk.disk, to.disk)
 		r.meta.lose = func(call string) error {
 			if call == "MoveRun" {
 				r.meta.fail = func(string) error { return block.ErrUnavailable }
@@ -82,11 +80,14 @@ func TestMoveOfAClosedVolume(t *testing.T) {
 	c.must(c.write(0, block4k(1)))
 	asked, answer := make(chan struct{}), make(chan struct{})
 	r.meta.edit(func(m *core.Map) {
-		m.Members[0].Leaving = true
-		r.meta.place = func(block.RunIndex) []block.DiskID {
-			close(asked)
-			<-answer
-			return []block.DiskID{to.disk}
+		drain(m, r.disk.disk, to.disk)
+		r.meta.fail = func(call string) error {
+			if call == "replace" {
+				r.meta.fail = nil
+				close(asked)
+				<-answer
+			}
+			return nil
 		}
 	})
 	v := r.m.opened(r.meta.m.Volume.ID)

@@ -34,19 +34,6 @@ const (
 // CopyAdvice tells a server how fast to copy in the background.
 type CopyAdvice = pace.Advice
 
-// CopyAdviser is a Metadata that coordinates background copying across the cluster.
-type CopyAdviser interface {
-	// ReserveCopy returns advice for copying between two disks. With reserve set, it also takes a
-	// share of the cluster's rate limit.
-	ReserveCopy(ctx context.Context, from, to block.DiskID, reserve bool) (CopyAdvice, error)
-}
-
-// RebuildAdviser is a CopyAdviser that makes other servers' snapshots wait for live volumes.
-type RebuildAdviser interface {
-	// ReserveRebuild is ReserveCopy for copying that restores the redundancy of a live volume.
-	ReserveRebuild(ctx context.Context, from, to block.DiskID, reserve bool) (CopyAdvice, error)
-}
-
 // pacer is a server's state for pacing. The zero value is ready.
 type pacer struct {
 	mu            sync.Mutex
@@ -91,16 +78,9 @@ func (m *Manager) streamTo(disk block.DiskID, work core.Work) *pace.Stream {
 }
 
 func (m *Manager) askAdvice(ctx context.Context, work core.Work, from, to block.DiskID, reserve bool) (CopyAdvice, error) {
-	adviser, ok := m.cfg.Metadata.(CopyAdviser)
-	if !ok {
-		return CopyAdvice{}, nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, adviceTimeout)
 	defer cancel()
-	if rebuilds, ok := adviser.(RebuildAdviser); ok && work == core.WorkRebuild {
-		return rebuilds.ReserveRebuild(ctx, from, to, reserve)
-	}
-	return adviser.ReserveCopy(ctx, from, to, reserve)
+	return m.cfg.Metadata.ReserveCopy(ctx, work, from, to, reserve)
 }
 
 // pacing is a volume's state for pacing. The volume's mu guards it.

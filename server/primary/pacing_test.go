@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/equalise"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 func TestDisksAreBusyWhileClientsUseThem(t *testing.T) {
@@ -46,8 +47,8 @@ func rebuildWithOtherSlotsTaken(t *testing.T, snapshot bool) {
 	r.meta.edit(func(m *core.Map) {
 		m.Volume.Snapshot = snapshot
 		m.Volume.Replicas, m.Runs = 2, []core.Run{{Disks: []block.DiskID{r.disk.disk, lost}}}
-		m.Members = []core.Membership{{Disk: r.disk.disk, In: true}, {Disk: lost, Leaving: true}}
-		r.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{to} }
+		m.Members = []core.Membership{{Disk: r.disk.disk, In: true}, {Disk: lost}}
+		drain(m, lost, to)
 	})
 	r.open("/1/1")
 	testkit.Eventually(t, 10*time.Second, "the replica is rebuilt", func() bool {
@@ -71,7 +72,7 @@ func TestSnapshotsForOneDiskLeaveSlotsForAnother(t *testing.T) {
 
 // digestLog is a Member that records the length of each comparison. Its content is all zeros.
 type digestLog struct {
-	core.Member
+	member.Replica
 	lengths []int64
 }
 
@@ -93,7 +94,7 @@ func TestSteadyRepairUsesSmallPiecesWhileClientsAreActive(t *testing.T) {
 		"yielding stream": {busy: true, paced: true, yielding: true, want: whole},
 	} {
 		t.Run(name, func(t *testing.T) {
-			v := &volume{m: new(Manager), ctx: t.Context(), core: new(core.Core)}
+			v := &volume{m: &Manager{cfg: Config{Metadata: new(memMetadata)}}, ctx: t.Context(), core: new(core.Core)}
 			source := new(digestLog)
 			a := core.Equalise{
 				From: &core.Copy{Member: source}, To: &core.Copy{Member: new(digestLog)},

@@ -1,9 +1,6 @@
 package primary
 
-import (
-	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
-)
+import "github.com/gabion-storage/gabion/server/primary/core"
 
 // The driver's part in telling slow replicas from dead ones: it passes on what the members observe,
 // and which calls wait for them. The core decides. See "Slow or dead" in LOAD.md.
@@ -11,11 +8,9 @@ import (
 // reportProgress tells the core what each member has observed; mu is held.
 func (v *volume) reportProgress() {
 	for _, cp := range v.core.Copies() {
-		var replica *member.Replica
+		replica := cp.Member
 		if call := v.seals[cp]; call != nil {
 			replica = call.replica
-		} else if cp.Member != nil {
-			replica = member.Of(cp.Member)
 		}
 		if replica == nil {
 			continue

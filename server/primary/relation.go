@@ -6,7 +6,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 const (
@@ -16,7 +15,7 @@ const (
 	compareStep, adoptStep = 64 << 20, 16 << 20
 )
 
-// Lineage is a Replicas that knows how snapshots are related, so that they can be copied and scrubbed
+// Lineage knows how snapshots are related, so that they can be copied and scrubbed
 // by their differences; see FAMILIES.md. Its methods do not block, and may use outdated metadata.
 type Lineage interface {
 	// Sibling returns the nearest other snapshot of the same source that was taken from identical
@@ -24,12 +23,6 @@ type Lineage interface {
 	Sibling(id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID
 	// SharesScrub reports whether a scrub may leave the shared blocks to the scrubs of other volumes.
 	SharesScrub(id block.VolumeID, scrub uint64) bool
-}
-
-// RunMapReader is a Metadata that can leave out the other extent groups of a map. Each group of a
-// snapshot reads its sibling's map, so whole maps would cost the square of the volume's size.
-type RunMapReader interface {
-	ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (core.Map, error)
 }
 
 // relationDriver schedules the calls of a relation. Call and ReadRunMap pass their result to then,
@@ -202,7 +195,7 @@ func (r *relating) call(list []comparison, at int64, then func(ok bool)) {
 		then(true)
 		return
 	}
-	replica := member.Of(list[0].on.Member)
+	replica := list[0].on.Member
 	q := r.request(list[0], at)
 	blocks := r.blocks[at/block.MaxFill : (at+q.Length+block.MaxFill-1)/block.MaxFill]
 	r.driver.Call(list[0].on, func(ctx context.Context) error { return replica.Compare(ctx, q, blocks) }, func(err error) {
@@ -215,10 +208,10 @@ func (r *relating) call(list []comparison, at int64, then func(ok bool)) {
 }
 
 func (r *relating) request(c comparison, at int64) block.Comparison {
-	member := r.siblingOn(c.on)
+	sibling := r.siblingOn(c.on)
 	q := block.Comparison{
 		Kind: c.kind, Generation: r.generation, Sequence: r.Sequence, Offset: r.survey.Offset + at, Length: min(compareStep, r.survey.Length-at),
-		Sibling: r.sibling.Volume.ID, Admitted: member.Admitted, Stamp: member.Stamp,
+		Sibling: r.sibling.Volume.ID, Admitted: sibling.Admitted, Stamp: sibling.Stamp,
 	}
 	if c.kind == block.AdoptRest {
 		q.Length = min(q.Length, adoptStep)

@@ -9,21 +9,10 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/equalise"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // repairBuffers holds buffers of core.RepairStep bytes.
 var repairBuffers = sync.Pool{New: func() any { return new([core.RepairStep]byte) }}
-
-// Filler is a Member that keeps copied data thin. Behind a link to an older server, its methods
-// return ErrUnsupported.
-type Filler interface {
-	// Fill executes f and returns the blocks that it had to write. It takes its own space credit,
-	// is durable after the next Sync, and returns the errors of Write.
-	Fill(f *block.Fill) (written block.BlockSet, err error)
-	// IsHole reports whether a range has no allocated data. It returns the errors of Read.
-	IsHole(g block.Generation, off, length int64) (bool, error)
-}
 
 // equalise carries out an Equalise and reports its result.
 func (v *volume) equalise(a core.Equalise) {
@@ -62,7 +51,7 @@ func (v *volume) repair(a core.Equalise, work core.Work) (copied int64, of *core
 		size = equalise.ContendedStep
 	}
 	job := equalise.Job{
-		From: member.Of(a.From.Member), To: member.Of(a.To.Member), Generation: v.core.Generation(), Sequence: a.Sequence,
+		From: a.From.Member, To: a.To.Member, Generation: v.core.Generation(), Sequence: a.Sequence,
 		Offset: a.Offset, Length: a.Length, All: a.All, Resyncs: a.Resyncs(), Migrates: a.Migrates(),
 	}
 	sides := [2]*core.Copy{equalise.Source: a.From, equalise.Target: a.To}

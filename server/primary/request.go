@@ -6,7 +6,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // run starts the IOs of a request.
@@ -64,9 +63,8 @@ func reserve(op *core.Op, s *scratch, wait bool) (failed int, err error) {
 
 // reserve reserves space for one IO. Only one thread of a lane waits for its disk.
 func (l *lane) reserve(io *core.IO, s *scratch, wait bool) error {
-	replica := member.Of(io.Member)
 	switch {
-	case replica.TryReserve(&io.IO):
+	case io.Member.TryReserve(&io.IO):
 		return nil
 	case !wait:
 		return errMustWait
@@ -74,7 +72,7 @@ func (l *lane) reserve(io *core.IO, s *scratch, wait bool) error {
 	s.batch.Submit() // its IOs may be for other disks
 	l.reserving.Lock()
 	defer l.reserving.Unlock()
-	return replica.Reserve(&io.IO)
+	return io.Member.Reserve(&io.IO)
 }
 
 // write starts the IOs of a mutation, unless reserve has returned an error.

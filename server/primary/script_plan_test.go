@@ -31,10 +31,10 @@ func (s *script) planVerb(verb string, args []string) {
 		})
 	case "remedy": // none | move | mark-out: the answer to ReportFull
 		s.remedy = core.Remedy(slices.Index(remedyNames, args[0]))
-	case "flag": // A [full] [leaving]: sets the computed fields of a membership
+	case "flag": // A [full]: sets the computed fields of a membership
 		for i := range s.meta.m.Members {
 			if m := &s.meta.m.Members[i]; m.Disk == diskID(args[0]) {
-				m.Full, m.Leaving = has(args, "full"), has(args, "leaving")
+				m.Full = has(args, "full")
 			}
 		}
 	case "waits": // whether the map opens a closed volume
@@ -84,6 +84,32 @@ func (s *script) answerPlan(a core.Action) {
 		}
 		s.printf("report full %s %v: %s %s", name, a.Runs, remedyNames[s.remedy], errorName(err))
 		c.FullReported(a, s.remedy, err)
+	default:
+		s.answerSilently(a)
+	}
+}
+
+// answerSilently makes the calls that scripts do not show. The simulator tests their rules.
+func (s *script) answerSilently(a core.Action) {
+	c := s.core
+	switch a := a.(type) {
+	case core.StoreLayout:
+		c.LayoutStored(a, nil)
+	case core.StoreStamp:
+		s.member(diskName(a.Copy.Disk)).stamp = a.Stamp
+		c.StampStored(a, nil)
+	case core.ReportStamps:
+		c.StampsReported(a, nil)
+	case core.AskTurn:
+		c.TurnCame(a, false)
+	case core.Survey:
+		var all core.Regions
+		for n := range all {
+			all[n] = ^uint64(0)
+		}
+		for _, cp := range a.Of {
+			c.Surveyed(a, cp, all)
+		}
 	}
 }
 

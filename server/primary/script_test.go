@@ -189,7 +189,7 @@ func volumeName(v block.VolumeID) string { return string(v.UUID[:1]) }
 // verb executes one line of a script.
 func (s *script) verb(verb string, args []string) {
 	switch verb {
-	case "volume": // [planned] [write-through] [on-full=error] [replicas=N] [runs=0:A,2:A+B] [disks=A,B] [out=B] [emptied=C]: the state of the metadata
+	case "volume": // [write-through] [on-full=error] [replicas=N] [runs=0:A,2:A+B] [disks=A,B] [out=B] [emptied=C]: the state of the metadata
 		s.volume(args)
 		return
 	case "disk": // A [boot=N] [process=N] [instance=N] [unflushed[=false]] [lost=N] [arriving=N] [away[=false]] [far]
@@ -339,7 +339,6 @@ func (s *script) volume(args []string) {
 		ID: block.VolumeID{UUID: id(0xee)}, Name: "v", Size: size, WantedSize: size, WriteThrough: has(args, "write-through"),
 		WaitWhenFull: onFull != "error", BlockSize: 4096, Replicas: int(number(args, "replicas", 1)), Version: 1, CacheEpoch: 1,
 	}}
-	s.meta.m.Planned = has(args, "planned")
 	s.attachment(1)
 	list, _ := option(args, "disks")
 	for _, d := range strings.Split(list, ",") {

@@ -13,14 +13,14 @@ import (
 
 // sealCall is a SealCopy that has left the disk's queue. The volume's mu guards it.
 type sealCall struct {
-	replica *member.Replica // nil until the replica has been reached
+	replica member.Replica // nil until the replica has been reached
 	cancel  context.CancelFunc
 	abort   error // why the core has cancelled it, or nil
 }
 
 // seal carries out a SealCopy. It has no deadline: the core watches its progress.
 func (v *volume) seal(a core.SealCopy) {
-	var replica *member.Replica
+	var replica member.Replica
 	var sealed block.Sealed
 	ctx, cancel := context.WithCancel(v.ctx)
 	defer cancel()
@@ -45,28 +45,22 @@ func (v *volume) seal(a core.SealCopy) {
 		if a.Copy.Tag == nil {
 			a.Copy.Tag = newLane(v, a.Copy)
 		}
-		if replica == nil {
-			c.Sealed(a.Copy, nil, sealed, err)
-			return
-		}
 		c.Sealed(a.Copy, replica, sealed, err)
-		if !replica.Remote && !a.Copy.IsSealed() { // the core rejected the seal, and closes only links
+		if replica != nil && !replica.Remote() && !a.Copy.IsSealed() { // the core rejected the seal, and closes only links
 			replica.Close()
 		}
 	})
 }
 
 // sealMember connects to a replica and seals it.
-func (v *volume) sealMember(ctx context.Context, a core.SealCopy, call *sealCall) (*member.Replica, block.Sealed, error) {
-	found, err := v.m.cfg.Replicas.Member(ctx, a.Volume, a.Copy.Disk)
+func (v *volume) sealMember(ctx context.Context, a core.SealCopy, call *sealCall) (member.Replica, block.Sealed, error) {
+	replica, err := v.m.cfg.Replicas.Member(ctx, a.Volume, a.Copy.Disk)
 	if err != nil {
 		return nil, block.Sealed{}, err
 	}
-	replica := member.Of(found)
 	v.mu.Lock()
 	call.replica = replica
 	v.mu.Unlock()
-	a.Seal.Layouts = replica.KeepsLayouts
 	sealed, err := replica.Seal(ctx, a.Seal)
 	if err == nil && a.Chosen {
 		err = v.restoreChosen(ctx, replica, a, &sealed)
@@ -79,7 +73,7 @@ func (v *volume) sealMember(ctx context.Context, a core.SealCopy, call *sealCall
 
 // restoreChosen makes a replica usable that an operator chose because no better one exists. It
 // fills missing extents with zeros, and accepts a rolled-back disk.
-func (v *volume) restoreChosen(ctx context.Context, replica *member.Replica, a core.SealCopy, s *block.Sealed) error {
+func (v *volume) restoreChosen(ctx context.Context, replica member.Replica, a core.SealCopy, s *block.Sealed) error {
 	g := v.core.Generation()
 	if len(s.Lost) == 0 && s.Generation >= a.Seal.Admitted {
 		return nil

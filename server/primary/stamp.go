@@ -2,14 +2,11 @@ package primary
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 const (
@@ -21,11 +18,9 @@ const (
 	finalStampTimeout = time.Second
 )
 
-var errNoStamps = fmt.Errorf("%w: stamps cannot be stored", block.ErrUnsupported)
-
 // witness combines the stamps of all volumes of a server into few metadata commands.
 type witness struct {
-	metadata core.Metadata
+	metadata Metadata
 	// Both are unbuffered, so reports are taken in order of arrival, and each volume has at most one
 	// in each.
 	routine, urgent chan testimony
@@ -37,7 +32,7 @@ type testimony struct {
 	done   chan error // capacity 1
 }
 
-func newWitness(m core.Metadata) *witness {
+func newWitness(m Metadata) *witness {
 	return &witness{metadata: m, routine: make(chan testimony), urgent: make(chan testimony)}
 }
 
@@ -87,12 +82,9 @@ func (w *witness) commit(ctx context.Context, first testimony, queue <-chan test
 			more = false
 		}
 	}
-	err := errNoStamps
-	if reporter, ok := w.metadata.(core.StampReporter); ok {
-		ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
-		err = reporter.ReportStamps(ctx, reports)
-		cancel()
-	}
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
+	defer cancel()
+	err := w.metadata.ReportStamps(ctx, reports)
 	for _, t := range batch {
 		t.done <- err
 	}
@@ -111,7 +103,7 @@ func (v *volume) stamp(a core.Action) {
 }
 
 func (v *volume) storeStamp(ctx context.Context, a core.StoreStamp) error {
-	return member.Of(a.Copy.Member).StoreStamp(ctx, v.core.Generation(), a.Stamp)
+	return a.Copy.Member.StoreStamp(ctx, v.core.Generation(), a.Stamp)
 }
 
 // stampFinally stamps the replicas whose final sync had no error, and reports whether the metadata

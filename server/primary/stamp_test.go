@@ -13,7 +13,7 @@ import (
 
 // batchRecorder is a Metadata that notes the size of each batch of stamps.
 type batchRecorder struct {
-	core.Metadata
+	Metadata
 	sizes []int
 }
 

@@ -6,15 +6,14 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // surveyEntries limits the descriptors that a survey asks for at a time.
 const surveyEntries = 4096
 
 func (v *volume) survey(a core.Survey) {
-	if lineage, ok := v.m.cfg.Replicas.(Lineage); ok {
-		Relate(a, v.core.Generation(), blockingDriver{lineage, v}, func() {})
-	}
+	Relate(a, v.core.Generation(), blockingDriver{v.m.cfg.Replicas, v}, func() {})
 	var running sync.WaitGroup
 	for _, cp := range a.Of {
 		running.Go(func() {
@@ -43,17 +42,14 @@ func (d blockingDriver) Call(cp *core.Copy, do func(context.Context) error, then
 func (d blockingDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then func(core.Map, error)) {
 	m := d.v.m
 	then(queued(d.v.ctx, m.queries, func(ctx context.Context) (core.Map, error) {
-		if reader, ok := m.cfg.Metadata.(RunMapReader); ok {
-			return reader.ReadRunMap(ctx, id, run)
-		}
-		return m.cfg.Metadata.ReadMap(ctx, id)
+		return m.cfg.Metadata.ReadRunMap(ctx, id, run)
 	}))
 }
 
 // FindData carries out a Survey on one replica. It relies on Member.Status, which reports a hole only
 // where the checksums expect zeros. After an error, the rest of the range counts as data: the repairs
 // that visit it deal with the cause.
-func FindData(ctx context.Context, a core.Survey, g block.Generation, m core.Member) (data core.Regions) {
+func FindData(ctx context.Context, a core.Survey, g block.Generation, m member.Replica) (data core.Regions) {
 	first, region, end := a.Geometry.Extent(a.Offset), a.Geometry.RegionSize(), a.Offset+a.Length
 	add := func(from, to int64) {
 		for x := a.Geometry.Extent(from); x <= a.Geometry.Extent(to-1); x++ {

@@ -5,20 +5,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/internal/latency"
 	"github.com/gabion-storage/gabion/server/iosched"
-	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
-
-// SyncPoster is a Poster whose syncs need no goroutine either.
-type SyncPoster interface {
-	core.Poster
-	// PostSync starts a Sync and returns at once. c is completed exactly once.
-	PostSync(g block.Generation, c block.Completion)
-	// ChainsSyncs reports whether the replica's server supports PostThenSync.
-	ChainsSyncs() bool
-	// PostThenSync posts a write, and a sync that begins when the write has succeeded or failed.
-	PostThenSync(io *block.IO, written, synced block.Completion)
-}
 
 // laneSync is the sync of one replica, and its block.Completion. The core runs at most one at a time.
 type laneSync struct {
@@ -33,7 +21,7 @@ func (y *laneSync) start(in *iosched.Batch) {
 	v := y.lane.v
 	y.begin()
 	y.io = block.IO{Op: block.OpFlush, Generation: v.core.Generation()}
-	replica, r := member.Of(y.lane.cp.Member), iosched.Request{Context: v.ctx, IO: &y.io, Done: y}
+	replica, r := y.lane.cp.Member, iosched.Request{Context: v.ctx, IO: &y.io, Done: y}
 	if v.armed(faultpoint.PrimaryFlush) {
 		go y.startAfterFault(replica, r)
 		return
@@ -41,7 +29,7 @@ func (y *laneSync) start(in *iosched.Batch) {
 	replica.Start(r, in)
 }
 
-func (y *laneSync) startAfterFault(replica *member.Replica, r iosched.Request) {
+func (y *laneSync) startAfterFault(replica member.Replica, r iosched.Request) {
 	if err := y.lane.v.hit(faultpoint.PrimaryFlush); err != nil {
 		y.Complete(err)
 		y.Settle()

@@ -6,7 +6,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/clock"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // minAlarm is the shortest wait for held requests. At high limits, each alarm starts a batch.
@@ -56,4 +55,4 @@ func (d *device) announce(l block.Limits) {
 func (d *device) overrun() { d.v.event(func(c *core.Core) { c.Overrun(&d.conn) }) }
 
 // onSharedDisk reports whether another volume has recently used the disk of a replica in service.
-func onSharedDisk(cp *core.Copy) bool { return cp.ServesClients() && member.Of(cp.Member).Shared() }
+func onSharedDisk(cp *core.Copy) bool { return cp.ServesClients() && cp.Member.Shared() }

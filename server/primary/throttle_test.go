@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/clock"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // Once the burst allowance is used up, the alarm starts every request.
@@ -41,7 +42,7 @@ type sharedMember struct{ *memMember }
 
 func (sharedMember) Shared() bool { return true }
 
-func (d sharedDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (core.Member, error) {
+func (d sharedDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
 	m, err := d.memDisks.Member(ctx, v, disk)
 	if local, ok := m.(*memMember); ok {
 		m = sharedMember{local}

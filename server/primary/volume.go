@@ -10,7 +10,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/clock"
 	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // volume drives one Core. It owns the core's lock and executes its requests and actions. No code
@@ -60,12 +59,8 @@ func (s *scratch) reported() bool { return len(s.finished)+len(s.unbuffered) == 
 func newVolume(m *Manager, mp, before core.Map) *volume {
 	v := &volume{m: m, id: mp.Volume.ID, name: mp.Volume.ID.String(), core: core.New(m.cfg.Geometry, mp, clock.Boot(), before)}
 	v.seals = map[*core.Copy]*sealCall{}
-	v.core.TakeTurns()
-	v.core.SkipHoles()
-	if order, ok := m.cfg.Replicas.(CopyOrder); ok {
-		wake := func() { v.event(func(*core.Core) {}) }
-		v.core.FollowRelatives(func(to block.DiskID) core.Hold { return order.NewHold(v.id, to, wake) })
-	}
+	wake := func() { v.event(func(*core.Core) {}) }
+	v.core.FollowRelatives(func(to block.DiskID) core.Hold { return m.cfg.Replicas.NewHold(v.id, to, wake) })
 	if m.brokenInvariant != nil {
 		v.core.CheckInvariants(m.brokenInvariant)
 	}
@@ -207,7 +202,7 @@ func (v *volume) tick(now time.Duration) {
 			if cp.Member == nil {
 				continue
 			}
-			if err := member.Of(cp.Member).Err(); err != nil {
+			if err := cp.Member.Err(); err != nil {
 				c.LinkLost(cp, err)
 			}
 		}

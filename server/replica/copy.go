@@ -47,6 +47,10 @@ type Copy struct {
 // Disk returns the disk that holds the replica.
 func (c *Copy) Disk() block.DiskID { return c.disk.ID() }
 
+// Remote is false, and Err is nil, because no link lies between the replica and its user.
+func (*Copy) Remote() bool { return false }
+func (*Copy) Err() error   { return nil }
+
 // Congested reports whether the disk is working off a backlog; see server/primary/LOAD.md.
 func (c *Copy) Congested() bool { return c.slot.congested.Load() || c.disk.Congested() }
 

@@ -22,12 +22,12 @@ func TestClosedImageKeepsFenceAndLease(t *testing.T) {
 		s, v := n.open(), volume()
 		old, c := n.sealed(s, v, 4), n.sealed(s, v, 5)
 		incarnation := s.Reports()[0].Incarnation
-		if old.Abandon(); closes(s, c) {
+		if old.Close(); closes(s, c) {
 			t.Fatal("an image in use was closed")
 		}
 		n.must(write(c, 5, 1, 7))
 		n.must(c.Promise(t.Context(), 5))
-		if c.Abandon(); !closes(s, c) {
+		if c.Close(); !closes(s, c) {
 			t.Fatal("an abandoned image stays open")
 		}
 		if err := write(c, 5, 2, 8); !errors.Is(err, block.ErrUnavailable) {
@@ -52,7 +52,7 @@ func TestFailedSyncAtCloseEndsTheInstance(t *testing.T) {
 	c := n.sealed(s, volume(), 1)
 	n.must(write(c, 1, 1, 7))
 	n.must(n.rules.Add("datasync head.img #1 eio"))
-	c.Abandon()
+	c.Close()
 	if closes(s, c); s.Reports()[0].Online {
 		t.Error("the write-back error went unnoticed")
 	}

@@ -18,9 +18,6 @@ var _ member.Local = (*Copy)(nil)
 // of this file. It never waits.
 func (c *Copy) Start(r iosched.Request, in *iosched.Batch) { c.queue.Start(r, in) }
 
-// Self returns c, which tells it from a type that embeds it and overrides those methods.
-func (c *Copy) Self() member.Base { return c }
-
 // Reserve takes space credit for io; see image.Image.Reserve.
 func (c *Copy) Reserve(io *block.IO) error {
 	img, err := c.enter(io.Generation)

@@ -2,14 +2,8 @@ package storagenode
 
 import (
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/storagenode/lineage"
-)
-
-var (
-	_ primary.Lineage   = replicaConnector{}
-	_ primary.CopyOrder = replicaConnector{}
 )
 
 func (c replicaConnector) NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) core.Hold {

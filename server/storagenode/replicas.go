@@ -18,11 +18,12 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
+	"github.com/gabion-storage/gabion/server/replica/member"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 )
 
-// replicaConnector implements core.Replicas with local disks and links to remote ones.
+// replicaConnector implements primary.Replicas with local disks and links to remote ones.
 type replicaConnector struct {
 	node    string
 	cluster block.ClusterID // as it is named in this server's epoch
@@ -36,7 +37,7 @@ type replicaConnector struct {
 // dialTimeout bounds how long an unresponsive node delays the opening of a volume.
 const dialTimeout = time.Second
 
-func (c replicaConnector) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (core.Member, error) {
+func (c replicaConnector) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
 	cp, err := c.store.Copy(description(v), disk)
 	if err == nil {
 		return cp, nil

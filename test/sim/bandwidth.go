@@ -27,7 +27,7 @@ func (p *pipe) queue(now time.Duration) time.Duration { return max(p.freeAt-now,
 
 // loadData charges a client's read or write to the sender's port and to the disk. The messages and
 // the operation that follow wait behind it.
-func (m *member) loadData(k kind, bytes int64) {
+func (m *handle) loadData(k kind, bytes int64) {
 	now := m.near.now
 	m.disk.speed.load(now, bytes)
 	switch {
@@ -40,7 +40,7 @@ func (m *member) loadData(k kind, bytes int64) {
 }
 
 // congested models Congested of a replica or a link: a backlog that moves.
-func (m *member) congested() bool {
+func (m *handle) congested() bool {
 	d, now := m.disk, m.near.now
 	if l := m.link; l != nil {
 		if l.broken || l.silence > 0 || len(l.waiting) == 0 {

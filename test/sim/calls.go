@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -15,19 +16,19 @@ import (
 // call makes one call on a replica. It takes effect once after a delay, and is answered after
 // another. If the process ends in between, the effect stays but no answer comes. If the link
 // breaks, the answer is an error.
-func (v *volume) call(k kind, on core.Member, effect func() error, answer func(error)) {
+func (v *volume) call(k kind, on member.Replica, effect func() error, answer func(error)) {
 	begin := v.prepare(k, on, effect, answer)
-	memberOf(on).there(v.delay(k), begin)
+	handleOf(on).there(v.delay(k), begin)
 }
 
 // prepare returns the part of a call that runs on the replica's node.
-func (v *volume) prepare(k kind, on core.Member, effect func() error, answer func(error)) (begin func()) {
-	m := memberOf(on)
+func (v *volume) prepare(k kind, on member.Replica, effect func() error, answer func(error)) (begin func()) {
+	m := handleOf(on)
 	return v.blocking(k, m, effect, m.expect(answer))
 }
 
 // blocking returns a call that takes effect atomically, once the disk lets it.
-func (v *volume) blocking(k kind, m *member, effect func() error, answer func(error)) (begin func()) {
+func (v *volume) blocking(k kind, m *handle, effect func() error, answer func(error)) (begin func()) {
 	d, owner := m.disk, m.disk.host.server
 	life := owner.life
 	begin = func() {
@@ -48,7 +49,7 @@ func (v *volume) blocking(k kind, m *member, effect func() error, answer func(er
 }
 
 // reply sends a call's result to the primary, unless a fault struck in the middle of the call.
-func (v *volume) reply(k kind, m *member, err error, answer func(error)) {
+func (v *volume) reply(k kind, m *handle, err error, answer func(error)) {
 	if !m.disk.host.dead {
 		m.here(v.delay(k), func() { answer(err) })
 	}
@@ -56,7 +57,7 @@ func (v *volume) reply(k kind, m *member, err error, answer func(error)) {
 
 // transfer is call for a client's read or write, which the disk's scheduler posts or gives to a
 // worker. In both cases, ended then runs on the replica's node.
-func (v *volume) transfer(k kind, m *member, io *block.IO, commit bool, ended, answer func(error)) {
+func (v *volume) transfer(k kind, m *handle, io *block.IO, commit bool, ended, answer func(error)) {
 	h := m.disk.host
 	life := h.server.life
 	answer = m.expect(answer)
@@ -72,8 +73,8 @@ func (v *volume) transfer(k kind, m *member, io *block.IO, commit bool, ended, a
 }
 
 // ask is a call that waits for no disk.
-func (v *volume) ask(on core.Member, effect func() error, answer func(error)) {
-	m := memberOf(on)
+func (v *volume) ask(on member.Replica, effect func() error, answer func(error)) {
+	m := handleOf(on)
 	owner := m.disk.host.server
 	life := owner.life
 	answer = m.expect(answer)
@@ -152,7 +153,7 @@ func (v *volume) runIO(io *core.IO) {
 // read uses a private buffer, because data may arrive after the link broke and the request ended.
 func (v *volume) read(io *core.IO, done func(error)) {
 	v.noteStranded(io)
-	m, r, header := memberOf(io.Member), io.IO, 0
+	m, r, header := handleOf(io.Member), io.IO, 0
 	if m.link == nil {
 		header = 16 // the data follows an NBD reply header, so it is not aligned
 	}
@@ -167,16 +168,16 @@ func (v *volume) read(io *core.IO, done func(error)) {
 func (v *volume) write(io *core.IO, done func(error)) {
 	m, w, r := io.Member, io.IO, io.Request().Req
 	var chained func()
-	if io.Chained = io.EarlySync && memberOf(m).chains(w.Sequence); io.Chained {
+	if io.Chained = io.EarlySync && handleOf(m).chains(w.Sequence); io.Chained {
 		chained = v.prepareSync(io.Copy)
 	}
-	v.transfer(writes, memberOf(m), &w, io.Chained, func(err error) {
+	v.transfer(writes, handleOf(m), &w, io.Chained, func(err error) {
 		v.effects++
 		v.noteWrite(m, r, err)
 		v.tracef("disk %d: %s [%d, +%d) seq %d: %s", diskOf(m), w.Op, w.Offset, w.Length, w.Sequence, outcome(err))
 		if chained != nil {
 			v.count("sync: chained")
-			memberOf(m).disk.host.server.later(v.delay(syncs), chained)
+			handleOf(m).disk.host.server.later(v.delay(syncs), chained)
 		}
 	}, done)
 }
@@ -184,9 +185,9 @@ func (v *volume) write(io *core.IO, done func(error)) {
 func (v *volume) prepareSync(cp *core.Copy) (begin func()) {
 	m := cp.Member
 	return v.prepare(syncs, m, func() error {
-		memberOf(m).disk.posted.meet(v.id, "a sync")
+		handleOf(m).disk.posted.meet(v.id, "a sync")
 		var err error
-		if g := v.core.Generation(); !memberOf(m).TrySync(g) {
+		if g := v.core.Generation(); !handleOf(m).TrySync(g) {
 			err = m.Sync(context.Background(), g)
 		}
 		v.noteSync(m, err)

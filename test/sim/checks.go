@@ -46,7 +46,7 @@ func (v *volume) listStale(a core.ListStale) {
 	m, g := a.Copy.Member, v.core.Generation()
 	var regions []block.ExtentMarks
 	v.call(looks, m, func() (err error) {
-		regions, err = memberOf(m).Stale(context.Background(), g)
+		regions, err = handleOf(m).Stale(context.Background(), g)
 		return err
 	}, func(err error) { v.event(func(c *core.Core) { c.StaleListed(a.Copy, regions, err) }) })
 }

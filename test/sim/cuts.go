@@ -76,7 +76,7 @@ func (v *volume) cutCopy(a core.CutCopy) {
 		m.at, m.by[v.core.Generation()] = v.now, m.now()
 	}
 	v.call(births, a.Member, func() error {
-		memberOf(a.Member).disk.posted.meet(v.id, "the start of a snapshot or clone")
+		handleOf(a.Member).disk.posted.meet(v.id, "the start of a snapshot or clone")
 		err := a.Member.Cut(context.Background(), v.core.Generation(), a.Cut)
 		v.tracef("disk %d: cut for generation %d: %s", diskOf(a.Member), a.Cut.Generation, outcome(err))
 		return err
@@ -88,7 +88,7 @@ func (v *volume) cutCopy(a core.CutCopy) {
 func (v *volume) finishCopy(a core.FinishCopy) {
 	v.later(v.between(0, 3*time.Second), func() {
 		v.call(births, a.Member, func() error {
-			memberOf(a.Member).disk.posted.meet(v.id, "the commit of a snapshot or clone")
+			handleOf(a.Member).disk.posted.meet(v.id, "the commit of a snapshot or clone")
 			err := a.Member.FinishCut(context.Background(), v.core.Generation(), a.Volume)
 			v.tracef("disk %d: the cut is finished: %s", diskOf(a.Member), outcome(err))
 			return err

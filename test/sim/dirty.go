@@ -11,7 +11,7 @@ func (v *volume) clearMarks(a core.ClearMarks) {
 	v.call(clears, m, func() (err error) {
 		if a.Expire {
 			v.count("dirty bits: expired")
-			err = memberOf(m).ExpireMarks(ctx, g, a.Upto)
+			err = handleOf(m).ExpireMarks(ctx, g, a.Upto)
 		} else {
 			err = m.ClearMarks(ctx, g, a.Upto, a.Equal)
 		}

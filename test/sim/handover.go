@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // handOverTime is how long a handover waits for running requests.
@@ -42,7 +43,7 @@ func (v *volume) stopWhenQuiet(until time.Duration) {
 			return
 		}
 		quiet := v.core.Running() == 0
-		var live []core.Member
+		var live []member.Replica
 		for _, m := range v.core.Status().Members {
 			if m.State == core.MemberIn {
 				i := slices.IndexFunc(v.copies, func(cp *core.Copy) bool { return cp.Disk == m.Disk })
@@ -58,7 +59,7 @@ func (v *volume) stopWhenQuiet(until time.Duration) {
 	})
 }
 
-func (v *volume) lastSyncs(live []core.Member) {
+func (v *volume) lastSyncs(live []member.Replica) {
 	ctx, g, left, durable := context.Background(), v.core.Generation(), len(live), true
 	if left == 0 {
 		v.givenBack(true, true)

@@ -11,6 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -62,26 +63,26 @@ func (n *network) allDisks() (list []*disk) {
 func (v *volume) storeLayout(a core.StoreLayout) {
 	m, g := a.Copy.Member, v.core.Generation()
 	v.call(records, m, func() error {
-		err := memberOf(m).StoreLayout(context.Background(), g, a.Layout)
+		err := handleOf(m).StoreLayout(context.Background(), g, a.Layout)
 		v.tracef("disk %d: layout %d.%d: %s", diskOf(m), g, a.Layout.Serial, outcome(err))
 		l := v.net.ledger(v.id)
 		l.excused = l.excused || errors.Is(err, block.ErrNoSpace)
-		delete(l.records, memberOf(m).disk)
+		delete(l.records, handleOf(m).disk)
 		v.net.judgeLayouts(v.id)
 		return err
 	}, func(err error) { v.event(func(c *core.Core) { c.LayoutStored(a, err) }) })
 }
 
 // noteErased records that a disk has discarded its content of some extent groups.
-func (v *volume) noteErased(m core.Member, err error, runs ...block.RunIndex) {
+func (v *volume) noteErased(m member.Replica, err error, runs ...block.RunIndex) {
 	if err != nil {
 		return
 	}
 	l := v.net.ledger(v.id)
-	delete(l.records, memberOf(m).disk)
+	delete(l.records, handleOf(m).disk)
 	for _, run := range runs {
-		if _, ok := l.written[run]; ok && !holdsInSync(v.cell.state.View(), v.id, run, memberOf(m).disk) {
-			l.lacking[holding{memberOf(m).disk, run}] = true
+		if _, ok := l.written[run]; ok && !holdsInSync(v.cell.state.View(), v.id, run, handleOf(m).disk) {
+			l.lacking[holding{handleOf(m).disk, run}] = true
 		}
 	}
 	v.net.judgeLayouts(v.id)

@@ -9,10 +9,11 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
-// member is the primary's handle on a replica, either local or over a link.
-type member struct {
+// handle is the primary's handle on a replica, either local or over a link.
+type handle struct {
 	*replica.Copy // of the open instance that was sealed
 	volume        block.VolumeID
 	disk          *disk
@@ -22,21 +23,21 @@ type member struct {
 }
 
 // reach returns a handle on a disk's replica, or nil if no server has opened that disk.
-func (v *volume) reach(id block.DiskID) *member {
+func (v *volume) reach(id block.DiskID) *handle {
 	d := v.net.disk(id)
 	if d == nil {
 		return nil
 	}
-	m := &member{volume: v.id, disk: d, near: v.server, life: v.life}
+	m := &handle{volume: v.id, disk: d, near: v.server, life: v.life}
 	if d.host != v.host {
 		m.link = v.net.connect(v.server, d)
-		m.link.member = m
+		m.link.handle = m
 	}
 	return m
 }
 
 // open finds the replica in the process that has the disk.
-func (m *member) open(v core.VolumeInfo) (err error) {
+func (m *handle) open(v core.VolumeInfo) (err error) {
 	d := m.disk
 	if !d.isOpen() {
 		return fmt.Errorf("%w: disk %d", block.ErrUnavailable, d.n)
@@ -49,73 +50,47 @@ func (m *member) open(v core.VolumeInfo) (err error) {
 	return err
 }
 
-// asMember returns the interface that the core sees: a Poster for a remote replica.
-func (m *member) asMember() core.Member {
-	if m.link != nil {
-		return far{m}
-	}
-	return m
-}
+// Remote reports whether the replica is behind a link. The simulator carries requests over it itself.
+func (m *handle) Remote() bool { return m.link != nil }
 
-// far is a remote replica. The simulator carries its requests over the link itself.
-type far struct{ *member }
-
-var _ core.Poster = far{}
-
-func (far) Post(*block.IO, block.Completion) { panic("sim: nothing is posted to a link") }
-
-// Err reports whether the link has ended.
-func (f far) Err() error {
-	if f.link.broken {
-		return f.link.lost()
-	}
-	return nil
-}
-
-// Close ends the link. Requests already sent may still take effect.
-func (f far) Close() { f.link.fail("closed") }
+// Close ends the link of a remote replica. Requests already sent may still take effect.
+func (m *handle) Close() { m.link.fail("closed") }
 
 // linkOf returns the link to a remote replica, and otherwise nil. m may be nil.
-func linkOf(m core.Member) *link {
+func linkOf(m member.Replica) *link {
 	if m == nil {
 		return nil
 	}
-	return memberOf(m).link
+	return handleOf(m).link
 }
 
-// memberOf is the inverse of asMember.
-func memberOf(m core.Member) *member {
-	if f, ok := m.(far); ok {
-		return f.member
-	}
-	return m.(*member)
-}
+func handleOf(m member.Replica) *handle { return m.(*handle) }
 
-func (m *member) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
+func (m *handle) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
 	m.disk.compared += q.Blocks().Bytes() / blockSize
 	return m.Copy.Inspect(ctx, q, found)
 }
 
-func (m *member) Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
+func (m *handle) Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
 	m.disk.compared += length / blockSize
 	return m.Copy.Digest(ctx, g, seed, off, length, sums)
 }
 
 // Reserve takes credit on a local disk. A remote write takes its credit on arrival.
-func (m *member) Reserve(io *block.IO) error {
+func (m *handle) Reserve(io *block.IO) error {
 	if m.link != nil {
 		return nil
 	}
 	return m.Copy.Reserve(io)
 }
 
-func (m *member) Release(io *block.IO) {
+func (m *handle) Release(io *block.IO) {
 	if m.link == nil {
 		m.Copy.Release(io)
 	}
 }
 
-func (m *member) Write(io *block.IO) error {
+func (m *handle) Write(io *block.IO) error {
 	if m.link != nil {
 		if err := m.Copy.Reserve(io); err != nil {
 			return err
@@ -126,12 +101,12 @@ func (m *member) Write(io *block.IO) error {
 
 // chains reports whether the driver chains an early sync to its write. The real one does so over a
 // link, and locally while the disk is fast.
-func (m *member) chains(write block.Sequence) bool {
+func (m *handle) chains(write block.Sequence) bool {
 	return m.link != nil || write%2 == 0
 }
 
 // expect makes sure that answer is called at most once, over a link exactly once.
-func (m *member) expect(answer func(error)) func(error) {
+func (m *handle) expect(answer func(error)) func(error) {
 	if m.link != nil {
 		return m.link.expect(answer)
 	}
@@ -139,7 +114,7 @@ func (m *member) expect(answer func(error)) func(error) {
 }
 
 // there runs f on the replica's node; here runs it on the primary's node.
-func (m *member) there(d time.Duration, f func()) {
+func (m *handle) there(d time.Duration, f func()) {
 	if m.link != nil {
 		m.link.there(d, f)
 		return
@@ -147,7 +122,7 @@ func (m *member) there(d time.Duration, f func()) {
 	m.near.after(d, f)
 }
 
-func (m *member) here(d time.Duration, f func()) {
+func (m *handle) here(d time.Duration, f func()) {
 	if m.link != nil {
 		m.link.here(d, f)
 		return

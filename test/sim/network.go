@@ -166,7 +166,7 @@ type link struct {
 	from, to *server
 	lives    [2]int // of the processes at its ends
 	disk     *disk
-	member   *member // that uses it
+	handle   *handle // that uses it
 
 	broken  bool
 	mute    bool     // requests pass, answers do not
@@ -233,8 +233,8 @@ const linkExpiry = 10 * time.Second
 // expire makes the replica's server release the replica of a link that has ended.
 func (l *link) expire() {
 	l.after(linkExpiry, func() {
-		if l.member != nil && l.member.Copy != nil {
-			l.member.abandon()
+		if l.handle != nil && l.handle.Copy != nil {
+			l.handle.abandon()
 		}
 	})
 }

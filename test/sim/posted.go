@@ -116,7 +116,7 @@ func (p *postedIO) finish() {
 
 // beforeChainEdit precedes a call that may edit a chain of snapshots, which waits for the writes of
 // its base.
-func (m *member) beforeChainEdit() {
+func (m *handle) beforeChainEdit() {
 	if len(m.near.net.moments) > 0 {
 		m.disk.posted.finish()
 	}
@@ -150,7 +150,7 @@ var errAtFence = fmt.Errorf("%w at the fence", errWaits)
 
 // seal fails with errAtFence while the replica has posted operations. The fence stays closed then,
 // and the simulator repeats the call.
-func (m *member) seal(by block.Seal) (block.Sealed, error) {
+func (m *handle) seal(by block.Seal) (block.Sealed, error) {
 	p := m.disk.posted
 	if p.running[m.volume] == 0 {
 		return m.Seal(context.Background(), by)

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // The invariants of moves and policy changes, checked at every command.
@@ -191,8 +191,8 @@ func (n *network) judgeDrop(before, after *metadata.View, t transfer, was, is *m
 }
 
 // noteWrite and noteSync track the client writes that a replica has not synced.
-func (v *volume) noteWrite(m core.Member, w *block.Request, err error) {
-	d, l := memberOf(m).disk, v.net.ledger(v.id)
+func (v *volume) noteWrite(m member.Replica, w *block.Request, err error) {
+	d, l := handleOf(m).disk, v.net.ledger(v.id)
 	if err == nil || errors.Is(err, block.ErrCorrupt) { // a repair completes the write
 		l.reached[w] = append(l.reached[w], d)
 	}
@@ -201,9 +201,9 @@ func (v *volume) noteWrite(m core.Member, w *block.Request, err error) {
 	}
 }
 
-func (v *volume) noteSync(m core.Member, err error) {
+func (v *volume) noteSync(m member.Replica, err error) {
 	if err == nil {
-		delete(memberOf(m).disk.unsynced, v.id)
+		delete(handleOf(m).disk.unsynced, v.id)
 	}
 }
 

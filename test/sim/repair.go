@@ -8,6 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/equalise"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // This file schedules the calls of the production repair code.
@@ -44,7 +45,7 @@ var equaliseKinds = [...]kind{equalise.Digests: looks, equalise.Reads: reads, eq
 // equalise carries out an Equalise, in steps of either size that production uses.
 func (v *volume) equalise(a core.Equalise) {
 	job := equalise.Job{
-		From: memberOf(a.From.Member), To: memberOf(a.To.Member), Generation: v.core.Generation(), Sequence: a.Sequence,
+		From: handleOf(a.From.Member), To: handleOf(a.To.Member), Generation: v.core.Generation(), Sequence: a.Sequence,
 		Offset: a.Offset, Length: a.Length, All: a.All, Resyncs: a.Resyncs(), Migrates: a.Migrates(),
 	}
 	v.runSteps(a, job.Split(oneOf[int64](v.rand, equalise.ContendedStep, equalise.MaxStep)), 0)
@@ -81,7 +82,7 @@ type stepper[Call any] interface {
 // replicaCall is a stepper's call as the scheduler needs it.
 type replicaCall struct {
 	kind kind
-	on   core.Member
+	on   member.Replica
 	do   func(context.Context) error
 }
 
@@ -97,7 +98,7 @@ func runBatches[Call any](v *volume, s stepper[Call], off int64, convert func(Ca
 		c := convert(original)
 		v.call(c.kind, c.on, func() error {
 			if c.kind == repairs {
-				memberOf(c.on).beforeChainEdit()
+				handleOf(c.on).beforeChainEdit()
 			}
 			err := c.do(context.Background())
 			if err != nil || c.kind == repairs {

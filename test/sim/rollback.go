@@ -17,9 +17,9 @@ import (
 func (v *volume) storeStamp(a core.StoreStamp) {
 	m, g := a.Copy.Member, v.core.Generation()
 	v.call(records, m, func() error {
-		err := memberOf(m).StoreStamp(context.Background(), g, a.Stamp)
+		err := handleOf(m).StoreStamp(context.Background(), g, a.Stamp)
 		v.tracef("disk %d: stamp %d: %s", diskOf(m), a.Stamp, outcome(err))
-		l, d := v.net.ledger(v.id), memberOf(m).disk
+		l, d := v.net.ledger(v.id), handleOf(m).disk
 		delete(l.records, d)
 		l.stamps[d] = max(l.stamps[d], uint64(a.Stamp)) // a failed call may have stored it too
 		return err

@@ -251,7 +251,7 @@ func TestH53RollbackOfAPrimaryInMemory(t *testing.T) {
 	v := s.server.find(s.id)
 	g := v.core.Generation()
 	for _, cp := range v.copies {
-		if m := memberOf(cp.Member); m.link != nil {
+		if m := handleOf(cp.Member); m.link != nil {
 			if err := m.StoreStamp(t.Context(), g, 1000); err != nil {
 				s.failf("%v", err)
 			}

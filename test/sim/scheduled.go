@@ -12,15 +12,15 @@ import (
 // the posted operations.
 type scheduled struct {
 	*replica.Copy
-	member *member
+	handle *handle
 	kind   kind
 	commit bool // the operation is a write with a chained sync
 }
 
 // start starts a read or write, as the primary's driver and a link's server do. Each has its own
 // scheduler, so that its worker is delayed separately.
-func (m *member) start(k kind, io *block.IO, commit bool, done func(error)) {
-	s := &scheduled{Copy: m.Copy, member: m, kind: k, commit: commit}
+func (m *handle) start(k kind, io *block.IO, commit bool, done func(error)) {
+	s := &scheduled{Copy: m.Copy, handle: m, kind: k, commit: commit}
 	iosched.New(s.spawn).Queue(s).Start(iosched.Request{
 		Context: context.Background(), IO: io, Reserved: m.link == nil && io.Op.Mutates(), Done: &result{disk: m.disk, done: done},
 	}, nil)
@@ -28,7 +28,7 @@ func (m *member) start(k kind, io *block.IO, commit bool, done func(error)) {
 
 // spawn runs a worker once the disk lets it. Its call takes effect atomically.
 func (s *scheduled) spawn(worker func()) {
-	d := s.member.disk
+	d := s.handle.disk
 	life := d.host.server.life
 	d.do(s.kind, func() {
 		if d.host.server.life == life && !d.host.dead {
@@ -45,7 +45,7 @@ func (s *scheduled) TryReserve(io *block.IO) bool { return s.Reserve(io) == nil 
 // TryPost implements iosched.Replica. The sync of a commit stays a separate event, so that faults can
 // fall between the two.
 func (s *scheduled) TryPost(io *block.IO, c block.Completion) bool {
-	p, volume := s.member.disk.posted, s.member.volume
+	p, volume := s.handle.disk.posted, s.handle.volume
 	post := s.Copy.TryPost
 	if s.commit && p.chance(75) {
 		post = s.Copy.TryCommit
@@ -61,7 +61,7 @@ func (s *scheduled) TryPost(io *block.IO, c block.Completion) bool {
 
 // Submit implements iosched.Replica. It sometimes waits, as the readers of connections do.
 func (s *scheduled) Submit(bool) {
-	d := s.member.disk
+	d := s.handle.disk
 	s.Copy.Submit(d.posted.chance(20))
 	d.reopenIfEnded()
 }

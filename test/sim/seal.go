@@ -29,7 +29,7 @@ func (v *volume) seal(a core.SealCopy) {
 		if err != nil && m.link != nil {
 			m.link.fail("not sealed")
 		}
-		v.event(func(c *core.Core) { c.Sealed(a.Copy, m.asMember(), sealed, err) })
+		v.event(func(c *core.Core) { c.Sealed(a.Copy, m, sealed, err) })
 	}
 	// A link starts with a hello, which tells the replica which attempt is newer.
 	v.ask(m, func() error { return m.open(a.Volume) }, func(err error) {
@@ -58,7 +58,7 @@ func (v *volume) hangUp() {
 				l.fail("closed")
 			}
 			if cp.Member != nil {
-				memberOf(cp.Member).abandon()
+				handleOf(cp.Member).abandon()
 			}
 		}
 	})

@@ -29,7 +29,7 @@ func (d relationDriver) SharesScrub(id block.VolumeID, scrub uint64) bool {
 func (d relationDriver) Call(cp *core.Copy, do func(context.Context) error, then func(error)) {
 	m := cp.Member
 	d.call(looks, m, func() error {
-		memberOf(m).beforeChainEdit()
+		handleOf(m).beforeChainEdit()
 		err := do(context.Background())
 		d.count("comparison")
 		d.tracef("disk %d: comparison for snapshot %.8s: %s", diskOf(m), d.id, outcome(err))

@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
 	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 )
 
@@ -20,7 +21,7 @@ type volume struct {
 	core      *core.Core // nil: the grant is under way
 	copies    []*core.Copy
 	was       map[*core.Copy]string // the replicas' last observed states
-	sealing   map[*core.Copy]*member
+	sealing   map[*core.Copy]*handle
 	waiting   []func(*volume, error)
 	stuck     bool // its migrations never get a slot
 	early     bool // changed before it was open
@@ -43,9 +44,7 @@ func (v *volume) opened(m, before core.Map, err error) {
 		}
 	} else {
 		v.core = core.New(v.geometry, m, v.now, before)
-		v.sealing = map[*core.Copy]*member{}
-		v.core.TakeTurns()
-		v.core.SkipHoles()
+		v.sealing = map[*core.Copy]*handle{}
 		order := copyorder.New(v.cell.state.View) // it does not run, so only ticks end a wait
 		v.core.FollowRelatives(func(to block.DiskID) core.Hold { return order.Hold(v.id, to, nil) })
 		v.core.CheckInvariants(func(err error) { v.failf("%v", err) })
@@ -100,11 +99,11 @@ func (v *volume) tick() {
 }
 
 // current returns the member that a replica's calls use, or nil.
-func (v *volume) current(cp *core.Copy) *member {
+func (v *volume) current(cp *core.Copy) *handle {
 	if m := v.sealing[cp]; m != nil || cp.Member == nil {
 		return m
 	}
-	return memberOf(cp.Member)
+	return handleOf(cp.Member)
 }
 
 // event feeds an event to the core and carries out the resulting work.
@@ -170,7 +169,7 @@ func (v *volume) do(a core.Action) {
 		v.ask(m, func() error { return m.Promise(ctx, g) }, func(err error) { v.event(func(c *core.Core) { c.Promised(a.Copy, err) }) })
 	case core.SyncCopy:
 		v.count("sync: separate")
-		memberOf(a.Copy.Member).there(v.delay(syncs), v.prepareSync(a.Copy))
+		handleOf(a.Copy.Member).there(v.delay(syncs), v.prepareSync(a.Copy))
 	case core.BirthRuns:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
@@ -186,7 +185,7 @@ func (v *volume) do(a core.Action) {
 	case core.RestoreRuns:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
-			memberOf(m).disk.posted.finish()
+			handleOf(m).disk.posted.finish()
 			err := m.Restore(ctx, g, a.Runs)
 			v.noteErased(m, err, a.Runs...)
 			v.tracef("disk %d: restore %v: %s", diskOf(m), a.Runs, outcome(err))
@@ -195,7 +194,7 @@ func (v *volume) do(a core.Action) {
 	case core.ArriveRun:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
-			memberOf(m).disk.posted.finish()
+			handleOf(m).disk.posted.finish()
 			err := m.Arrive(ctx, g, []block.RunIndex{a.Run})
 			v.noteErased(m, err, a.Run)
 			v.tracef("disk %d: run %d arrives: %s", diskOf(m), a.Run, outcome(err))
@@ -204,7 +203,7 @@ func (v *volume) do(a core.Action) {
 	case core.SettleRuns:
 		m := a.Copy.Member
 		v.call(births, m, func() error {
-			memberOf(m).disk.posted.finish()
+			handleOf(m).disk.posted.finish()
 			err := m.Settle(ctx, g, a.Here, a.Gone)
 			v.noteErased(m, err, a.Gone...)
 			v.tracef("disk %d: runs %v are here, %v are gone: %s", diskOf(m), a.Here, a.Gone, outcome(err))
@@ -299,7 +298,7 @@ func (v *volume) tell(a core.Action) {
 	case core.AbortSeal:
 		v.abortSeal(a)
 	case core.HangUp:
-		v.later(0, far{memberOf(a.Member)}.Close)
+		v.later(0, a.Member.Close)
 	case core.CloseConn:
 		c := a.Conn.Tag.(*conn)
 		v.tracef("conn %d: closed by the server: %s", c.n, outcome(a.Reason))
@@ -322,7 +321,7 @@ func (v *volume) tell(a core.Action) {
 }
 
 // diskOf is the number of a member's disk, for the trace.
-func diskOf(m core.Member) int { return memberOf(m).disk.n }
+func diskOf(m member.Replica) int { return handleOf(m).disk.n }
 
 func (v *volume) send(a core.Send) {
 	life := v.life

@@ -1,6 +1,9 @@
 package core
 
-import "github.com/gabion-storage/gabion/internal/block"
+import (
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/replica/member"
+)
 
 // Action is work that a Core asks of its driver. Each action's comment names the Core method that
 // takes its result, if it has one. The driver calls that method exactly once, even after the core
@@ -19,7 +22,7 @@ type SealCopy struct {
 type AskPromise struct{ Copy *Copy }
 
 // EndPromise releases a read lease with Member.EndPromise.
-type EndPromise struct{ Member Member }
+type EndPromise struct{ Member member.Replica }
 
 // SyncCopy calls Member.Sync. The result goes to Synced.
 type SyncCopy struct{ Copy *Copy }
@@ -67,20 +70,20 @@ type SettleRuns struct {
 // CutCopy starts a snapshot or clone with Member.Cut. The result goes to Cut.
 type CutCopy struct {
 	Copy   *Copy
-	Member Member
+	Member member.Replica
 	Cut    block.Cut
 }
 
 // FinishCopy completes a clone with Member.FinishCut. The result goes to CopyFinished.
 type FinishCopy struct {
 	Copy   *Copy
-	Member Member
+	Member member.Replica
 	Volume block.VolumeID
 }
 
 // EndCut aborts a clone with Member.EndCut.
 type EndCut struct {
-	Member Member
+	Member member.Replica
 	Volume block.VolumeID
 }
 
@@ -109,7 +112,7 @@ type AbortSeal struct {
 }
 
 // HangUp closes the link to a remote replica, which fails its outstanding calls.
-type HangUp struct{ Member Member }
+type HangUp struct{ Member member.Replica }
 
 // Place calls Metadata.PlaceRuns. The result goes to Placed.
 type Place struct{ Runs []block.RunIndex }
@@ -120,8 +123,7 @@ type Replace struct{ Run block.RunIndex }
 // MoveOver frees the migration slot that Replace took.
 type MoveOver struct{}
 
-// ReportFull calls FullReporter.ReportFull. The result goes to FullReported. A core asks for it
-// only if Map.Planned is set.
+// ReportFull calls Metadata.ReportFull. The result goes to FullReported.
 type ReportFull struct {
 	Disk block.DiskID
 	Runs []block.RunIndex

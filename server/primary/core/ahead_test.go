@@ -16,7 +16,7 @@ type newVolume struct {
 }
 
 func openNewVolume(t *testing.T, runs int64) *newVolume {
-	v := &newVolume{handled: byHand(t, 0, nil, 1, 2, 3)}
+	v := &newVolume{handled: byHand(t, Move{}, nil, 1, 2, 3)}
 	v.place = []block.DiskID{numbered(1), numbered(2), numbered(3)}
 	v.c.info.Size = runs << v.c.runShift
 	v.c.info.WantedSize, v.c.wantedSize = v.c.info.Size, v.c.info.Size

@@ -321,7 +321,7 @@ func (c *Core) allocationFailed(err error) {
 		return
 	}
 	c.problem = "allocation failed: " + err.Error()
-	if full && (c.info.WaitWhenFull || c.planned) {
+	if full {
 		c.spaceShort(b.fullDisk)
 	}
 }

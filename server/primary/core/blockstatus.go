@@ -1,13 +1,17 @@
 package core
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/replica/member"
+)
 
 // Stretch is a range with a single answer to BLOCK_STATUS. Unborn means that it is unallocated.
 type Stretch struct {
 	Length int64
 	Unborn bool
-	Member Member // the replica to ask; nil if unallocated, blocked, being written or unknown
-	Asked  bool   // a lease was requested; call Look again when it arrives
+	Member member.Replica // the replica to ask; nil if unallocated, blocked, being written or unknown
+	Asked  bool           // a lease was requested; call Look again when it arrives
 }
 
 // Look describes the first stretch of [off, end) for BLOCK_STATUS.
@@ -35,7 +39,7 @@ func (c *Core) Look(off, end int64) Stretch {
 
 // Stable returns how many bytes at the start of a range are not being written and are still stored
 // on the given member. A run that has migrated away may already be deleted there.
-func (c *Core) Stable(off, length int64, on Member) int64 {
+func (c *Core) Stable(off, length int64, on member.Replica) int64 {
 	changing, stop := c.locks.changes(off, off+length)
 	set, stop := c.stretch(off, stop)
 	if changing || !slices.ContainsFunc(c.runs.set(set).replicas, func(cp *Copy) bool { return cp.Member == on && cp.host == nil }) {

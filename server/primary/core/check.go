@@ -1,23 +1,12 @@
 package core
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
-
-// Verifier is a Member that has block checksums. Every Member of a volume with checksums is one.
-type Verifier interface {
-	// Inspect reads a range and describes each of its blocks in found. It returns the errors of Read.
-	Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error
-	// Resolve carries out verdicts on inspected blocks. It returns the errors of Write.
-	Resolve(ctx context.Context, g block.Generation, verdicts []block.Verdict) error
-	// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
-	Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
-}
 
 // Check repairs a range block by block; see server/primary/CHECKS.md. The result goes to Checked.
 type Check struct {

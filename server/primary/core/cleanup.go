@@ -8,7 +8,6 @@ import (
 
 // migrationState is a replica's part in migrations, and the cleanup that they leave on its disk.
 type migrationState struct {
-	leaving   bool             // its runs must migrate, and there is no planner
 	hosted    bool             // it was a migration's target, and may hold a partial run
 	adopted   uint64           // for a guest, its life when its host adopted the run
 	hostLife  uint64           // the host's life at that time
@@ -92,7 +91,7 @@ func (c *Core) Settled(a SettleRuns, err error) {
 // cleanupUnconfirmed reports whether the metadata service awaits confirmation that an in-sync
 // replica has deleted the runs that migrated off it. One confirmation follows the last run.
 func (c *Core) cleanupUnconfirmed(cp *Copy) bool {
-	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || !cp.migration.leaving && cp.Disk != c.migration.plan.From)
+	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || cp.Disk != c.migration.plan.From)
 }
 
 // cleanedUp reports whether a replica has no migration left to clean up.

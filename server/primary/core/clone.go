@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // clone is the progress of a snapshot or clone of this volume. One runs at a time. A failed attempt
@@ -48,7 +49,7 @@ const (
 // part is a replica that takes part in a clone, with its life at that time.
 type part struct {
 	replica *Copy
-	member  Member
+	member  member.Replica
 	life    uint64
 }
 
@@ -200,15 +201,14 @@ var (
 // takeClone starts the clone on every in-sync replica. No mutation is in flight.
 func (c *Core) takeClone() {
 	k := &c.cloning
-	identical := c.identical()
-	k.identical = c.planned && identical // an older leader refuses the field
+	k.identical = c.identical()
 	k.phase, k.parts, k.at, k.version = cloneTaking, k.parts[:0], c.clock.tick, c.info.Version
 	for _, cp := range c.replicas {
 		if cp.holdsData() {
 			k.parts = append(k.parts, part{cp, cp.Member, cp.life})
 			c.act(CutCopy{Copy: cp, Member: cp.Member, Cut: block.Cut{
 				Volume: k.next.Volume, Name: k.next.Name, Size: k.next.Size, Generation: k.next.Generation, Runs: c.runs.allocatedOn(cp),
-				Snapshot: k.next.Snapshot, Description: k.next.Description, Identical: identical,
+				Snapshot: k.next.Snapshot, Description: k.next.Description, Identical: k.identical,
 			}})
 		}
 	}
@@ -267,7 +267,7 @@ func (c *Core) partDone(cp *Copy, err error) bool {
 func (c *Core) mayCloneWithout(cp *Copy) bool {
 	k := &c.cloning
 	waited := k.attempts > 0 && k.fullSince > 0 && c.clock.tick-k.fullSince >= remedyTimeout
-	return k.next.MayMarkOut && waited && k.full.IsZero() &&
+	return k.next.Revert && waited && k.full.IsZero() &&
 		c.keepsTwoWithout(cp, func(o *Copy) bool {
 			return slices.ContainsFunc(k.parts, func(p part) bool { return p.replica == o })
 		})

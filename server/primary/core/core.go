@@ -25,7 +25,6 @@ type Core struct {
 	paused      bool           // requests wait for admission; see admission.go
 	serving     bool           // the first takeover is done, so sessions are accepted
 	opened      bool           // a takeover was committed in this generation
-	planned     bool           // the cluster has a planner; see Map.Planned
 	attachments []*attachment  // in order of ID
 
 	replicas []*Copy // in order of first mention; never removed
@@ -80,9 +79,7 @@ type Core struct {
 	short   shortage
 	problem string // why an allocation that requests wait for is failing
 
-	newHold    func(to block.DiskID) Hold // nil: copies wait for no relative
-	takesTurns bool                       // see turn.go
-	skipsHoles bool                       // see survey.go
+	newHold func(to block.DiskID) Hold // nil: copies wait for no relative
 
 	longWait   longWait
 	reconnects Reconnects

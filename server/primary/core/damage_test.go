@@ -19,6 +19,7 @@ func TestFindingsPrecedeTheEndOfAScrub(t *testing.T) {
 		switch a := a.(type) {
 		case Check:
 			m.c.Checked(a, CheckResult{Findings: []Finding{{Type: EventBlocksUnverified, Blocks: 1}}})
+			return true
 		case Report:
 			if a.Event.Type == EventBlocksUnverified && !done {
 				reports++

@@ -28,7 +28,7 @@ func TestDropRules(t *testing.T) {
 		"it is cancelled":                   {func(c *Core, _, _ *Copy) { c.migration.cancelled = true }, abandoned},
 		"it is cancelled too late":          {func(c *Core, _, _ *Copy) { c.migration.cancelled, c.cmd = true, new(command) }, commits},
 	} {
-		c := byHand(t, 0, []Run{{Disks: []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3).c
+		c := byHand(t, Move{}, []Run{{Disks: []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3).c
 		replicas := c.runs.committed(0).replicas
 		c.barrier.raised, c.barrier.number, c.reconciliation.due = true, 1, false
 		for _, cp := range replicas {

@@ -75,9 +75,8 @@ func (c *Core) continueEarlySync(io *IO) {
 
 // earlySyncCoversFlush reports whether a FLUSH needs no sync of its own on a replica. The early sync
 // may have checked the generation before the FLUSH arrived, so a read lease stands in for that.
-// A server that grants no leases must always be called.
 func (c *Core) earlySyncCoversFlush(cp *Copy) bool {
-	return cp.sync.lastEarly != 0 && cp.sync.lastEarly == c.sequence && cp.lease.until != unknown && c.hasLease(cp, c.arrival())
+	return cp.sync.lastEarly != 0 && cp.sync.lastEarly == c.sequence && c.hasLease(cp, c.arrival())
 }
 
 // joinEarlySync makes an op wait for the replica's last early sync, if that has not completed.

@@ -1,7 +1,6 @@
 package core
 
 import (
-	"context"
 	"errors"
 	"slices"
 
@@ -10,14 +9,7 @@ import (
 
 // This file has a primary's part in a group snapshot; see raft/metadata/GROUPS.md.
 
-// GroupBarrier is a Metadata that coordinates group snapshots.
-type GroupBarrier interface {
-	// MeetGroup returns when the primaries of the other sources have made the same step. If the
-	// caller is only ready, it may return no attempt, and ErrStale if its map is out of date.
-	MeetGroup(ctx context.Context, id block.VolumeID, g block.Generation, step MeetGroup) (GroupAttempt, error)
-}
-
-// MeetGroup calls GroupBarrier.MeetGroup with one of its two fields. The result goes to GroupMet.
+// MeetGroup calls Metadata.MeetGroup with one of its two fields. The result goes to GroupMet.
 type MeetGroup struct {
 	Ready  []block.VolumeID // the primary is ready to pause for any of these pending members
 	Paused uint64           // it has paused for this attempt

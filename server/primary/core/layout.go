@@ -1,26 +1,16 @@
 package core
 
 import (
-	"context"
 	"errors"
-	"fmt"
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // This file keeps the replicas' layout records up to date. layout_wait.go decides what waits for
 // them. See server/primary/LAYOUT.md.
 
-// LayoutKeeper is a Member that can store layout records, if its seal returned Sealed.Layouts.
-type LayoutKeeper interface {
-	// StoreLayout durably replaces the replica's layout record. ErrNoSpace, ErrTooLarge and
-	// ErrFormat mean that the replica has instead recorded, durably, that it has no current one.
-	StoreLayout(ctx context.Context, g block.Generation, l *block.Layout) error
-}
-
-// StoreLayout calls LayoutKeeper.StoreLayout. The result goes to LayoutStored.
+// StoreLayout calls Member.StoreLayout. The result goes to LayoutStored.
 type StoreLayout struct {
 	Copy   *Copy
 	Layout *block.Layout
@@ -54,9 +44,6 @@ type layoutChange struct {
 type keptLayout struct {
 	call    call
 	stored  uint64 // the last serial that it stored, or that it answered with having no record
-	offered bool   // a seal went to a server that keeps records, whatever its outcome
-	kept    bool   // its last seal has shown that it can store records
-	unable  bool   // its last seal has shown that it cannot, so nothing waits for its record
 	due     bool   // it was sealed, or had no room, since it last stored a record
 	retryAt int    // tick before which a record that did not fit is not sent again
 	intent  uint64 // the change that announced its Join or MoveRun, or 0
@@ -66,8 +53,6 @@ const (
 	recentLayoutChanges = 8
 	layoutRetryTicks    = 25 // 5 s
 )
-
-var errDowngraded = fmt.Errorf("%w: a replica's server was downgraded, so the volume needs a new generation; reconnect", block.ErrUnavailable)
 
 func labelOf(v VolumeInfo) block.LayoutLabel {
 	return block.LayoutLabel{Name: v.Name, Snapshot: v.Snapshot, Encrypted: v.Encrypted, Description: v.Description}
@@ -141,7 +126,7 @@ func (c *Core) sendLayouts() {
 		k := &cp.layout
 		l.behind = l.behind || cp.inSync() && !cp.hasLayout(l.committed)
 		wanted := k.stored < l.serial || k.due && c.ticks >= k.retryAt
-		if !wanted || !k.kept || k.call.running || cp.state < replicaSealed || !c.opened {
+		if !wanted || cp.host != nil || k.call.running || cp.state < replicaSealed || !c.opened {
 			continue
 		}
 		if l.built == nil || l.built.Serial != l.serial {
@@ -206,20 +191,4 @@ func (c *Core) LayoutStored(a StoreLayout, err error) {
 		cp.deferred = true
 	}
 	c.wake(opBlocked)
-}
-
-// downgraded reports whether a seal went to an older server than an earlier one of this generation.
-// That server finds the generation in the header and leaves it, so an old record would stay current.
-func (k *keptLayout) downgraded(m Member) bool {
-	keeps := member.Of(m).KeepsLayouts
-	k.offered = k.offered || keeps
-	return k.offered && !keeps
-}
-
-// layoutSealed notes what a seal says about a replica's record, which may have been lost with its
-// image.
-func (c *Core) layoutSealed(cp *Copy) {
-	k := &cp.layout
-	k.kept, k.unable, k.due = cp.seal.Layouts, !cp.seal.Layouts, true
-	c.layouts.behind = true
 }

@@ -9,7 +9,7 @@ import (
 // What waits for a layout record. LAYOUT.md in server/primary says why each wait is needed.
 
 // hasLayout reports whether a replica can no longer present a layout older than serial as current.
-func (cp *Copy) hasLayout(serial uint64) bool { return cp.layout.unable || cp.layout.stored >= serial }
+func (cp *Copy) hasLayout(serial uint64) bool { return cp.layout.stored >= serial }
 
 // layoutCovers reports whether the replicas have stored the changes that a mutation depends on. Its
 // own replicas must have all of them. The volume's other replicas must have its allocations too,
@@ -58,7 +58,7 @@ func (c *Core) layoutCoversFlush(op *Op) bool {
 func (c *Core) layoutCoversClone() bool {
 	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool {
 		k := &cp.layout
-		return cp.holdsData() && (!cp.hasLayout(c.layouts.committed) || k.kept && k.due && k.retryAt == 0)
+		return cp.holdsData() && (!cp.hasLayout(c.layouts.committed) || k.due && k.retryAt == 0)
 	})
 }
 

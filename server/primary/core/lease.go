@@ -1,7 +1,6 @@
 package core
 
 import (
-	"errors"
 	"math"
 	"slices"
 	"time"
@@ -69,9 +68,6 @@ func (c *Core) leaseStart() time.Duration {
 // hasLease reports whether a replica's lease is valid now, or was requested after an arrival. It
 // renews the lease if that is due.
 func (c *Core) hasLease(cp *Copy, since arrival) bool {
-	if cp.lease.until == unknown {
-		return true
-	}
 	if cp.lease.granted > since.leases {
 		return true
 	}
@@ -137,14 +133,10 @@ func (c *Core) addingReplicas() bool {
 
 // Promised takes the result of AskPromise.
 func (c *Core) Promised(cp *Copy, err error) {
-	until := cp.lease.askedAt + leaseDuration
-	if errors.Is(err, block.ErrUnsupported) { // an older server has no leases; read without one
-		err, until = nil, unknown
-	}
 	if !c.answered(cp, &cp.lease.call, "read lease", err) {
 		return
 	}
-	cp.lease.until, cp.lease.granted = until, cp.lease.asked
+	cp.lease.until, cp.lease.granted = cp.lease.askedAt+leaseDuration, cp.lease.asked
 	c.wake(opBlocked)
 }
 
@@ -157,7 +149,7 @@ func (c *Core) confirmGrant() {
 // releaseLeases releases all read leases, so that the next primary need not wait for them.
 func (c *Core) releaseLeases() {
 	for _, cp := range c.replicas {
-		if cp.lease.until > 0 && cp.lease.until != unknown {
+		if cp.lease.until > 0 {
 			cp.lease.end()
 			c.act(EndPromise{Member: cp.Member})
 		}

@@ -15,7 +15,7 @@ type mirrored struct {
 }
 
 func newMirrored(t *testing.T) *mirrored {
-	m := byHand(t, 0, []Run{{0, []block.DiskID{numbered(1), numbered(2)}}}, 1, 2)
+	m := byHand(t, Move{}, []Run{{0, []block.DiskID{numbered(1), numbered(2)}}}, 1, 2)
 	m.pump()
 	return &mirrored{m, m.open(), m.c.replicas[0], m.c.replicas[1]}
 }
@@ -142,7 +142,7 @@ func TestStandstillThatHasEndedExcusesBesideAnIdleReplica(t *testing.T) {
 		"it hangs too":   {func(tick int) int { return tick + 1 }, LateTicks},
 	} {
 		t.Run(name, func(t *testing.T) {
-			h := byHand(t, 0, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
+			h := byHand(t, Move{}, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 			h.pump()
 			m := &mirrored{h, h.open(), h.c.replicas[0], h.c.replicas[1]}
 			m.start(block.OpWrite, 0)

@@ -1,53 +1,11 @@
 package core
 
 import (
-	"context"
 	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
-
-// Metadata is the metadata service as a primary uses it, on behalf of its server process. It is
-// safe for concurrent use. Its errors mean:
-//
-//   - ErrStale: rejected because of the generation or the version.
-//   - ErrInvalid, ErrPrecondition: rejected.
-//   - ErrUnavailable: try again later.
-//   - ErrNotFound: the volume does not exist.
-//   - ErrNoSpace, from PlaceRuns: no disk has room.
-//   - ErrUnknown, or any other error: the command may or may not be applied.
-type Metadata interface {
-	// Grant makes this server the primary under a new generation and returns
-	// the whole map at an index not below the grant's.
-	Grant(ctx context.Context, id block.VolumeID) (Map, error)
-	// ReadMap returns the whole map, linearizably.
-	ReadMap(ctx context.Context, id block.VolumeID) (Map, error)
-	// PlaceRuns chooses disks for at most MaxRunsPerBirth unallocated runs. It commits nothing.
-	PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]Run, error)
-	// ReplaceDisk returns a new placement for a committed run, as Map.Move orders or, without a
-	// planner, with one Leaving disk replaced. If there is nothing to move, it is unchanged.
-	// ErrNoSpace and ErrUnavailable mean that no target is available now. It commits nothing.
-	ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (Run, error)
-	// Propose commits one fenced command and returns the volume's new version.
-	Propose(ctx context.Context, f Fence, c Command) (block.Version, error)
-	// ReportEvent adds an event to the cluster's event history.
-	ReportEvent(ctx context.Context, e Event) error
-}
-
-// FullReporter is a Metadata whose planner can make room on full disks.
-type FullReporter interface {
-	// ReportFull says that a disk refuses writes to at most MaxRunsPerBirth runs, and returns what
-	// to do about it. The disk is zero if PlaceRuns found no room. An error counts as RemedyNone.
-	ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (Remedy, error)
-}
-
-// ScrubReporter is a Metadata that orders scrubs.
-type ScrubReporter interface {
-	// ReportScrub records the progress of a scrub. It leaves the volume's version unchanged, and can
-	// be repeated. It returns ErrStale for an old generation, and ignores a scrub that has ended.
-	ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s Scrub) error
-}
 
 // MaxDamagedRanges limits Scrub.Damaged.
 const MaxDamagedRanges = 32
@@ -107,8 +65,6 @@ type VolumeInfo struct {
 	// of them costs each replica a sync.
 	Snapshot, Encrypted bool
 	Description         string
-	// Stamps means that every server and the metadata service keep stamps. It is never unset again.
-	Stamps bool
 	// Preallocate means that the volume gets all its runs and blocks once it has been written.
 	Preallocate bool
 }
@@ -125,7 +81,6 @@ type Map struct {
 	Attachments []Attachment     // in order of ID
 	Cuts        []PendingCut     // snapshots and clones to create, in this order
 	Move        Move             // has no runs if there is none, or it is paused
-	Planned     bool             // the planner orders all moves, so Membership.Leaving starts none
 	Scrub       Scrub            // the scrub in progress, as last reported; its ID is 0 if there is none
 	LacksRuns   bool             // it is preallocated and written, and has runs left to allocate
 }
@@ -147,7 +102,7 @@ func (m *Map) Waits() bool {
 	return m.needsResync() || m.Volume.WantedSize > m.Volume.Size || len(m.Cuts) > 0 ||
 		len(m.Move.Runs) > 0 || m.Volume.WantsWriteThrough || m.Scrub.ID != 0 || m.LacksRuns ||
 		slices.ContainsFunc(m.Attachments, func(a Attachment) bool { return a.Revoking }) ||
-		slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Leaving && !m.Planned || mb.Leftover })
+		slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Leftover })
 }
 
 // needsResync reports whether a replica that should hold data is out. Only an open volume is
@@ -187,8 +142,6 @@ type Membership struct {
 	// Moved is the last generation in which a run migrated off the disk, until its deletion there
 	// is confirmed. Otherwise it is 0.
 	Moved block.Generation
-	// Leaving means that the disk's runs must migrate to other disks. It is ignored in commands.
-	Leaving bool
 	// Leftover means that Moved is set and the disk is reachable. It is ignored in commands.
 	Leftover bool
 	// Full means that the disk was last reported above its high-water mark. It is ignored in
@@ -207,12 +160,10 @@ type PendingCut struct {
 	// Snapshot and Description go into the new volume's block.LayoutLabel.
 	Snapshot    bool
 	Description string
-	// Grouped means that it is a member of a group snapshot, which needs a GroupBarrier.
+	// Grouped means that it is a member of a group snapshot.
 	Grouped bool
 	// Revert means that Volume is an existing volume, which is being reverted to this snapshot.
 	Revert bool
-	// MayMarkOut means that the metadata service accepts FinishCut.Full.
-	MayMarkOut bool
 }
 
 // Attachment is one consumer's right to connect.
@@ -297,7 +248,7 @@ type TakeCut struct {
 // FinishCut records that a snapshot or clone is complete and durable on every in-sync replica.
 type FinishCut struct {
 	Volume block.VolumeID
-	Full   block.DiskID // if set, this replica had no room, and is marked out
+	Full   block.DiskID // if set, this replica had no room, and is marked out; only in a revert
 }
 
 // ConfirmSize records that all in-sync replicas have grown to Size bytes.

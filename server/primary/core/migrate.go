@@ -25,7 +25,7 @@ type migration struct {
 
 	plan        Move          // the planner's order, less the runs that are done
 	hold        Hold          // of plan
-	due         bool          // some replica has runs to migrate
+	due         bool          // the plan has runs to migrate
 	notBefore   time.Duration // earliest start of the next attempt
 	abandonedAt time.Duration // when a migration last left a partial run on its target
 	attempts    int           // consecutive failures
@@ -79,21 +79,15 @@ func (c *Core) advanceMigration() {
 // startMigration starts a drop, or requests a new placement for the next run.
 func (c *Core) startMigration() {
 	m := &c.migration
-	var best block.RunIndex
-	var ok bool
-	switch {
-	case len(m.plan.Runs) == 0:
-		best, ok = c.nextLeaving()
-		m.due = slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.migration.leaving && cp.runs > 0 })
-	case m.plan.To.IsZero():
+	if m.plan.To.IsZero() {
 		if !c.migrationHeld(m.plan.Runs[0]) {
 			c.startDrop()
 		}
 		return
-	default:
-		if best, ok = c.nextPlanned(); ok && c.migrationHeld(best) {
-			return
-		}
+	}
+	best, ok := c.nextPlanned()
+	if ok && c.migrationHeld(best) {
+		return
 	}
 	if !ok { // no run has a live source
 		m.notBefore = c.clock.tick + resyncBackoff
@@ -124,7 +118,7 @@ func (c *Core) Replaced(run Run, err error) {
 		return
 	}
 	// The run no longer needs to migrate, or the plan has changed.
-	if to.IsZero() || c.planned && !m.plan.orders(from, to, run.Index) {
+	if to.IsZero() || !m.plan.orders(from, to, run.Index) {
 		m.due, m.phase, m.notBefore = false, migrationIdle, c.clock.tick+TickEvery
 		c.act(MoveOver{})
 		c.reads.want()

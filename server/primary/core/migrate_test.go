@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // handled is a core whose calls are answered at once, unless they are held.
@@ -28,8 +29,13 @@ type handled struct {
 	askedRun block.RunIndex
 }
 
-// remoteMember stands for a replica on another server. The core never calls a Member.
-type remoteMember struct{ Poster }
+// stub stands for a replica. The core only asks where it is.
+type stub struct {
+	member.Replica
+	remote bool
+}
+
+func (s stub) Remote() bool { return s.remote }
 
 func id(b byte) block.UUID { return block.UUID{0: b, 15: b} }
 
@@ -37,13 +43,13 @@ func numbered(b byte) block.DiskID { return block.DiskID{UUID: id(b)} }
 
 var present = block.Incarnation{Boot: id(0xb0), Process: id(0xc0), Instance: id(0xd0)}
 
-func byHand(t *testing.T, leaving byte, runs []Run, members ...byte) *handled {
+func byHand(t *testing.T, move Move, runs []Run, members ...byte) *handled {
 	g := block.Geometry{ExtentSize: block.MinExtentSize}
-	mp := Map{Generation: 2, Node: "n1", Runs: runs, Volume: VolumeInfo{
+	mp := Map{Generation: 2, Node: "n1", Runs: runs, Move: move, Volume: VolumeInfo{
 		ID: block.VolumeID{UUID: id(9)}, Name: "v", Size: 4 * g.RunSize(), WantedSize: 4 * g.RunSize(), WaitWhenFull: true, BlockSize: 4096, Replicas: 3, Version: 1, CacheEpoch: 1,
 	}, Attachments: []Attachment{{ID: block.AttachmentID{UUID: id(5)}}}}
 	for _, b := range members {
-		mp.Members = append(mp.Members, Membership{Disk: numbered(b), In: true, Incarnation: present, Admitted: 1, Leaving: b == leaving})
+		mp.Members = append(mp.Members, Membership{Disk: numbered(b), In: true, Incarnation: present, Admitted: 1})
 	}
 	m := &handled{t: t, c: New(g, mp, 0, Map{}), version: 1, down: map[byte]bool{}}
 	m.c.CheckInvariants(func(err error) { t.Fatal(err) })
@@ -86,11 +92,7 @@ func (m *handled) answer(a Action) {
 	switch a := a.(type) {
 	case SealCopy:
 		m.say("seal %d: %v", a.Copy.Disk.UUID[0], m.err(a.Copy))
-		var member Member
-		if a.Copy.Disk.UUID[0] == m.remote {
-			member = remoteMember{}
-		}
-		c.Sealed(a.Copy, member, block.Sealed{Incarnation: present, Generation: a.Seal.Generation}, m.err(a.Copy))
+		c.Sealed(a.Copy, stub{remote: a.Copy.Disk.UUID[0] == m.remote}, block.Sealed{Incarnation: present, Generation: a.Seal.Generation}, m.err(a.Copy))
 	case AskPromise:
 		c.Promised(a.Copy, m.err(a.Copy))
 	case SyncCopy:
@@ -122,6 +124,26 @@ func (m *handled) answer(a Action) {
 		} else {
 			c.Equalised(a, 0, nil, nil)
 		}
+	case Check:
+		var r CheckResult
+		for _, cp := range slices.Concat(a.Sources, a.Targets) {
+			if err := m.err(cp); err != nil {
+				r.Err, r.Of = err, cp
+			}
+		}
+		c.Checked(a, r)
+	case Survey:
+		for _, cp := range a.Of {
+			c.Surveyed(a, cp, allData())
+		}
+	case AskTurn:
+		c.TurnCame(a, false)
+	case StoreLayout:
+		c.LayoutStored(a, m.err(a.Copy))
+	case StoreStamp:
+		c.StampStored(a, m.err(a.Copy))
+	case ReportStamps:
+		c.StampsReported(a, nil)
 	case Place:
 		var runs []Run
 		for _, r := range a.Runs {
@@ -136,6 +158,18 @@ func (m *handled) answer(a Action) {
 		m.version++
 		c.Proposed(m.version, nil)
 	}
+}
+
+func allData() (all Regions) {
+	for n := range all {
+		all[n] = ^uint64(0)
+	}
+	return all
+}
+
+// moveOf is the order to move runs from one disk to another.
+func moveOf(from, to byte, runs ...block.RunIndex) Move {
+	return Move{From: numbered(from), To: numbered(to), Runs: runs}
 }
 
 func (m *handled) tick(n int) {
@@ -172,7 +206,7 @@ func (m *handled) open() *Conn {
 // The target disk's link breaks while MoveRun is pending. A write sent to that disk completes after
 // the command's outcome is known.
 func TestMoveLosesTheNewDisk(t *testing.T) {
-	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(3)}}, {1, []block.DiskID{numbered(4)}}}, 3, 4)
+	m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(3)}}, {1, []block.DiskID{numbered(4)}}}, 3, 4)
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(4)}}, nil }
 	m.hold = func(a Action) bool { s, ok := a.(Send); _, migration := s.Command.(MoveRun); return ok && migration }
 	m.pump()
@@ -209,11 +243,11 @@ func TestMoveLosesTheNewDisk(t *testing.T) {
 // An extent group is allocated on a migration's target disk, which fails while another disk is
 // being sealed.
 func TestMoveAndBirthShareADiskThatFails(t *testing.T) {
-	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
+	m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
 	m.place = []block.DiskID{numbered(1), numbered(4), numbered(5)}
 	m.hold = func(a Action) bool {
-		_, repair := a.(Equalise)
+		_, repair := a.(Check)
 		s, seal := a.(SealCopy)
 		return repair || seal && s.Copy.Disk == numbered(5)
 	}
@@ -239,13 +273,13 @@ func TestMoveAndBirthShareADiskThatFails(t *testing.T) {
 
 // The target disk hangs while its link stays up. It times out like any other replica.
 func TestMoveToADiskThatHangs(t *testing.T) {
-	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}, {1, []block.DiskID{numbered(1), numbered(2), numbered(4)}}}, 1, 2, 3, 4)
+	m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}, {1, []block.DiskID{numbered(1), numbered(2), numbered(4)}}}, 1, 2, 3, 4)
 	m.remote = 4
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
 	m.hold = func(a Action) bool {
-		e, repair := a.(Equalise)
+		e, repair := a.(Check)
 		s, settle := a.(SettleRuns)
-		return repair && e.To.host != nil && e.Offset > 0 || settle && s.Copy.Disk == numbered(4)
+		return repair && e.Targets[0].host != nil && e.Offset > 0 || settle && s.Copy.Disk == numbered(4)
 	}
 	m.pump()
 	cn := m.open()
@@ -278,9 +312,9 @@ func TestMoveToADiskThatHangs(t *testing.T) {
 
 // All replicas of an extent group fail during its migration, which must then free its slot.
 func TestMoveWithoutSources(t *testing.T) {
-	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
+	m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
-	m.hold = func(a Action) bool { _, repair := a.(Equalise); return repair }
+	m.hold = func(a Action) bool { _, repair := a.(Check); return repair }
 	m.pump()
 	m.open()
 	m.tick(20)
@@ -298,7 +332,8 @@ func TestMoveWithoutSources(t *testing.T) {
 
 // One extent group has no migration target. The others still migrate.
 func TestMoveGoesOnWithOtherRuns(t *testing.T) {
-	m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}, {1, []block.DiskID{numbered(1), numbered(4), numbered(3)}}, {2, []block.DiskID{numbered(1), numbered(4), numbered(3)}}}, 1, 2, 3, 4)
+	disks := []block.DiskID{numbered(1), numbered(4), numbered(3)}
+	m := byHand(t, moveOf(3, 2, 0, 1, 2), []Run{{0, disks}, {1, disks}, {2, disks}}, 1, 2, 3, 4)
 	m.replace = func() (Run, error) {
 		if m.askedRun == 0 {
 			return Run{}, block.ErrNoSpace

@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // Op is one request or repair inside a core. While it runs, from Take to the last Finished, the
@@ -63,7 +64,7 @@ type Op struct {
 type IO struct {
 	block.IO // a read has Offset and Length; Data is set by the driver
 	Copy     *Copy
-	Member   Member
+	Member   member.Replica
 	Err      error // the outcome
 	// EarlySync is set on a write that a sync of the replica is to follow. The driver may perform
 	// that sync unasked and report it with Synced; it then sets Chained before Finished.
@@ -87,7 +88,7 @@ func (io *IO) owner() (cp *Copy, life uint64) {
 // Request returns the op that the IO belongs to.
 func (io *IO) Request() *Op { return io.op }
 
-// Remote reports whether the IO goes to a replica on another server. Its Member is then a Poster.
+// Remote reports whether the IO goes to a replica on another server.
 func (io *IO) Remote() bool { return io.remote }
 
 // Conn returns the connection that submitted a running op.

@@ -7,8 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// This file decides which run migrates next. The planner's Move decides that or, in a cluster
-// without a planner, the Leaving flags. Safety depends on neither.
+// This file decides which run migrates next. Safety does not depend on the planner's Move.
 
 // adoptPlan records which migrations a map asks for. A new order is tried without delay, and
 // cancels a migration that it does not include.
@@ -19,12 +18,11 @@ func (c *Core) adoptPlan(mp Map) {
 		m.checks.held, m.checks.reconciled = nil, false
 	}
 	next.Runs = slices.Clone(next.Runs)
-	c.planned, m.plan, m.due = mp.Planned, next, len(next.Runs) > 0
+	m.plan, m.due = next, len(next.Runs) > 0
 	for _, mb := range mp.Members {
 		cp := c.replicaOn(mb.Disk)
-		cp.migration.leaving, cp.migration.leftover = mb.Leaving && !c.planned, mb.Leftover
+		cp.migration.leftover = mb.Leftover
 		cp.room.observe(mb.Full)
-		m.due = m.due || cp.migration.leaving && cp.runs > 0
 	}
 	switch m.phase {
 	case migrationIdle, migrationPlacing:
@@ -32,7 +30,7 @@ func (c *Core) adoptPlan(mp Map) {
 		m.cancelled = !next.orders(m.from.Disk, block.DiskID{}, m.dropping...)
 	default:
 		from, to, _ := change(m.was, m.run)
-		m.cancelled = c.planned && !next.orders(from, to, m.run.Index)
+		m.cancelled = !next.orders(from, to, m.run.Index)
 	}
 }
 
@@ -100,22 +98,4 @@ func (c *Core) nextPlanned() (run block.RunIndex, ok bool) {
 		return 0, false
 	}
 	return all[c.migration.attempts%len(all)], true
-}
-
-// nextLeaving returns the run with the fewest sources among those on a leaving disk.
-func (c *Core) nextLeaving() (best block.RunIndex, ok bool) {
-	m, fewest := &c.migration, 0
-	for r, set := range c.runs.all() {
-		live := set.sources()
-		if live == 0 || !slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.migration.leaving }) {
-			continue
-		}
-		if m.attempts > 0 && r > m.was.Index { // after a failure, the next run may have a target
-			return r, true
-		}
-		if fewest == 0 || live < fewest {
-			best, fewest = r, live
-		}
-	}
-	return best, fewest > 0
 }

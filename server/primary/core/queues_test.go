@@ -160,7 +160,7 @@ func TestWindowCoversTheSync(t *testing.T) {
 }
 
 func TestStuckReplicaHoldsBackOnlyItsOwnRequests(t *testing.T) {
-	m := byHand(t, 0, []Run{{0, []block.DiskID{numbered(1)}}, {1, []block.DiskID{numbered(2)}}}, 1, 2)
+	m := byHand(t, Move{}, []Run{{0, []block.DiskID{numbered(1)}}, {1, []block.DiskID{numbered(2)}}}, 1, 2)
 	m.pump()
 	cn, data, other := m.open(), make([]byte, minWindow), m.c.geometry.RunSize()
 	for _, off := range []int64{0, minWindow, other, other + minWindow} {

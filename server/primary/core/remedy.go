@@ -50,7 +50,7 @@ func (c *Core) refusalOf(disk block.DiskID) *refusal {
 func (c *Core) noteRefusal(op *Op, disk block.DiskID, err error) {
 	f := c.refusalOf(disk)
 	f.refuses(err, c.clock.tick)
-	f.disk, f.due = disk, c.planned
+	f.disk, f.due = disk, true
 	if op.refusal == nil {
 		op.refusedAt = c.clock.tick
 	}
@@ -80,7 +80,7 @@ func (c *Core) givesUp(op *Op) bool {
 	case op.repair != nil: // the write is being undone or completed
 		return false
 	}
-	return !c.planned || f.advises(RemedyNone, c.clock.tick) || f.asking && c.clock.tick-f.askedAt >= answerTimeout
+	return f.advises(RemedyNone, c.clock.tick) || f.asking && c.clock.tick-f.askedAt >= answerTimeout
 }
 
 // failRefused fails the parked requests that may wait no longer.

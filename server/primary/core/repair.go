@@ -200,7 +200,7 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 		m.from, m.reversed, m.again = of, true, true
 	case errors.Is(err, block.ErrNoSpace) && of.required(): // only the planner may have it marked out
 		m.again, m.full = true, of
-	case errors.Is(err, block.ErrNoSpace) && c.planned && of == m.resyncing && of.host == nil && of.life == m.life:
+	case errors.Is(err, block.ErrNoSpace) && of == m.resyncing && of.host == nil && of.life == m.life:
 		of.resync.noRoom = true
 	default:
 		c.callFailed(of, err)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 type replicaState uint8
@@ -30,8 +31,8 @@ func (s replicaState) String() string {
 // flight.
 type Copy struct {
 	Disk   block.DiskID
-	Member Member // from the last seal; replaced only while no call is in flight
-	Tag    any    // reserved for the driver, which sets it before the first Sealed
+	Member member.Replica // from the last seal; replaced only while no call is in flight
+	Tag    any            // reserved for the driver, which sets it before the first Sealed
 
 	state        replicaState
 	life         uint64  // rises when the replica is lost; older results are ignored
@@ -266,9 +267,9 @@ func (c *Core) admitting() bool {
 	})
 }
 
-// Sealed takes the result of SealCopy. s is valid only if err is nil. After an error, member is
+// Sealed takes the result of SealCopy. s is valid only if err is nil. After an error, m is
 // nil unless the seal was sent.
-func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
+func (c *Core) Sealed(cp *Copy, m member.Replica, s block.Sealed, err error) {
 	cp.busy--
 	c.audit.returned(cp)
 	switched := cp.seal.switching
@@ -277,35 +278,32 @@ func (c *Core) Sealed(cp *Copy, member Member, s block.Sealed, err error) {
 	case errors.Is(err, block.ErrStale):
 		c.depose(err)
 	case c.over != nil:
-		c.closeLink(member)
-	case cp.layout.downgraded(member) && err == nil:
-		c.closeLink(member)
-		c.end(errDowngraded)
+		c.closeLink(m)
 	case err == nil && c.outdatedBy(cp, s):
-		c.closeLink(member)
+		c.closeLink(m)
 		c.end(errOutdated)
 	case err == nil && s.Incarnation == cp.failed:
-		c.closeLink(member)
+		c.closeLink(m)
 		c.unreachable(cp, fmt.Errorf("%w: the disk has not been reopened since it failed", block.ErrIO))
 	case c.postponeGrowth(cp, err): // sealed again at once, at the present size
 	case err != nil:
 		c.unreachable(cp, err)
 	case slices.ContainsFunc(s.Unsettled, func(r block.RunIndex) bool { return c.runs.at(r) < firstSet }):
-		c.closeLink(member)
+		c.closeLink(m)
 		c.unreachable(cp, fmt.Errorf("%w: the disk holds extent groups that are missing from the metadata; the metadata was probably restored from an older backup", block.ErrPrecondition))
 	case cp.seal.outdated: // the seal listed outdated runs; repeat it
-		c.closeLink(member)
+		c.closeLink(m)
 	default:
 		c.dropParked(cp)
 		if cp.problem != "" && cp.Member != nil && !cp.local && !switched {
 			c.reconnects.Links++
 		}
-		cp.state, cp.Member, cp.seal.Sealed, cp.seal.tick = replicaSealed, member, s, c.ticks
-		cp.local, cp.seal.fenced = !remote(member), true
+		cp.state, cp.Member, cp.seal.Sealed, cp.seal.tick = replicaSealed, m, s, c.ticks
+		cp.local, cp.seal.fenced = !m.Remote(), true
 		cp.lease.end()
 		cp.size, cp.problem, cp.migration.unsettled, cp.migration.since = cp.requestedSize, "", s.Unsettled, 0
 		cp.sync.quiet, cp.cleared = progress{}, progress{}
-		c.layoutSealed(cp)
+		cp.layout.due, c.layouts.behind = true, true // the record may have been lost with its image
 		c.confirmStamp(cp, s.Stamp)
 		cp.stamp.rejected = cp.stamp.rejected && cp.rolledBack()
 		// Sealed in this generation, it is no longer the collector's to clean up.
@@ -372,8 +370,8 @@ func (c *Core) callFailed(cp *Copy, err error) {
 }
 
 // closeLink closes a Member's link, if it has one.
-func (c *Core) closeLink(m Member) {
-	if remote(m) {
+func (c *Core) closeLink(m member.Replica) {
+	if m != nil && m.Remote() {
 		c.act(HangUp{Member: m})
 	}
 }

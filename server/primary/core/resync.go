@@ -60,7 +60,7 @@ func (c *Core) resyncFailed(cp *Copy, err error) {
 	if errors.Is(err, errMissedAllocation) {
 		return
 	}
-	if errors.Is(err, block.ErrNoSpace) && c.planned && cp.host == nil {
+	if errors.Is(err, block.ErrNoSpace) && cp.host == nil {
 		cp.room.ranOut(c.clock.tick)
 		return
 	}

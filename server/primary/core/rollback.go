@@ -34,7 +34,7 @@ func diagnoseRollback(cp *Copy) (problem, remedy string) {
 // show it, while others that share all its runs are more likely to be current. It then resyncs from
 // them, by their dirty bits. A reconciliation could choose it as the source.
 func (c *Core) outranked(cp *Copy) bool {
-	if !c.info.Stamps || cp.state != replicaSealed || cp.runs == 0 || cp.continuous() {
+	if cp.state != replicaSealed || cp.runs == 0 || cp.continuous() {
 		return false
 	}
 	return c.coveredElsewhere(cp, func(o *Copy) bool {
@@ -49,7 +49,7 @@ func (c *Core) outranked(cp *Copy) bool {
 // predatesWrites reports whether another replica shows writes under a stamp that a sealed one lacks.
 // A disk that was reverted to an idle moment has no unflushed bits, and must not pass for intact.
 func (c *Core) predatesWrites(cp *Copy) bool {
-	return c.info.Stamps && slices.ContainsFunc(c.replicas, func(o *Copy) bool {
+	return slices.ContainsFunc(c.replicas, func(o *Copy) bool {
 		return o.state == replicaSealed && o.inSync() && !o.rolledBack() && o.seal.Unflushed && o.seal.Stamp > cp.seal.Stamp && c.share(cp, o)
 	})
 }
@@ -73,7 +73,7 @@ func (cp *Copy) continuous() bool { return cp.seal.Incarnation == cp.membership.
 // movedOff returns Seal.Moved. The metadata has forgotten a former replica, but a rollback can bring
 // its runs back. Sealed refuses those that are not allocated elsewhere.
 func (c *Core) movedOff(cp *Copy) block.Generation {
-	if c.info.Stamps && c.opened && cp.membership.Admitted == 0 {
+	if c.opened && cp.membership.Admitted == 0 {
 		return max(cp.membership.Moved, c.generation-1)
 	}
 	return cp.membership.Moved

@@ -16,10 +16,10 @@ const (
 	PatrolEvery = time.Hour
 )
 
-// ReportScrub calls ScrubReporter.ReportScrub. The result goes to ScrubReported.
+// ReportScrub calls Metadata.ReportScrub. The result goes to ScrubReported.
 type ReportScrub struct{ Scrub Scrub }
 
-// ListStale calls Verifier.Stale. The result goes to StaleListed.
+// ListStale calls Member.Stale. The result goes to StaleListed.
 type ListStale struct{ Copy *Copy }
 
 func (ReportScrub) action() {}

@@ -2,7 +2,6 @@ package core
 
 import (
 	"cmp"
-	"context"
 	"slices"
 	"time"
 
@@ -15,26 +14,13 @@ import (
 // StampEvery is the interval between the stamps of a volume that is being written.
 const StampEvery = 5 * time.Second
 
-// StampKeeper is a Member that can store stamps. Every Member must be one if VolumeInfo.Stamps is set.
-type StampKeeper interface {
-	// StoreStamp durably raises the replica's stamp.
-	StoreStamp(ctx context.Context, g block.Generation, s block.Stamp) error
-}
-
-// StampReporter is a Metadata that witnesses stamps. It must be one if it sets VolumeInfo.Stamps.
-type StampReporter interface {
-	// ReportStamps commits the reports of at most 256 volumes. It leaves their versions unchanged,
-	// can be repeated, and ignores the reports of replaced primaries.
-	ReportStamps(ctx context.Context, reports []ReportStamps) error
-}
-
-// StoreStamp calls StampKeeper.StoreStamp. The result goes to StampStored.
+// StoreStamp calls Member.StoreStamp. The result goes to StampStored.
 type StoreStamp struct {
 	Copy  *Copy
 	Stamp block.Stamp
 }
 
-// ReportStamps is one volume's part of StampReporter.ReportStamps. The result goes to
+// ReportStamps is one volume's part of Metadata.ReportStamps. The result goes to
 // StampsReported.
 type ReportStamps struct {
 	Fence    Fence // its version applies only to RolledBack
@@ -92,7 +78,7 @@ func (c *Core) confirmStamp(cp *Copy, s block.Stamp) {
 // tickStamps issues a stamp if the content has changed, and passes stamps on. The first one after
 // a pause is not delayed. No request waits for any of this.
 func (c *Core) tickStamps() {
-	if !c.info.Stamps || !c.opened {
+	if !c.opened {
 		return
 	}
 	s := &c.stamps
@@ -137,10 +123,8 @@ func (c *Core) sendStamps() {
 // needStamp issues the stamp that tells a finished resync, migration or cleanup from a copy of the
 // disk that was taken earlier. The command that relies on that work carries it.
 func (c *Core) needStamp(cp *Copy) {
-	if c.info.Stamps {
-		cmp.Or(cp.host, cp).stamp.needed = c.stamps.issue()
-		c.sendStamps()
-	}
+	cmp.Or(cp.host, cp).stamp.needed = c.stamps.issue()
+	c.sendStamps()
 }
 
 // stamped reports whether a replica's disk has stored the stamp that needStamp issued.
@@ -183,15 +167,14 @@ func (s *stamps) covering() block.Stamp {
 // only the "behind" bits show what a rolled-back replica lacks. A replica that is commit pending may
 // be marked in with an earlier stamp.
 func (c *Core) witnessed(s block.Stamp) bool {
-	return !c.info.Stamps ||
-		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.commitPending || cp.holdsData() && cp.stamp.witnessed < s })
+	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.commitPending || cp.holdsData() && cp.stamp.witnessed < s })
 }
 
 // finalStamp returns the stamp for the replicas of a stopped core, or 0 if they need none.
 func (c *Core) finalStamp() block.Stamp {
 	s := &c.stamps
 	unwitnessed := func(cp *Copy) bool { return cp.holdsData() && cp.stamp.witnessed < s.issued }
-	if !c.info.Stamps || !s.due() && !slices.ContainsFunc(c.replicas, unwitnessed) {
+	if !s.due() && !slices.ContainsFunc(c.replicas, unwitnessed) {
 		return 0
 	}
 	return s.issued + 1

@@ -200,12 +200,8 @@ func (c *Core) degraded() (problem, remedy string) {
 			"Bring the disk back online or replace it; the replica recovers automatically."
 	}
 	if m := &c.migration; m.due && m.lastFailure != "" {
-		if c.planned {
-			return fmt.Sprintf("A replica cannot be moved, added or dropped as planned: %s.", m.lastFailure),
-				"Fix the cause; the move is retried automatically."
-		}
-		return fmt.Sprintf("A replica on a draining or lost disk cannot be rebuilt on another disk: %s.", m.lastFailure),
-			"Fix the cause; the rebuild is retried automatically."
+		return fmt.Sprintf("A replica cannot be moved, added or dropped as planned: %s.", m.lastFailure),
+			"Fix the cause; the move is retried automatically."
 	}
 	if k := &c.cloning; k.lastFailure != "" {
 		if k.next.Revert {

@@ -41,9 +41,6 @@ type survey struct {
 	note       *survey // the one that leaves a note for an heir
 }
 
-// SkipHoles makes the core use Survey.
-func (c *Core) SkipHoles() { c.skipsHoles = true }
-
 // runRange returns the bytes of a run, clipped to the volume's size.
 func (c *Core) runRange(run block.RunIndex) (off, end int64) {
 	return int64(run) << c.runShift, min(c.info.Size, int64(run+1)<<c.runShift)
@@ -55,11 +52,11 @@ func (c *Core) startSurvey(run block.RunIndex, of []*Copy, dirty bool) *survey {
 	s := &survey{run: run, off: off, end: end}
 	for n := range s.data { // the volume may grow into the regions that are not surveyed
 		x := run.First() + block.ExtentIndex(n)
-		if s.data[n] = ^uint64(0); c.skipsHoles && len(of) > 0 && int64(x)*c.geometry.ExtentSize < end {
+		if s.data[n] = ^uint64(0); len(of) > 0 && int64(x)*c.geometry.ExtentSize < end {
 			s.data[n] &^= c.geometry.Regions(x, off, end-off)
 		}
 	}
-	if !c.skipsHoles || len(of) == 0 || end <= off {
+	if len(of) == 0 || end <= off {
 		return s
 	}
 	for _, cp := range of {

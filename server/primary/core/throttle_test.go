@@ -36,7 +36,7 @@ func newLimited(t *testing.T, l block.Limits) *limited {
 		runs = append(runs, Run{i, []block.DiskID{numbered(1)}})
 	}
 	m := &limited{
-		handled: byHand(t, 0, runs, 1), payload: make([]byte, 16*mib),
+		handled: byHand(t, Move{}, runs, 1), payload: make([]byte, 16*mib),
 		answered: map[*Conn]int{}, longest: map[*Conn]time.Duration{}, sent: map[*block.Request]submission{},
 	}
 	m.pump()

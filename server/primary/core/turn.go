@@ -89,15 +89,8 @@ type AskTurn struct {
 
 func (AskTurn) action() {}
 
-// TakeTurns makes the core precede each step of a resync or migration with AskTurn.
-func (c *Core) TakeTurns() { c.takesTurns = true }
-
 // startStep starts one repair of a resync, migration or scrub, when its turn comes.
 func (c *Core) startStep(m *repair) {
-	if !c.takesTurns {
-		c.startRepair(m)
-		return
-	}
 	a := AskTurn{Length: m.length, MayBeSlow: c.mayBeSlow(m), repair: m}
 	replicas := c.runs.committed(block.RunIndex(m.off >> c.runShift)).replicas
 	if a.To = replicas[len(replicas)-1].Disk; m.kind == kindResync {

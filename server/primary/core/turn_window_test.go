@@ -8,7 +8,6 @@ import (
 
 // holdSteps leaves the turns of steps, and their calls, to the test.
 func (m *handled) holdSteps() {
-	m.c.TakeTurns()
 	m.hold = func(a Action) bool {
 		switch a.(type) {
 		case AskTurn, Check, Equalise:
@@ -44,7 +43,7 @@ func TestMigrationTakesItsStreamAndFillsItsWindow(t *testing.T) {
 		"its last replica":      {lost: true, last: true, snapshot: true, want: WorkRebuild},
 	} {
 		t.Run(name, func(t *testing.T) {
-			m := byHand(t, 3, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
+			m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 			m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
 			m.down[2], m.down[3], m.c.info.Snapshot = c.last, c.lost, c.snapshot
 			m.holdSteps()

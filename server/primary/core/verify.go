@@ -138,10 +138,9 @@ func (m *repair) compares(set *replicaSet) bool {
 	return m.leaving != nil && (m.kind.verifies() || isCurrent(m.leaving) && set.sources() > 1)
 }
 
-// leavingFor returns the replica that a guest replaces, or nil. In a cluster without a planner, some
-// servers may be too old for checks.
+// leavingFor returns the replica that a guest replaces, or nil.
 func (c *Core) leavingFor(cp *Copy) *Copy {
-	if cp.host == nil || !c.planned {
+	if cp.host == nil {
 		return nil
 	}
 	return c.migration.from

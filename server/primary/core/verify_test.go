@@ -19,7 +19,7 @@ type verifyCase struct {
 
 func newVerifyCase(t *testing.T) verifyCase {
 	disks := []block.DiskID{numbered(1), numbered(2), numbered(3)}
-	c := verifyCase{Core: byHand(t, 0, []Run{{Disks: disks}, {Index: 1, Disks: disks}}, 1, 2, 3).c}
+	c := verifyCase{Core: byHand(t, Move{}, []Run{{Disks: disks}, {Index: 1, Disks: disks}}, 1, 2, 3).c}
 	for _, cp := range c.replicas {
 		cp.state, cp.reconciled = replicaLive, 1
 	}
@@ -32,7 +32,17 @@ func newVerifyCase(t *testing.T) verifyCase {
 
 func (c verifyCase) endChecks() {
 	v := c.migration.checks.current
+	v.survey.waits, v.survey.data = 0, allData()
 	v.offset, v.running = v.survey.end, 0
+}
+
+// surveysEnd answers the survey of a drop that has started.
+func (c verifyCase) surveysEnd() {
+	if c.migration.phase == migrationVerifying {
+		s := c.migration.checks.current.survey
+		s.waits, s.data = 0, allData()
+		c.advanceVerification()
+	}
 }
 
 // finds reports the result of a check of the current run, and then that of a clean one.
@@ -123,9 +133,10 @@ func TestVerificationStart(t *testing.T) {
 	} {
 		c := newVerifyCase(t)
 		c.endMigration()
-		c.takesTurns = true
+		c.out = Output{}
 		row.change(c)
 		c.startDrop()
+		c.surveysEnd()
 		steps := countFunc(c.out.Actions, func(a Action) bool { _, ok := a.(AskTurn); return ok })
 		if c.outcome() != row.want || steps != row.steps {
 			t.Errorf("%s: the drop %s with %d steps, want: %s with %d", name, c.outcome(), steps, row.want, row.steps)
@@ -135,23 +146,22 @@ func TestVerificationStart(t *testing.T) {
 
 func TestVerificationWithoutChecksums(t *testing.T) {
 	for name, row := range map[string]struct {
-		kind                 repairKind
-		guest, planned, want bool
-		out                  []int
+		kind        repairKind
+		guest, want bool
+		out         []int
 	}{
-		"a drop of a replica that is out": {kindDrop, true, true, true, []int{2}},
-		"a migration":                     {kindResync, true, true, true, nil},
-		"one from a replica that is out":  {kindResync, true, true, false, []int{2}},
-		"one from the only source":        {kindResync, true, true, false, []int{0, 1}},
-		"one without a planner":           {kindResync, true, false, false, nil},
-		"a resync":                        {kindResync, false, true, false, nil},
+		"a drop of a replica that is out": {kindDrop, true, true, []int{2}},
+		"a migration":                     {kindResync, true, true, nil},
+		"one from a replica that is out":  {kindResync, true, false, []int{2}},
+		"one from the only source":        {kindResync, true, false, []int{0, 1}},
+		"a resync":                        {kindResync, false, false, nil},
 	} {
 		c, target := newVerifyCase(t), new(Copy)
 		set := c.runs.committed(0)
 		for i, cp := range set.replicas {
 			cp.membership.In = !slices.Contains(row.out, i)
 		}
-		if c.planned = row.planned; row.guest {
+		if row.guest {
 			target.host = c.kept
 		}
 		if got := (&repair{kind: row.kind, leaving: c.leavingFor(target)}).compares(set); got != row.want {

@@ -56,8 +56,8 @@ func (c *Core) noteWrite(r window) {
 }
 
 // usesWriteSet reports whether a resync can do without dirty bits. A snapshot's disk may set those on
-// its own. Without stamps, they are the only evidence of some rollbacks.
-func (c *Core) usesWriteSet() bool { return c.writes.known() && c.info.Stamps && !c.info.Snapshot }
+// its own.
+func (c *Core) usesWriteSet() bool { return c.writes.known() && !c.info.Snapshot }
 
 // writtenRegions lists, in order, the regions with recent writes and those of the given runs.
 func (c *Core) writtenRegions(whole []block.RunIndex) (list []block.ExtentMarks) {

@@ -8,9 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// fill copies a range to a target that is not in sync, and keeps it thin. If the target cannot
-// fill, the step continues with fallback.
-func (s *Step) fill(r block.Range, fallback func() []Call) []Call {
+// fill copies a range to a target that is not in sync, and keeps it thin.
+func (s *Step) fill(r block.Range) []Call {
 	j := &s.job
 	f := &block.Fill{Generation: j.Generation, Sequence: j.Sequence, Offset: r.Offset, Length: r.Length, Dirty: j.All}
 	return s.transfer(func(context.Context) (err error) {
@@ -22,26 +21,24 @@ func (s *Step) fill(r block.Range, fallback func() []Call) []Call {
 			s.result.Copied += written.Bytes()
 		}
 		return err
-	}, fallback)
+	})
 }
 
 // readUnlessHole reads into p and returns it, or returns nil if the whole range is a hole.
 func (j Job) readUnlessHole(p []byte, off int64) ([]byte, error) {
 	hole, err := j.From.IsHole(j.Generation, off, int64(len(p)))
-	if hole || err != nil && !errors.Is(err, block.ErrUnsupported) {
+	if hole || err != nil && !errors.Is(err, block.ErrUnsupported) { // the file system may not report holes
 		return nil, err
 	}
 	return p, j.From.Read(j.Generation, p, off)
 }
 
-// write copies a range with plain writes, which are safe on an in-sync replica and known to every
-// server.
+// write copies a range with plain writes, which are safe on an in-sync replica.
 func (s *Step) write(r block.Range) []Call {
 	p := s.buffer[:r.Length]
 	return s.transfer(
 		func(context.Context) error { return s.job.From.Read(s.job.Generation, p, r.Offset) },
 		func(context.Context) error { return s.writeSparse(p, r.Offset) },
-		nil,
 	)
 }
 

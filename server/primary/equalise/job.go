@@ -30,7 +30,6 @@ type Replica interface {
 	Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error
 	Read(g block.Generation, p []byte, off int64) error
 	Writer
-	// Fill and IsHole may return ErrUnsupported.
 	Fill(f *block.Fill) (written block.BlockSet, err error)
 	IsHole(g block.Generation, off, length int64) (bool, error)
 }

@@ -98,7 +98,7 @@ func (s *Step) failed() bool {
 func (s *Step) begin() []Call {
 	// The target of a migration is empty, so a comparison would only read the source twice.
 	if j := &s.job; j.Migrates && j.Resyncs {
-		return s.fill(block.Range{Offset: j.Offset, Length: j.Length}, s.compare)
+		return s.fill(block.Range{Offset: j.Offset, Length: j.Length})
 	}
 	return s.compare()
 }
@@ -147,26 +147,22 @@ func (s *Step) copyNext() []Call {
 	}
 	r := s.left[0]
 	s.left = s.left[1:]
-	if s.job.Resyncs && !s.job.Migrates { // a migration has already tried to fill
-		return s.fill(r, func() []Call { return s.write(r) })
+	if s.job.Resyncs {
+		return s.fill(r)
 	}
 	return s.write(r)
 }
 
-// transfer reads from the source, writes to the target, and goes on to the next range. After
-// ErrUnsupported it continues with fallback, unless that is nil.
-func (s *Step) transfer(read, write func(context.Context) error, fallback func() []Call) []Call {
-	onSuccess := func(side Side, then func() []Call) func() []Call {
+// transfer reads from the source, writes to the target, and goes on to the next range.
+func (s *Step) transfer(read, write func(context.Context) error) []Call {
+	onSuccess := func(then func() []Call) func() []Call {
 		return func() []Call {
-			switch {
-			case fallback != nil && errors.Is(s.errs[side], block.ErrUnsupported):
-				return fallback()
-			case s.failed():
+			if s.failed() {
 				return nil
 			}
 			return then()
 		}
 	}
-	store := func() []Call { return s.await(onSuccess(Target, s.copyNext), Call{Target, Writes, write}) }
-	return s.await(onSuccess(Source, store), Call{Source, Reads, read})
+	store := func() []Call { return s.await(onSuccess(s.copyNext), Call{Target, Writes, write}) }
+	return s.await(onSuccess(store), Call{Source, Reads, read})
 }

@@ -27,7 +27,7 @@ type conn struct {
 	cancel  context.CancelFunc
 	volume  string // for faults and the log
 	disk    string
-	copy    *member.Replica
+	copy    member.Local
 	memory  *budget.Conn // set with copy
 	version uint16       // of the protocol
 	name    linkName     // guarded by the Server's mu
@@ -151,7 +151,7 @@ func (c *conn) open(h Hello, version uint16) error {
 	c.srv.leadsTo(c, h.Disk)
 	replica, err := c.srv.cfg.Open(ctx, h)
 	if err == nil {
-		c.copy = member.OfLocal(replica)
+		c.copy = replica
 		c.srv.counters.accepted.Add(1)
 		c.joinBudget()
 	}

@@ -74,7 +74,7 @@ func (c *conn) seal(j *job) ([]byte, error) {
 	s, err := c.copy.Seal(c.ctx, block.Seal{
 		Generation: j.generation, Admitted: block.Generation(j.number), Heir: j.flags&flagHeir != 0,
 		Size: j.length, Born: decodeRuns(runs), Moved: block.Generation(j.offset), Renew: j.flags&flagRenew != 0,
-		Checksums: j.flags&flagChecksums != 0, Layouts: c.copy.KeepsLayouts && j.flags&flagLayouts != 0, Stamp: stamp,
+		Checksums: j.flags&flagChecksums != 0, Layouts: j.flags&flagLayouts != 0, Stamp: stamp,
 	})
 	if c.version < moveVersion {
 		s.Unsettled = nil

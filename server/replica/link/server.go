@@ -20,7 +20,7 @@ import (
 
 // Copy is a Server's interface to a replica. Its methods have the meaning of those in the primary's
 // Member, and use the ticket of this Copy's last Seal. Promise does not block.
-type Copy interface{ member.Base }
+type Copy interface{ member.Local }
 
 // Config configures a Server.
 type Config struct {

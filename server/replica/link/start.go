@@ -1,13 +1,24 @@
 package link
 
 import (
+	"time"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
-var _ member.Linked = (*Client)(nil)
+var _ member.Replica = (*Client)(nil)
+
+// Remote is true.
+func (*Client) Remote() bool { return true }
+
+// TryReserve always succeeds, like Reserve.
+func (*Client) TryReserve(*block.IO) bool { return true }
+
+// Standstill is 0, because only a disk's own server has its probe.
+func (*Client) Standstill() time.Duration { return 0 }
 
 // Start starts a read, a mutation or a sync. At most, it writes one short frame to the socket itself.
 // In a round of an event loop, small requests share a connection with those of other volumes.
@@ -21,9 +32,6 @@ func (c *Client) Start(r iosched.Request, in *iosched.Batch) {
 		c.startTransfer(in.Round(), r.IO, r.Done, r.Synced)
 	}
 }
-
-// Self returns c, which tells it from a type that embeds it and overrides Post.
-func (c *Client) Self() member.Base { return c }
 
 func (c *Client) startSync(in *round.Round, g block.Generation, done block.Completion) {
 	c.enqueueIn(in, nil, submission{request{op: opSync, generation: g}, nil, done})

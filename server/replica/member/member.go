@@ -1,168 +1,151 @@
-// Package member gives a primary and a link's server one complete view of a replica.
-//
-// The released interfaces of a replica cannot grow, so later abilities are optional methods. Of is the
-// only code that looks for them. The package is outside server so that the simulator can import it.
+// Package member defines the interface of a replica, as a primary and a link's server use it.
 package member
 
 import (
+	"context"
+	"time"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/iosched"
 )
 
-// Starter starts the reads, writes and syncs of a replica.
-type Starter interface {
-	// Start starts an operation, at the latest when its batch runs. in may be nil. It never waits.
-	// Several completions of a replica may share the Settle of the last one.
+// Replica is one replica, on a local disk or behind a link. It is bound to one open instance of its
+// disk and to one connection. When either ends, every call fails.
+//
+// Every operation that changes data carries a generation, which is checked at the moment of the
+// change under the lock that Seal takes. ErrStale means that the disk has seen a higher generation
+// and changed nothing.
+//
+// ErrIO from a write or a sync means that the disk's open instance has ended. ErrIO from a read,
+// and ErrCorrupt from a read or a write, concern that range only; a read reports the end of the
+// instance as ErrUnavailable.
+//
+// A replica is safe for concurrent use.
+type Replica interface {
+	Connection
+
+	// Seal durably raises the replica's generation. It returns after all admitted operations of
+	// lower generations have finished and other primaries' read leases have expired. It creates the
+	// image if the disk has none.
+	Seal(ctx context.Context, s block.Seal) (block.Sealed, error)
+	// Promise grants a read lease: for block.PromiseTime, the replica answers no seal of a
+	// generation above g.
+	Promise(ctx context.Context, g block.Generation) error
+	// EndPromise releases the read lease of generation g, whose primary will never read again. It
+	// does not block. If the message is lost, the lease expires.
+	EndPromise(g block.Generation)
+	// Birth durably allocates the runs, filled with zeros. It may be repeated until the first
+	// write. After ErrNoSpace, none of the runs is allocated.
+	Birth(ctx context.Context, g block.Generation, runs []block.RunIndex) error
+	// Restore durably recreates every extent of the runs that has no valid record, as zeros with
+	// all "behind" bits set. Other extents are unchanged, except on a rolled-back disk, where their
+	// "behind" bits are set too; runs must then list all runs of the disk.
+	Restore(ctx context.Context, g block.Generation, runs []block.RunIndex) error
+	// Arrive allocates runs that are migrating to this disk, and discards the remains of earlier
+	// attempts. Until Settle confirms the runs, their content is not valid and may or may not
+	// survive a crash.
+	Arrive(ctx context.Context, g block.Generation, runs []block.RunIndex) error
+	// Settle durably ends migrations. The runs in here become ordinary runs of this disk. The runs
+	// in gone are deleted and their space is freed. It is idempotent.
+	Settle(ctx context.Context, g block.Generation, here, gone []block.RunIndex) error
+	// Cut starts a snapshot or clone: a replica of a new volume on the same disk, with the current
+	// content of cut.Runs. The caller must have no mutation of those runs in flight until Cut
+	// returns. Later writes preserve the old content for the new replica before they proceed. Cut
+	// aborts any earlier Cut of this replica. It returns ErrUnsupported if the disk cannot store the
+	// new replica.
+	Cut(ctx context.Context, g block.Generation, cut block.Cut) error
+	// FinishCut returns when the new replica is complete and durable. It may take minutes and may be
+	// repeated. ErrStale means that no Cut for that volume is in progress: a failure, a seal or the
+	// end of the disk's open instance aborts it.
+	FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error
+	// EndCut aborts an unfinished Cut. It does not block, and the message may be lost.
+	EndCut(g block.Generation, volume block.VolumeID)
+	// Grow makes the image at least size bytes long, durably.
+	Grow(ctx context.Context, g block.Generation, size int64) error
+
+	// Start starts a read, a mutation or a sync, at the latest when its batch runs. in may be nil. It
+	// never waits. Several completions of a replica may share the Settle of the last one.
 	Start(r iosched.Request, in *iosched.Batch)
+	// Reserve takes space credit for io before any replica is written. ErrNoSpace means that
+	// nothing changed. The write returns the credit. Reserve always succeeds if io needs no new
+	// space, and may query the file system. Remote replicas reserve nothing.
+	Reserve(io *block.IO) error
+	// TryReserve is a Reserve that does not wait. If it returns false, it had no effect.
+	TryReserve(io *block.IO) bool
+	// Release returns the credit of an io that will not be written.
+	Release(io *block.IO)
+	// Write performs io and may block. If it returns ErrNoSpace despite a successful Reserve, each
+	// 4 KiB block of the range is entirely old or entirely new.
+	Write(io *block.IO) error
+	// Read fills p from off. The range must lie in committed runs.
+	Read(g block.Generation, p []byte, off int64) error
+	// Status appends to dst at most limit descriptors of the allocation state of a range, which
+	// must lie in committed runs. They cover at least the start of the range.
+	Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error)
+	// Sync makes every write durable that completed before the call. Only the replica may decide
+	// that there is nothing to sync.
+	Sync(ctx context.Context, g block.Generation) error
+
+	// ClearMarks clears the dirty bits that a completed Sync made redundant: the "unflushed" bits
+	// of extents not written after upto. If equal is set, all replicas are in sync, identical and
+	// synced, so it clears the "behind" bits too. The change need not be durable.
+	ClearMarks(ctx context.Context, g block.Generation, upto block.Sequence, equal bool) error
+	// ExpireMarks is ClearMarks with equal set, for a volume that is still being written. It clears
+	// the bits only in shared memory, so a later write needs no commit to set them again.
+	ExpireMarks(ctx context.Context, g block.Generation, upto block.Sequence) error
+	// Marks returns the dirty bits in order of extent: the regions written since all replicas were
+	// last identical.
+	Marks(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
+	// Digest fills sums with the seeded XXH64 of each block.DigestBlock of
+	// [off, off+length), the last of which may be short. Errors are those of Read.
+	Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error
+	// Fill executes f and returns the blocks that it had to write. It takes its own space credit,
+	// is durable after the next Sync, and returns the errors of Write.
+	Fill(f *block.Fill) (written block.BlockSet, err error)
+	// IsHole reports whether a range has no allocated data. It returns the errors of Read.
+	IsHole(g block.Generation, off, length int64) (bool, error)
+	// Compare compares a range with that of a sibling snapshot on the same disk.
+	Compare(ctx context.Context, q block.Comparison, blocks []block.BlockSet) error
+
+	// Inspect describes each block of a range in found. Fetch also reads the blocks into data. Both
+	// return the errors of Read.
+	Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error
+	Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error
+	// Resolve carries out verdicts on blocks. Without verdicts, it makes the earlier ones durable. It
+	// returns the errors of Write.
+	Resolve(ctx context.Context, g block.Generation, verdicts []block.Verdict) error
+	// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
+	Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
+
+	// StoreLayout durably replaces the replica's layout record. ErrNoSpace, ErrTooLarge and
+	// ErrFormat mean that the replica has instead recorded, durably, that it has no current one.
+	StoreLayout(ctx context.Context, g block.Generation, l *block.Layout) error
+	// StoreStamp durably raises the replica's stamp.
+	StoreStamp(ctx context.Context, g block.Generation, s block.Stamp) error
 }
 
-// native is a replica with a Start of its own.
-type native interface {
-	Starter
-	// Self returns its receiver. This reveals a type that only embeds a native replica: the inherited
-	// Start would bypass the methods that the type overrides.
-	Self() Base
+// Connection is the path to a replica's disk. Only Close may block.
+type Connection interface {
+	Disk() block.DiskID
+	// Remote reports whether the replica is behind a link.
+	Remote() bool
+	// Congested reports whether the replica is slow but makes progress.
+	Congested() bool
+	// Standstill returns for how long a local disk has completed nothing. It is 0 behind a link.
+	Standstill() time.Duration
+	// Shared reports whether another volume has recently used the disk.
+	Shared() bool
+	// Err returns the reason why the link closed. It is nil if the link is believed to be open, and
+	// for a local replica.
+	Err() error
+	// Close lets the disk close the image. Behind a link, it waits for the link's goroutines. Started
+	// operations then fail with ErrUnavailable, but the replica may execute them until the next Seal.
+	Close()
 }
 
-// Replica is a replica with all optional methods. Those that it lacks return ErrUnsupported, or
-// report that there is nothing to report.
-type Replica struct {
-	Base
-	Starter
-
-	verifier
-	fetcher
-	filler
-	offerer
-	comparer
-	layoutKeeper
-	stampKeeper
-	expirer
-
-	identified
-	quickReserver
-	congestible
-	probed
-	sharer
-	connection
-
-	// Remote says that the replica is behind a link. Its Close waits for the link's goroutines.
-	Remote bool
-	// ChainsSyncs says that a Request may have Synced.
-	ChainsSyncs bool
-	// KeepsLayouts says that the replica, and the server that it is on, store layout records.
-	KeepsLayouts bool
-	// Fills says that Fill and IsHole exist. An older server may still refuse them.
-	Fills bool
+// Local is a replica on this server. A link's server needs its additional method.
+type Local interface {
+	Replica
+	// Offer is a Fill by checksums. It returns the blocks whose data the replica still needs.
+	Offer(f *block.Fill, seed uint64, sums []uint64) (missing block.BlockSet, err error)
 }
-
-// Local and Linked have all that Of looks for in a replica on this server and behind a link. Assert
-// them at compile time: after a change of signature, a feature would silently be off.
-type (
-	Local interface {
-		common
-		offerer
-		quickReserver
-		probed
-		abandoner
-	}
-	Linked interface {
-		common
-		syncPoster
-		versioned
-	}
-	common interface {
-		Base
-		native
-		verifier
-		fetcher
-		filler
-		comparer
-		layoutKeeper
-		stampKeeper
-		expirer
-		identified
-		congestible
-		sharer
-	}
-)
-
-// Of returns the complete view of a replica. If b already is one, Of returns it and does not
-// allocate.
-func Of(b Base) *Replica {
-	if r, ok := b.(*Replica); ok {
-		return r
-	}
-	r := withOptional(b)
-	r.quickReserver = or[quickReserver](b, directReserver{b})
-	p, remote := b.(poster)
-	if !remote {
-		return r.startLocally()
-	}
-	posts := postsOf(p)
-	r.Remote, r.connection, r.ChainsSyncs, r.Starter = true, p, posts.chainsSyncs(), posts
-	if n, ok := asNative(b); ok {
-		r.Starter = n
-	}
-	return r
-}
-
-// OfLocal is Of for a link.Copy, which is used like a replica on this server whatever it is.
-func OfLocal(b Base) *Replica { return withOptional(b).startLocally() }
-
-// startLocally gives r the Start of a replica on this server, and returns r.
-func (r *Replica) startLocally() *Replica {
-	_, remote := r.Base.(poster)
-	if n, ok := asNative(r.Base); ok && !remote {
-		r.Starter = n
-	} else {
-		r.Starter = iosched.New(nil).Queue(r)
-	}
-	return r
-}
-
-// TryCommit is an ordinary TryPost. A replica that can do better has its own Start.
-func (r *Replica) TryCommit(io *block.IO, c block.Completion) bool { return r.TryPost(io, c) }
-
-// TrySync always leaves the sync to Sync.
-func (*Replica) TrySync(block.Generation) bool { return false }
-
-// withOptional returns the view of a local replica, without its Starter.
-func withOptional(b Base) *Replica {
-	none := absent{b}
-	r := &Replica{
-		Base:     b,
-		verifier: or[verifier](b, none), fetcher: or[fetcher](b, none), filler: or[filler](b, none),
-		offerer: or[offerer](b, none), comparer: or[comparer](b, none), expirer: or[expirer](b, none),
-		layoutKeeper: or[layoutKeeper](b, none), stampKeeper: or[stampKeeper](b, none),
-		identified: or[identified](b, none), quickReserver: or[quickReserver](b, none),
-		congestible: or[congestible](b, none), probed: or[probed](b, none), sharer: or[sharer](b, none),
-		connection:  local{or[abandoner](b, none)},
-		ChainsSyncs: true,
-	}
-	_, r.Fills = b.(filler)
-	_, r.KeepsLayouts = b.(layoutKeeper)
-	if server, ok := b.(versioned); ok {
-		r.KeepsLayouts = server.KeepsLayouts()
-	}
-	return r
-}
-
-// or returns b as a T if it is one, and otherwise the substitute.
-func or[T comparable](b Base, substitute T) T {
-	if t, ok := b.(T); ok {
-		return t
-	}
-	return substitute
-}
-
-// asNative returns b if it has a Start of its own.
-func asNative(b Base) (native, bool) {
-	n, ok := b.(native)
-	return n, ok && n.Self() == b
-}
-
-// directReserver stands in for the TryReserve of a primary.Member, by calling its Reserve.
-type directReserver struct{ base Base }
-
-func (r directReserver) TryReserve(io *block.IO) bool { return r.base.Reserve(io) == nil }

@@ -8,9 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
-var _ core.GroupBarrier = Metadata{}
-
-// MeetGroup implements core.GroupBarrier.
+// MeetGroup implements primary.Metadata.
 func (m Metadata) MeetGroup(ctx context.Context, id block.VolumeID, g block.Generation, step core.MeetGroup) (core.GroupAttempt, error) {
 	r, err := m.API.MeetGroup(ctx, &metapb.MeetGroupRequest{
 		VolumeId: id.String(), Generation: uint64(g), CloneIds: metapb.IDTexts(step.Ready), Attempt: step.Paused,

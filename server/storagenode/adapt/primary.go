@@ -2,7 +2,6 @@ package adapt
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
@@ -28,14 +27,13 @@ func Map(m *metapb.VolumeMap) (core.Map, error) {
 			Version: block.Version(v.Version), CacheEpoch: block.CacheEpoch(v.CacheEpoch),
 			Limits:    limitsFrom(p),
 			Checksums: m.Checksums, Unchecked: m.Checksums && !v.GetIntegrity().GetComplete(),
-			Snapshot: v.Snapshot, Description: v.Description(), Encrypted: p.GetEncrypted(), Stamps: m.Stamps,
+			Snapshot: v.Snapshot, Description: v.Description(), Encrypted: p.GetEncrypted(),
 			Preallocate: v.Preallocated(),
 		},
 		Generation: block.Generation(m.Grant.GetGeneration()),
 		Node:       m.Grant.GetNode(),
 		Opened:     m.Grant.GetOpened(),
 		Orderly:    m.Grant.GetOrderly(),
-		Planned:    m.Planned,
 		LacksRuns:  m.LacksRuns,
 		Scrub:      scrubFrom(v.GetIntegrity().GetRunning()),
 	}
@@ -71,7 +69,7 @@ func Map(m *metapb.VolumeMap) (core.Map, error) {
 		}
 		out.Cuts = append(out.Cuts, core.PendingCut{
 			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
-			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(), MayMarkOut: c.MayMarkOut,
+			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(),
 		})
 	}
 	return out, nil
@@ -207,7 +205,7 @@ func memberFrom(m *metapb.Member) (core.Membership, error) {
 	return core.Membership{
 		Disk: block.DiskID{UUID: id}, In: m.State == metapb.Member_IN,
 		Incarnation: inc, Admitted: block.Generation(m.AdmittedGeneration), Chosen: m.Chosen,
-		Moved: block.Generation(m.MovedGeneration), Leaving: m.Leaving, Leftover: m.Leftover, Full: m.Full,
+		Moved: block.Generation(m.MovedGeneration), Leftover: m.Leftover, Full: m.Full,
 		Stamp: block.Stamp(m.Stamp),
 	}, err
 }
@@ -257,38 +255,20 @@ func Incarnation(i *metapb.Incarnation) (out block.Incarnation, err error) {
 	return out, nil
 }
 
-var (
-	_ primary.CopyAdviser    = Metadata{}
-	_ primary.RebuildAdviser = Metadata{}
-)
-
-// ReserveCopy implements primary.CopyAdviser.
-func (m Metadata) ReserveCopy(ctx context.Context, from, to block.DiskID, reserve bool) (primary.CopyAdvice, error) {
-	return m.reserve(ctx, &metapb.ReserveCopyRequest{Node: m.Node, FromDisk: from.String(), ToDisk: to.String(), Reserve: reserve})
-}
-
-// ReserveRebuild implements primary.RebuildAdviser.
-func (m Metadata) ReserveRebuild(ctx context.Context, from, to block.DiskID, reserve bool) (primary.CopyAdvice, error) {
-	return m.reserve(ctx, &metapb.ReserveCopyRequest{Node: m.Node, FromDisk: from.String(), ToDisk: to.String(), Reserve: reserve, Rebuild: true})
-}
-
-func (m Metadata) reserve(ctx context.Context, in *metapb.ReserveCopyRequest) (primary.CopyAdvice, error) {
-	r, err := m.API.ReserveCopy(ctx, in)
+// ReserveCopy implements primary.Metadata.
+func (m Metadata) ReserveCopy(ctx context.Context, work core.Work, from, to block.DiskID, reserve bool) (primary.CopyAdvice, error) {
+	r, err := m.API.ReserveCopy(ctx, &metapb.ReserveCopyRequest{
+		Node: m.Node, FromDisk: from.String(), ToDisk: to.String(), Reserve: reserve, Rebuild: work == core.WorkRebuild,
+	})
 	return primary.CopyAdvice{
 		Contenders: int(r.GetContenders()), Limited: r.GetLimited(), Bytes: r.GetBytes(), Delay: time.Duration(r.GetDelay()),
 		ScrubRate: r.GetScrubRate(), Rebuilding: r.GetRebuilding(),
 	}, err
 }
 
-var _ core.ScrubReporter = Metadata{}
-
-// ReportScrub implements core.ScrubReporter.
+// ReportScrub implements primary.Metadata.
 func (m Metadata) ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s core.Scrub) error {
 	_, err := m.API.ReportScrub(ctx, ScrubRequest(id, g, s))
-	if errors.Is(err, block.ErrUnsupported) && s.Proven != 0 { // the leader is of an earlier release
-		s.Proven = 0
-		return m.ReportScrub(ctx, id, g, s)
-	}
 	return err
 }
 
@@ -317,9 +297,7 @@ func scrubFrom(s *metapb.Scrub) core.Scrub {
 	return out
 }
 
-var _ core.StampReporter = Metadata{}
-
-// ReportStamps implements core.StampReporter.
+// ReportStamps implements primary.Metadata.
 func (m Metadata) ReportStamps(ctx context.Context, reports []core.ReportStamps) error {
 	_, err := m.API.ReportStamps(ctx, StampsRequest(reports...))
 	return err

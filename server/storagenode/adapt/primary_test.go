@@ -16,7 +16,7 @@ func TestMoves(t *testing.T) {
 		Volume:  &metapb.Volume{Id: block.NewUUID().String()},
 		Members: []*metapb.Member{{DiskId: disk.String(), State: metapb.Member_IN, AdmittedGeneration: 7, MovedGeneration: 5, Leaving: true, Leftover: true}},
 	})
-	want := core.Membership{Disk: disk, In: true, Admitted: 7, Moved: 5, Leaving: true, Leftover: true}
+	want := core.Membership{Disk: disk, In: true, Admitted: 7, Moved: 5, Leftover: true}
 	if err != nil || len(m.Members) != 1 || m.Members[0] != want {
 		t.Fatalf("%+v, %v", m.Members, err)
 	}

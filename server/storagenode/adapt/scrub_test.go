@@ -1,11 +1,8 @@
 package adapt
 
 import (
-	"context"
 	"reflect"
 	"testing"
-
-	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -26,27 +23,5 @@ func TestScrubSurvivesTheMap(t *testing.T) {
 	}
 	if r := ScrubRequest(id, 9, core.Scrub{Done: true}); !r.Done || r.Generation != 9 || r.VolumeId != id.String() {
 		t.Errorf("request: %v", r)
-	}
-}
-
-// level10Leader refuses fields that it does not know.
-type level10Leader struct {
-	metapb.MetadataClient
-	recorded *metapb.Scrub
-}
-
-func (l *level10Leader) ReportScrub(_ context.Context, in *metapb.ReportScrubRequest, _ ...grpc.CallOption) (*metapb.ReportScrubResponse, error) {
-	if in.Scrub.Proven != 0 {
-		return nil, block.ErrUnsupported
-	}
-	l.recorded = in.Scrub
-	return &metapb.ReportScrubResponse{}, nil
-}
-
-func TestRepairsAreReportedToAnOlderLeader(t *testing.T) {
-	var leader level10Leader
-	err := Metadata{API: &leader}.ReportScrub(t.Context(), block.VolumeID{}, 1, core.Scrub{Repaired: 2, Proven: 1})
-	if err != nil || leader.recorded.GetRepaired() != 2 {
-		t.Errorf("recorded %v: %v", leader.recorded, err)
 	}
 }

@@ -8,12 +8,11 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
-// Metadata is core.Metadata and replica.Registry over the metadata API,
+// Metadata is primary.Metadata and replica.Registry over the metadata API,
 // on behalf of one server process.
 type Metadata struct {
 	API     metapb.MetadataClient
@@ -21,7 +20,7 @@ type Metadata struct {
 	Process block.UUID
 }
 
-// Grant implements core.Metadata.
+// Grant implements primary.Metadata.
 func (m Metadata) Grant(ctx context.Context, id block.VolumeID) (core.Map, error) {
 	r, err := m.API.Grant(ctx, &metapb.GrantRequest{VolumeId: id.String(), Node: m.Node, Process: m.Process.String()})
 	if err != nil {
@@ -30,17 +29,15 @@ func (m Metadata) Grant(ctx context.Context, id block.VolumeID) (core.Map, error
 	return Map(r)
 }
 
-// ReadMap implements core.Metadata.
+// ReadMap implements primary.Metadata.
 func (m Metadata) ReadMap(ctx context.Context, id block.VolumeID) (core.Map, error) {
 	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
 }
 
-// ReadRunMap implements primary.RunMapReader.
+// ReadRunMap implements primary.Metadata.
 func (m Metadata) ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (core.Map, error) {
 	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String(), OnlyRun: new(uint32(run))})
 }
-
-var _ primary.RunMapReader = Metadata{}
 
 func (m Metadata) readMap(ctx context.Context, in *metapb.ReadMapRequest) (core.Map, error) {
 	r, err := m.API.ReadMap(ctx, in)
@@ -50,7 +47,7 @@ func (m Metadata) readMap(ctx context.Context, in *metapb.ReadMapRequest) (core.
 	return Map(r)
 }
 
-// PlaceRuns implements core.Metadata.
+// PlaceRuns implements primary.Metadata.
 func (m Metadata) PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]core.Run, error) {
 	req := &metapb.PlaceRunsRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
 	r, err := m.API.PlaceRuns(ctx, req)
@@ -60,7 +57,7 @@ func (m Metadata) PlaceRuns(ctx context.Context, id block.VolumeID, g block.Gene
 	return Runs(r.Runs)
 }
 
-// ReplaceDisk implements core.Metadata.
+// ReplaceDisk implements primary.Metadata.
 func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (core.Run, error) {
 	r, err := m.API.ReplaceDisk(ctx, &metapb.ReplaceDiskRequest{VolumeId: id.String(), Generation: uint64(g), Run: uint32(run)})
 	if err != nil {
@@ -73,9 +70,7 @@ func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Ge
 	return runs[0], nil
 }
 
-var _ core.FullReporter = Metadata{}
-
-// ReportFull implements core.FullReporter.
+// ReportFull implements primary.Metadata.
 func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (core.Remedy, error) {
 	req := &metapb.ReportFullRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
 	if !disk.IsZero() {
@@ -85,13 +80,13 @@ func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Gen
 	return Remedy(r.GetRemedy()), err
 }
 
-// Propose implements core.Metadata.
+// Propose implements primary.Metadata.
 func (m Metadata) Propose(ctx context.Context, f core.Fence, c core.Command) (block.Version, error) {
 	r, err := m.API.Propose(ctx, ProposeRequest(f, c))
 	return block.Version(r.GetVersion()), err
 }
 
-// ReportEvent implements core.Metadata.
+// ReportEvent implements primary.Metadata.
 func (m Metadata) ReportEvent(ctx context.Context, e core.Event) error {
 	ev := &metapb.Event{Type: e.Type, VolumeId: e.Volume.String(), Node: m.Node, Message: metapb.TruncateText(e.Message)}
 	if !e.Disk.IsZero() {

@@ -1,0 +1,54 @@
+package primary
+
+import (
+	"context"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
+)
+
+// Metadata is the metadata service as a primary uses it, on behalf of its server process. It is
+// safe for concurrent use. Its errors mean:
+//
+//   - ErrStale: rejected because of the generation or the version.
+//   - ErrInvalid, ErrPrecondition: rejected.
+//   - ErrUnavailable: try again later.
+//   - ErrNotFound: the volume does not exist.
+//   - ErrNoSpace, from PlaceRuns: no disk has room.
+//   - ErrUnknown, or any other error: the command may or may not be applied.
+type Metadata interface {
+	// Grant makes this server the primary under a new generation and returns the whole map at an
+	// index not below the grant's.
+	Grant(ctx context.Context, id block.VolumeID) (core.Map, error)
+	// ReadMap returns the whole map, linearizably.
+	ReadMap(ctx context.Context, id block.VolumeID) (core.Map, error)
+	// ReadRunMap is ReadMap without the other runs. Each run of a snapshot reads its sibling's map, so
+	// whole maps would cost the square of the volume's size.
+	ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (core.Map, error)
+	// Propose commits one fenced command and returns the volume's new version.
+	Propose(ctx context.Context, f core.Fence, c core.Command) (block.Version, error)
+
+	// PlaceRuns chooses disks for at most core.MaxRunsPerBirth unallocated runs. It commits nothing.
+	PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]core.Run, error)
+	// ReplaceDisk returns the placement that Map.Move orders for a committed run. If there is nothing
+	// to move, the placement is unchanged. It commits nothing.
+	ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (core.Run, error)
+	// ReportFull says that a disk refuses writes to at most core.MaxRunsPerBirth runs, and returns what
+	// to do about it. The disk is zero if PlaceRuns found no room. An error counts as core.RemedyNone.
+	ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (core.Remedy, error)
+	// ReserveCopy returns advice for copying between two disks. With reserve set, it also takes a
+	// share of the cluster's rate limit. A core.WorkRebuild makes other servers' snapshots wait.
+	ReserveCopy(ctx context.Context, work core.Work, from, to block.DiskID, reserve bool) (CopyAdvice, error)
+	// MeetGroup returns when the primaries of a group snapshot's other sources have made the same
+	// step. If the caller is only ready, it may return no attempt, and ErrStale if its map is outdated.
+	MeetGroup(ctx context.Context, id block.VolumeID, g block.Generation, step core.MeetGroup) (core.GroupAttempt, error)
+
+	// ReportScrub records the progress of a scrub. It leaves the volume's version unchanged, and can
+	// be repeated. It returns ErrStale for an old generation, and ignores a scrub that has ended.
+	ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s core.Scrub) error
+	// ReportStamps commits the reports of at most 256 volumes. It leaves their versions unchanged,
+	// can be repeated, and ignores the reports of replaced primaries.
+	ReportStamps(ctx context.Context, reports []core.ReportStamps) error
+	// ReportEvent adds an event to the cluster's event history.
+	ReportEvent(ctx context.Context, e core.Event) error
+}
