@@ -173,16 +173,19 @@ func (c *cell) tell(id block.VolumeID) {
 	}
 }
 
+// errorKinds are the errors that the trace tells apart.
+var errorKinds = []error{
+	block.ErrStale, block.ErrCacheLost, block.ErrNoSpace, block.ErrUnknown, block.ErrUnavailable, block.ErrNotFound, block.ErrIO,
+	block.ErrShutdown, block.ErrPermission, block.ErrInUse, block.ErrPrecondition, block.ErrExists, block.ErrInvalid, block.ErrCorrupt,
+	block.ErrReadOnly,
+}
+
 // outcome returns an error's kind for the trace. The full text may differ between runs of one seed.
 func outcome(err error) string {
 	if err == nil {
 		return "ok"
 	}
-	for _, e := range []error{
-		block.ErrStale, block.ErrCacheLost, block.ErrNoSpace, block.ErrUnknown, block.ErrUnavailable, block.ErrNotFound, block.ErrIO,
-		block.ErrShutdown, block.ErrPermission, block.ErrInUse, block.ErrPrecondition, block.ErrExists, block.ErrInvalid, block.ErrCorrupt,
-		block.ErrReadOnly,
-	} {
+	for _, e := range errorKinds {
 		if errors.Is(err, e) {
 			return e.Error()
 		}

@@ -20,6 +20,9 @@ import (
 
 var traceFlag = flag.Bool("tell", false, "print the whole trace")
 
+// latest is the run that started last. Runs never overlap, because they replace crypto/rand.
+var latest *world
+
 // switches are shared by all servers of a run.
 type switches struct {
 	parseLate   bool // breaks a rule: a reader that was held up parses all the same
@@ -87,7 +90,7 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 	t.Helper()
 	cryptotest.SetGlobalRandom(t, seed)
 	w := newWorld(t, seed)
-	w.aloud = *traceFlag
+	w.aloud, latest = *traceFlag, w
 	s := &sim{world: w, setup: c, cell: newCell(w), net: newNetwork(w), epochKnown: 1, switches: &switches{earlyCheckpoints: c.restless}}
 	if c.tinyCache {
 		s.switches.checksumCache = 1

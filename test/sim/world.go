@@ -28,11 +28,12 @@ type world struct {
 	queue       events
 	order       uint64
 
-	trace  [traceKept]string // the newest, as a ring
-	traced uint64
-	digest uint64        // of everything traced
-	aloud  bool          // print all of it
-	last   func() string // the volume's status, printed on failure
+	trace       [traceKept]string // the newest, as a ring
+	traced      uint64
+	digest      uint64        // of everything traced
+	fingerprint fingerprint   // of the same, without its words
+	aloud       bool          // print all of it
+	last        func() string // the volume's status, printed on failure
 }
 
 const traceKept = 256
@@ -131,6 +132,11 @@ func (w *world) tracef(format string, args ...any) {
 	h := fnv.New64a()
 	h.Write([]byte(line))
 	w.digest = w.digest*fnvPrime ^ h.Sum64()
+	w.fingerprint.add(uint64(w.now))
+	w.fingerprint.add(w.order)
+	for _, a := range args {
+		w.fingerprint.addArgument(a)
+	}
 	w.trace[w.traced%traceKept] = line
 	w.traced++
 	if w.aloud {
