@@ -5,29 +5,17 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/primary/repair"
 )
-
-// maxCheckCalls limits the concurrent calls of one check.
-const maxCheckCalls = 8
 
 // check carries out a Check and reports its result.
 func (v *volume) check(a core.Check) {
 	began := time.Now()
 	release := v.m.repairSlot(diskPair{a.Sources[0].Disk, a.Targets[len(a.Targets)-1].Disk, !a.Turn.IsZero()})
 	buf := repairBuffers.Get().(*[core.RepairStep]byte)
-	k := NewChecker(a, v.core.Generation(), rand.Uint64(), buf[:])
-	for calls := k.Next(); len(calls) > 0; calls = k.Next() {
-		for i, err := range v.runCalls(calls) {
-			if err != nil {
-				k.Failed(calls[i], err)
-			}
-		}
-	}
+	k := repair.NewChecker(a, v.core.Generation(), rand.Uint64(), buf[:])
+	v.runTask(k)
 	repairBuffers.Put(buf)
 	release()
 	r := k.Result()
@@ -37,27 +25,10 @@ func (v *volume) check(a core.Check) {
 	v.event(func(c *core.Core) { c.Checked(a, r) })
 }
 
-func (v *volume) runCalls(calls []CheckCall) []error {
-	errs := make([]error, len(calls))
-	var running errgroup.Group
-	running.SetLimit(maxCheckCalls)
-	for i, call := range calls {
-		running.Go(func() error {
-			defer v.beginStep(call.Copy)()
-			errs[i] = call.Do(v.ctx)
-			return nil
-		})
-	}
-	_ = running.Wait() // the errors are in errs
-	return errs
-}
-
 func (v *volume) listStale(a core.ListStale) {
-	var regions []block.ExtentMarks
-	err := v.runCalls([]CheckCall{verifierCall(a.Copy, CheckInspects, func(ctx context.Context, replica member.Replica) (err error) {
-		regions, err = replica.Stale(ctx, v.core.Generation())
-		return err
-	})})[0]
+	end := v.beginStep(a.Copy)
+	regions, err := a.Copy.Member.Stale(v.ctx, v.core.Generation())
+	end()
 	v.event(func(c *core.Core) { c.StaleListed(a.Copy, regions, err) })
 }
 

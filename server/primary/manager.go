@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/primary/repair"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
@@ -39,7 +40,7 @@ type Replicas interface {
 	// NewHold orders the copies of snapshots to a disk. The Hold calls wake, from another goroutine,
 	// when its answer may have changed.
 	NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) core.Hold
-	Lineage
+	repair.Lineage
 }
 
 // Manager opens volumes for clients and closes them when they are idle. It satisfies

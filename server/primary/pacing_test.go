@@ -10,8 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/primary/equalise"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
+	"github.com/gabion-storage/gabion/server/primary/repair"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
@@ -82,8 +82,8 @@ func (m *digestLog) Digest(_ context.Context, _ block.Generation, _ uint64, _, l
 }
 
 func TestSteadyRepairUsesSmallPiecesWhileClientsAreActive(t *testing.T) {
-	const length = 2*equalise.ContendedStep + block.DigestBlock
-	whole, pieces := []int64{length}, []int64{equalise.ContendedStep, equalise.ContendedStep, block.DigestBlock}
+	const length = 2*repair.ContendedStep + block.DigestBlock
+	whole, pieces := []int64{length}, []int64{repair.ContendedStep, repair.ContendedStep, block.DigestBlock}
 	for name, test := range map[string]struct {
 		busy, paced, yielding bool
 		want                  []int64

@@ -5,10 +5,12 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/primary/equalise"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
+	"github.com/gabion-storage/gabion/server/primary/repair"
 )
 
 // repairBuffers holds buffers of core.RepairStep bytes.
@@ -46,50 +48,49 @@ func (m *Manager) repairSlot(key diskPair) (release func()) {
 // repair compares a range of two replicas block by block and copies the blocks that differ. of is
 // the replica that caused err.
 func (v *volume) repair(a core.Equalise, work core.Work) (copied int64, of *core.Copy, err error) {
-	size := int64(equalise.MaxStep)
+	size := int64(repair.MaxStep)
 	if a.Paced && !a.MayBeSlow && v.m.streamTo(a.To.Disk, work).Contended() {
-		size = equalise.ContendedStep
+		size = repair.ContendedStep
 	}
-	job := equalise.Job{
-		From: a.From.Member, To: a.To.Member, Generation: v.core.Generation(), Sequence: a.Sequence,
-		Offset: a.Offset, Length: a.Length, All: a.All, Resyncs: a.Resyncs(), Migrates: a.Migrates(),
-	}
-	sides := [2]*core.Copy{equalise.Source: a.From, equalise.Target: a.To}
-	for _, part := range job.Split(size) {
+	for _, part := range repair.Split(a, size) {
 		release := v.m.repairSlot(diskPair{a.From.Disk, a.To.Disk, a.Paced})
-		r := v.repairStep(part, sides)
+		buf := repairBuffers.Get().(*[core.RepairStep]byte)
+		step := repair.NewStep(part, v.core.Generation(), rand.Uint64(), buf[:])
+		v.runTask(step)
+		repairBuffers.Put(buf)
 		release()
+		r := step.Result()
 		if copied += r.Copied; r.Err != nil {
-			return copied, sides[r.Of], r.Err
+			return copied, r.Of, r.Err
 		}
 	}
 	return copied, nil, nil
 }
 
-// repairStep runs one step. The calls of a batch run concurrently, the first on this goroutine.
-func (v *volume) repairStep(job equalise.Job, sides [2]*core.Copy) equalise.Result {
-	buf := repairBuffers.Get().(*[core.RepairStep]byte)
-	defer repairBuffers.Put(buf)
-	run := func(c equalise.Call) error {
-		defer v.beginStep(sides[c.Side])()
-		return c.Do(v.ctx)
-	}
-	step := equalise.NewStep(job, rand.Uint64(), buf[:])
-	for calls := step.Next(); len(calls) > 0; calls = step.Next() {
-		errs := make([]error, len(calls))
-		var others sync.WaitGroup
-		for i := 1; i < len(calls); i++ {
-			others.Go(func() { errs[i] = run(calls[i]) })
+// maxTaskCalls limits the concurrent calls of one task.
+const maxTaskCalls = 8
+
+// runTask runs a task to its end. The calls of a batch run concurrently, the last on this goroutine.
+func (v *volume) runTask(t repair.Task) {
+	for calls := t.Next(); len(calls) > 0; calls = t.Next() {
+		errs, last := make([]error, len(calls)), len(calls)-1
+		run := func(i int) error {
+			defer v.beginStep(calls[i].Copy)()
+			errs[i] = calls[i].Do(v.ctx)
+			return nil
 		}
-		errs[0] = run(calls[0])
-		others.Wait()
+		var others errgroup.Group
+		others.SetLimit(maxTaskCalls - 1)
+		for i := range last {
+			others.Go(func() error { return run(i) })
+		}
+		_, _ = run(last), others.Wait() // the errors are in errs
 		for i, err := range errs {
 			if err != nil {
-				step.Failed(calls[i], err)
+				t.Failed(calls[i], err)
 			}
 		}
 	}
-	return step.Result()
 }
 
 // readDirtyBits returns the union of several replicas' dirty bits. of is the replica that caused
@@ -102,7 +103,7 @@ func (v *volume) readDirtyBits(a core.ReadMarks) (all []block.ExtentMarks, of *c
 		if err != nil {
 			return nil, cp, err
 		}
-		all = equalise.MergeDirtyBits(all, list)
+		all = repair.MergeDirtyBits(all, list)
 	}
 	return all, nil, nil
 }

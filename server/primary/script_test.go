@@ -18,7 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/primary/equalise"
+	"github.com/gabion-storage/gabion/server/primary/repair"
 )
 
 var rewrite = flag.Bool("rewrite", false, "write the scripts' output into testdata; look at the diff")
@@ -726,7 +726,7 @@ func (s *script) marks(a core.ReadMarks) {
 	for _, cp := range a.Of {
 		names += " " + diskName(cp.Disk)
 		list, _ := s.member(diskName(cp.Disk)).Marks(context.Background(), s.core.Generation())
-		all = equalise.MergeDirtyBits(all, list)
+		all = repair.MergeDirtyBits(all, list)
 	}
 	s.printf("marks of%s: %v %s", names, all, errorName(err))
 	s.core.Marked(a, all, a.Of[0], err)

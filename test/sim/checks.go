@@ -8,25 +8,18 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/image"
-	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/primary/repair"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
 // The driver's part in checks and scrubs, and the store's background work on checksums.
 
-// checkKinds maps the calls of a check to the disk operations that a scenario can stall.
-var checkKinds = [...]kind{
-	primary.CheckInspects: looks, primary.CheckResolves: repairs, primary.CheckReads: reads, primary.CheckWrites: repairs,
-}
-
 // check runs the production checker.
 func (v *volume) check(a core.Check) {
 	buffer := v.takeBuffer()
-	k := primary.NewChecker(a, v.core.Generation(), v.rand.Uint64(), buffer)
-	runBatches(v, k, a.Offset, func(c primary.CheckCall) replicaCall {
-		return replicaCall{checkKinds[c.Kind], c.Copy.Member, c.Do}
-	}, func() {
+	k := repair.NewChecker(a, v.core.Generation(), v.rand.Uint64(), buffer)
+	v.runTask(k, a.Offset, func() {
 		r := k.Result()
 		v.releaseBuffer(buffer, r.Err)
 		v.tracef("volume: check of [%d, +%d) seq %d, disks %v to %v, equal %t: %s, stopped %t, %d bytes copied, lost %v, conflicts %v",

@@ -7,8 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/primary/equalise"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/primary/repair"
 )
 
 // This file schedules the calls of the production repair code.
@@ -35,82 +34,59 @@ func (v *volume) readMarks(a core.ReadMarks, left []*core.Copy, all []block.Exte
 			v.event(func(c *core.Core) { c.Marked(a, nil, cp, err) })
 			return
 		}
-		v.readMarks(a, left[1:], equalise.MergeDirtyBits(all, marks))
+		v.readMarks(a, left[1:], repair.MergeDirtyBits(all, marks))
 	})
 }
 
-// equaliseKinds maps the calls of a repair to the disk operations that a scenario can stall.
-var equaliseKinds = [...]kind{equalise.Digests: looks, equalise.Reads: reads, equalise.Writes: repairs}
+// callKinds maps the calls of a repair to the disk operations that a scenario can stall.
+var callKinds = [...]kind{repair.Inspects: looks, repair.Resolves: repairs, repair.Reads: reads, repair.Writes: repairs}
 
 // equalise carries out an Equalise, in steps of either size that production uses.
 func (v *volume) equalise(a core.Equalise) {
-	job := equalise.Job{
-		From: handleOf(a.From.Member), To: handleOf(a.To.Member), Generation: v.core.Generation(), Sequence: a.Sequence,
-		Offset: a.Offset, Length: a.Length, All: a.All, Resyncs: a.Resyncs(), Migrates: a.Migrates(),
-	}
-	v.runSteps(a, job.Split(oneOf[int64](v.rand, equalise.ContendedStep, equalise.MaxStep)), 0)
+	v.runSteps(a, repair.Split(a, oneOf[int64](v.rand, repair.ContendedStep, repair.MaxStep)), 0)
 }
 
-func (v *volume) runSteps(a core.Equalise, left []equalise.Job, copied int64) {
-	sides := [2]*core.Copy{equalise.Source: a.From, equalise.Target: a.To}
+func (v *volume) runSteps(a core.Equalise, left []core.Equalise, copied int64) {
 	buffer := v.takeBuffer()
-	step := equalise.NewStep(left[0], v.rand.Uint64(), buffer)
-	runBatches(v, step, left[0].Offset, func(c equalise.Call) replicaCall {
-		return replicaCall{equaliseKinds[c.Kind], sides[c.Side].Member, c.Do}
-	}, func() {
+	step := repair.NewStep(left[0], v.core.Generation(), v.rand.Uint64(), buffer)
+	v.runTask(step, left[0].Offset, func() {
 		r := step.Result()
 		v.releaseBuffer(buffer, r.Err)
-		var of *core.Copy
-		if copied += r.Copied; r.Err != nil {
-			of = sides[r.Of]
-		} else if len(left) > 1 {
+		if copied += r.Copied; r.Err == nil && len(left) > 1 {
 			v.runSteps(a, left[1:], copied)
 			return
 		}
 		v.tracef("volume: disk %d made equal to %d in [%d, +%d) seq %d, %d bytes copied: %s",
 			diskOf(a.To.Member), diskOf(a.From.Member), a.Offset, a.Length, a.Sequence, copied, outcome(r.Err))
-		v.event(func(c *core.Core) { c.Equalised(a, copied, of, r.Err) })
+		v.event(func(c *core.Core) { c.Equalised(a, copied, r.Of, r.Err) })
 	})
 }
 
-// stepper is a primary.Checker or an equalise.Step.
-type stepper[Call any] interface {
-	Next() []Call
-	Failed(Call, error)
-}
-
-// replicaCall is a stepper's call as the scheduler needs it.
-type replicaCall struct {
-	kind kind
-	on   member.Replica
-	do   func(context.Context) error
-}
-
-// runBatches runs a stepper to its end, and then calls done. off identifies it in the trace.
-func runBatches[Call any](v *volume, s stepper[Call], off int64, convert func(Call) replicaCall, done func()) {
+// runTask runs a task to its end, and then calls done. off identifies it in the trace.
+func (v *volume) runTask(s repair.Task, off int64, done func()) {
 	calls := s.Next()
 	left := len(calls)
 	if left == 0 {
 		done()
 		return
 	}
-	for _, original := range calls {
-		c := convert(original)
-		v.call(c.kind, c.on, func() error {
-			if c.kind == repairs {
-				handleOf(c.on).beforeChainEdit()
+	for _, c := range calls {
+		k, on := callKinds[c.Kind], c.Copy.Member
+		v.call(k, on, func() error {
+			if k == repairs {
+				handleOf(on).beforeChainEdit()
 			}
-			err := c.do(context.Background())
-			if err != nil || c.kind == repairs {
-				v.tracef("disk %d: call of kind %v in the repair at %d: %s", diskOf(c.on), c.kind, off, outcome(err))
+			err := c.Do(context.Background())
+			if err != nil || k == repairs {
+				v.tracef("disk %d: call of kind %v in the repair at %d: %s", diskOf(on), k, off, outcome(err))
 			}
 			return err
 		}, func(err error) {
 			if err != nil {
-				s.Failed(original, err)
+				s.Failed(c, err)
 			}
 			if left--; left == 0 {
-				runBatches(v, s, off, convert, done)
+				v.runTask(s, off, done)
 			}
 		})
 	}

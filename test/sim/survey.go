@@ -5,14 +5,14 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/primary/repair"
 	"github.com/gabion-storage/gabion/server/storagenode/lineage"
 )
 
 // survey runs the production survey.
 func (v *volume) survey(a core.Survey) {
-	primary.Relate(a, v.core.Generation(), relationDriver{v}, func() { v.findData(a) })
+	repair.Relate(a, v.core.Generation(), relationDriver{v}, func() { v.findData(a) })
 }
 
 // relationDriver schedules the calls that relate a snapshot to its siblings.
@@ -51,7 +51,7 @@ func (v *volume) findData(a core.Survey) {
 		m, g := cp.Member, v.core.Generation()
 		var data core.Regions
 		v.call(looks, m, func() error {
-			data = primary.FindData(context.Background(), a, g, m)
+			data = repair.FindData(context.Background(), a, g, m)
 			return nil
 		}, func(err error) {
 			found := data

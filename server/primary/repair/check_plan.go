@@ -1,4 +1,4 @@
-package primary
+package repair
 
 import (
 	"context"
@@ -6,7 +6,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/primary/internal/vote"
+	"github.com/gabion-storage/gabion/server/primary/repair/internal/vote"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
@@ -21,7 +21,7 @@ const (
 // checkPlan is the work of one step of a check. Positions are relative to the step's start.
 type checkPlan struct {
 	*Checker
-	batches   [][]CheckCall
+	batches   [][]Call
 	outcome   core.CheckResult // if all calls succeed
 	resolving bool             // the current batch has the verdicts
 	resolved  bool             // the verdicts were carried out
@@ -64,7 +64,7 @@ func (k *Checker) plan() *checkPlan {
 		return p
 	}
 	writes := p.writes() // first, because it may add blocks to read
-	p.batches = [][]CheckCall{p.resolutions(), p.reads(), writes, p.stores()}
+	p.batches = [][]Call{p.resolutions(), p.reads(), writes, p.stores()}
 	return p
 }
 
@@ -211,10 +211,10 @@ func (p *checkPlan) planLoss(at int64, blocks []block.Inspected) {
 	}
 }
 
-func (p *checkPlan) resolutions() (calls []CheckCall) {
+func (p *checkPlan) resolutions() (calls []Call) {
 	for i, verdicts := range p.verdicts {
 		if len(verdicts) > 0 {
-			calls = append(calls, verifierCall(p.replicas[i], CheckResolves, func(ctx context.Context, v member.Replica) error {
+			calls = append(calls, callOn(p.replicas[i], Resolves, func(ctx context.Context, v member.Replica) error {
 				return v.Resolve(ctx, p.generation, verdicts)
 			}))
 		}
@@ -223,12 +223,12 @@ func (p *checkPlan) resolutions() (calls []CheckCall) {
 }
 
 // stores returns the calls that make the verdicts of this and earlier checks durable.
-func (p *checkPlan) stores() (calls []CheckCall) {
+func (p *checkPlan) stores() (calls []Call) {
 	if !p.Store {
 		return nil
 	}
 	for _, cp := range p.Targets {
-		calls = append(calls, verifierCall(cp, CheckResolves, func(ctx context.Context, v member.Replica) error {
+		calls = append(calls, callOn(cp, Resolves, func(ctx context.Context, v member.Replica) error {
 			return v.Resolve(ctx, p.generation, nil)
 		}))
 	}
@@ -236,7 +236,7 @@ func (p *checkPlan) stores() (calls []CheckCall) {
 }
 
 // writes returns the calls that copy the winners from the buffer.
-func (p *checkPlan) writes() (calls []CheckCall) {
+func (p *checkPlan) writes() (calls []Call) {
 	for i, cp := range p.replicas {
 		if p.Resync {
 			calls = append(calls, p.fills(cp, &p.wrong[i])...)
@@ -255,7 +255,7 @@ func (p *checkPlan) writes() (calls []CheckCall) {
 }
 
 // fills returns the calls that copy some blocks to a target that is not in sync.
-func (p *checkPlan) fills(cp *core.Copy, blocks *block.BlockSet) (calls []CheckCall) {
+func (p *checkPlan) fills(cp *core.Copy, blocks *block.BlockSet) (calls []Call) {
 	add := func(start, end int64, skip block.BlockSet) {
 		written := new(int64)
 		p.filled = append(p.filled, written)
@@ -295,7 +295,7 @@ func (p *checkPlan) onlyZeros(start, end int64) bool {
 }
 
 // reads returns the calls that fill the buffer with the winners that some replica needs.
-func (p *checkPlan) reads() (calls []CheckCall) {
+func (p *checkPlan) reads() (calls []Call) {
 	for i, cp := range p.replicas {
 		if i == 0 && p.fetched {
 			continue

@@ -1,4 +1,4 @@
-package primary
+package repair
 
 import (
 	"context"
@@ -16,7 +16,7 @@ const (
 )
 
 // Lineage knows how snapshots are related, so that they can be copied and scrubbed
-// by their differences; see FAMILIES.md. Its methods do not block, and may use outdated metadata.
+// by their differences; see server/primary/FAMILIES.md. Its methods do not block, and may use outdated metadata.
 type Lineage interface {
 	// Sibling returns the nearest other snapshot of the same source that was taken from identical
 	// replicas, and has an extent group in sync on all the disks. It returns zero if there is none.
@@ -25,9 +25,9 @@ type Lineage interface {
 	SharesScrub(id block.VolumeID, scrub uint64) bool
 }
 
-// relationDriver schedules the calls of a relation. Call and ReadRunMap pass their result to then,
+// RelationDriver schedules the calls of a relation. Call and ReadRunMap pass their result to then,
 // at once or later.
-type relationDriver interface {
+type RelationDriver interface {
 	Lineage
 	Call(cp *core.Copy, do func(context.Context) error, then func(error))
 	ReadRunMap(id block.VolumeID, run block.RunIndex, then func(core.Map, error))
@@ -36,7 +36,7 @@ type relationDriver interface {
 // relating carries out a core.Relation, one call at a time.
 type relating struct {
 	*core.Relation
-	driver     relationDriver
+	driver     RelationDriver
 	survey     core.Survey
 	run        block.RunIndex
 	generation block.Generation
@@ -55,7 +55,7 @@ type comparison struct {
 
 // Relate carries out the part of a Survey that precedes FindData, and then calls done. It cannot
 // fail: FindData then finds all data.
-func Relate(a core.Survey, g block.Generation, driver relationDriver, done func()) {
+func Relate(a core.Survey, g block.Generation, driver RelationDriver, done func()) {
 	r := &relating{Relation: a.Relation(), driver: driver, survey: a, run: a.Geometry.Run(a.Offset), generation: g, done: done}
 	switch {
 	case r.Relation == nil || len(r.Sources) > len(block.Comparison{}.Verified):

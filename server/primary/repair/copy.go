@@ -1,4 +1,4 @@
-package equalise
+package repair
 
 import (
 	"bytes"
@@ -6,17 +6,18 @@ import (
 	"errors"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // fill copies a range to a target that is not in sync, and keeps it thin.
 func (s *Step) fill(r block.Range) []Call {
 	j := &s.job
-	f := &block.Fill{Generation: j.Generation, Sequence: j.Sequence, Offset: r.Offset, Length: r.Length, Dirty: j.All}
-	return s.transfer(func(context.Context) (err error) {
-		f.Data, err = j.readUnlessHole(s.buffer[:r.Length], r.Offset)
+	f := &block.Fill{Generation: s.generation, Sequence: j.Sequence, Offset: r.Offset, Length: r.Length, Dirty: j.All}
+	return s.transfer(func(_ context.Context, from member.Replica) (err error) {
+		f.Data, err = s.readUnlessHole(from, s.buffer[:r.Length], r.Offset)
 		return err
-	}, func(context.Context) error {
-		written, err := j.To.Fill(f)
+	}, func(_ context.Context, to member.Replica) error {
+		written, err := to.Fill(f)
 		if err == nil {
 			s.result.Copied += written.Bytes()
 		}
@@ -25,47 +26,39 @@ func (s *Step) fill(r block.Range) []Call {
 }
 
 // readUnlessHole reads into p and returns it, or returns nil if the whole range is a hole.
-func (j Job) readUnlessHole(p []byte, off int64) ([]byte, error) {
-	hole, err := j.From.IsHole(j.Generation, off, int64(len(p)))
+func (s *Step) readUnlessHole(from member.Replica, p []byte, off int64) ([]byte, error) {
+	hole, err := from.IsHole(s.generation, off, int64(len(p)))
 	if hole || err != nil && !errors.Is(err, block.ErrUnsupported) { // the file system may not report holes
 		return nil, err
 	}
-	return p, j.From.Read(j.Generation, p, off)
+	return p, from.Read(s.generation, p, off)
 }
 
 // write copies a range with plain writes, which are safe on an in-sync replica.
 func (s *Step) write(r block.Range) []Call {
 	p := s.buffer[:r.Length]
 	return s.transfer(
-		func(context.Context) error { return s.job.From.Read(s.job.Generation, p, r.Offset) },
-		func(context.Context) error { return s.writeSparse(p, r.Offset) },
+		func(_ context.Context, from member.Replica) error { return from.Read(s.generation, p, r.Offset) },
+		func(_ context.Context, to member.Replica) error { return s.writeSparse(to, p, r.Offset) },
 	)
 }
 
 // writeSparse writes p to the target. Chunks of zeros become holes.
-func (s *Step) writeSparse(p []byte, off int64) error {
+func (s *Step) writeSparse(to member.Replica, p []byte, off int64) error {
 	j := &s.job
 	for len(p) > 0 {
 		n, zero := uniformPrefix(p)
-		io := block.IO{Generation: j.Generation, Sequence: j.Sequence, Op: block.OpZero, Offset: off, Length: int64(n)}
+		io := block.IO{Generation: s.generation, Sequence: j.Sequence, Op: block.OpZero, Offset: off, Length: int64(n)}
 		if !zero {
 			io.Op, io.Data = block.OpWrite, p[:n]
 			s.result.Copied += int64(n)
 		}
-		if err := ReserveAndWrite(j.To, &io); err != nil {
+		if err := reserveAndWrite(to, &io); err != nil {
 			return err
 		}
 		p, off = p[n:], off+int64(n)
 	}
 	return nil
-}
-
-// ReserveAndWrite writes to one replica, after reserving the space that the write needs.
-func ReserveAndWrite(m Writer, io *block.IO) error {
-	if err := m.Reserve(io); err != nil {
-		return err
-	}
-	return m.Write(io)
 }
 
 // uniformPrefix returns the length of the longest prefix of p whose blocks are either all zero or

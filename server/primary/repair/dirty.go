@@ -1,4 +1,4 @@
-package equalise
+package repair
 
 import "github.com/gabion-storage/gabion/internal/block"
 

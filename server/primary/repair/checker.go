@@ -1,4 +1,4 @@
-package primary
+package repair
 
 import (
 	"context"
@@ -7,31 +7,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/primary/equalise"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
-// CheckCall is one call to a replica that a Checker needs.
-type CheckCall struct {
-	Copy *core.Copy
-	Kind CheckCallKind
-	Do   func(context.Context) error
-}
-
-// CheckCallKind says what a CheckCall does.
-type CheckCallKind uint8
-
-// The kinds of calls.
-const (
-	CheckInspects CheckCallKind = iota
-	CheckResolves
-	CheckReads
-	CheckWrites
-)
-
-// Checker carries out a Check, one MiB at a time. It leaves the scheduling of its calls to its
-// user, which repeats: call Next, run the calls, and report each error to Failed. It is not safe
-// for concurrent use, but the calls of one batch may run concurrently.
+// Checker is the Task of a core.Check. It works on one MiB at a time.
 type Checker struct {
 	core.Check
 	generation block.Generation
@@ -60,9 +39,8 @@ func NewChecker(a core.Check, g block.Generation, seed uint64, buffer []byte) *C
 	return k
 }
 
-// Next returns the next batch of calls, once the previous one has returned. It returns none when
-// the check has ended.
-func (k *Checker) Next() []CheckCall {
+// Next implements Task.
+func (k *Checker) Next() []Call {
 	for k.result.Err == nil && !k.result.Stopped {
 		switch {
 		case k.found == nil && k.end == k.Offset+k.Length:
@@ -77,7 +55,7 @@ func (k *Checker) Next() []CheckCall {
 		default:
 			batch := k.planned.batches[0]
 			k.planned.resolving = len(k.planned.batches) == planBatches
-			k.planned.resolved = k.planned.resolved || len(batch) > 0 && batch[0].Kind != CheckResolves
+			k.planned.resolved = k.planned.resolved || len(batch) > 0 && batch[0].Kind != Resolves
 			if k.planned.batches = k.planned.batches[1:]; len(batch) > 0 {
 				return batch
 			}
@@ -90,10 +68,10 @@ func (k *Checker) Next() []CheckCall {
 	return nil
 }
 
-// Failed reports the error of a call.
-func (k *Checker) Failed(c CheckCall, err error) {
+// Failed implements Task.
+func (k *Checker) Failed(c Call, err error) {
 	ranged := core.IsRangeError(err)
-	if c.Kind == CheckInspects && ranged {
+	if c.Kind == Inspects && ranged {
 		i := slices.Index(k.replicas, c.Copy)
 		for n := range k.found[i] {
 			k.found[i][n] = block.Inspected{Condition: block.Unreadable}
@@ -105,7 +83,7 @@ func (k *Checker) Failed(c CheckCall, err error) {
 		k.planned.refusedBy(c.Copy)
 	}
 	if r := &k.result; r.Err == nil || errors.Is(err, block.ErrStale) {
-		r.Err, r.Of, r.SourceFailed = err, c.Copy, c.Kind == CheckReads && ranged
+		r.Err, r.Of, r.SourceFailed = err, c.Copy, c.Kind == Reads && ranged
 	}
 }
 
@@ -113,14 +91,14 @@ func (k *Checker) Failed(c CheckCall, err error) {
 func (k *Checker) Result() core.CheckResult { return k.result }
 
 // inspect begins the next step.
-func (k *Checker) inspect() (calls []CheckCall) {
+func (k *Checker) inspect() (calls []Call) {
 	k.off, k.end, k.blind = k.end, min(k.end+block.MaxFill, k.Offset+k.Length), false
 	k.skip, k.fetched = k.Skipped(k.off, k.end), false
 	q := block.Inspection{Generation: k.generation, Seed: k.seed, Offset: k.off, Length: k.end - k.off, Uncached: k.Uncached, Skip: k.skip}
 	for i, cp := range k.replicas {
 		found := make([]block.Inspected, q.Length/block.ChecksumBlock)
 		k.found = append(k.found, found)
-		calls = append(calls, verifierCall(cp, CheckInspects, func(ctx context.Context, v member.Replica) error {
+		calls = append(calls, callOn(cp, Inspects, func(ctx context.Context, v member.Replica) error {
 			if i == 0 && k.Fetches { // a copy then reads the blocks once
 				err := v.Fetch(ctx, q, found, k.buffer[:q.Length])
 				k.fetched = err == nil
@@ -132,36 +110,30 @@ func (k *Checker) inspect() (calls []CheckCall) {
 	return calls
 }
 
-func verifierCall(cp *core.Copy, kind CheckCallKind, do func(context.Context, member.Replica) error) CheckCall {
-	replica := cp.Member
-	return CheckCall{Copy: cp, Kind: kind, Do: func(ctx context.Context) error { return do(ctx, replica) }}
-}
-
 // read returns the call that reads [start, end) of the step into the buffer.
-func (k *Checker) read(cp *core.Copy, start, end int64) CheckCall {
-	m, p, off := cp.Member, k.buffer[start:end], k.off+start
-	return CheckCall{Copy: cp, Kind: CheckReads, Do: func(context.Context) error { return m.Read(k.generation, p, off) }}
+func (k *Checker) read(cp *core.Copy, start, end int64) Call {
+	p, off := k.buffer[start:end], k.off+start
+	return callOn(cp, Reads, func(_ context.Context, from member.Replica) error {
+		return from.Read(k.generation, p, off)
+	})
 }
 
 // write returns the call that writes [start, end) of the buffer, or zeros, to a replica.
-func (k *Checker) write(cp *core.Copy, start, end int64, zeros bool) CheckCall {
-	m := cp.Member
+func (k *Checker) write(cp *core.Copy, start, end int64, zeros bool) Call {
 	io := &block.IO{Generation: k.generation, Sequence: k.Sequence, Op: block.OpZero, Offset: k.off + start, Length: end - start}
 	if !zeros {
 		io.Op, io.Data = block.OpWrite, k.buffer[start:end]
 	}
-	return CheckCall{Copy: cp, Kind: CheckWrites, Do: func(context.Context) error {
-		return equalise.ReserveAndWrite(m, io)
-	}}
+	return callOn(cp, Writes, func(_ context.Context, to member.Replica) error { return reserveAndWrite(to, io) })
 }
 
 // fill is like write, for a target that is not in sync. It stores the bytes that took space.
-func (k *Checker) fill(cp *core.Copy, start, end int64, skip block.BlockSet, zeros bool, written *int64) CheckCall {
+func (k *Checker) fill(cp *core.Copy, start, end int64, skip block.BlockSet, zeros bool, written *int64) Call {
 	f := &block.Fill{Generation: k.generation, Sequence: k.Sequence, Offset: k.off + start, Length: end - start, Skip: skip, Dirty: k.All}
 	if !zeros {
 		f.Data = k.buffer[start:end]
 	}
-	return verifierCall(cp, CheckWrites, func(_ context.Context, target member.Replica) error {
+	return callOn(cp, Writes, func(_ context.Context, target member.Replica) error {
 		blocks, err := target.Fill(f)
 		*written = blocks.Bytes()
 		return err

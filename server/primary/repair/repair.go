@@ -1,0 +1,54 @@
+// Package repair carries out the core's actions that compare and copy the data of replicas.
+//
+// It decides which calls to make and leaves their scheduling to a driver, so that server/primary and
+// test/sim run the same code. It has no goroutines, clock or randomness. See "Repairs" in
+// server/primary/DESIGN.md.
+package repair
+
+import (
+	"context"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
+	"github.com/gabion-storage/gabion/server/replica/member"
+)
+
+// Task is a Step or a Checker. Its driver repeats: call Next, run the calls, and report each error to
+// Failed. It is not safe for concurrent use, but the calls of one batch may run concurrently.
+type Task interface {
+	// Next returns the next batch of calls, once the previous one has returned. It returns none when
+	// the task has ended.
+	Next() []Call
+	Failed(c Call, err error)
+}
+
+// Call is work on one replica.
+type Call struct {
+	Copy *core.Copy
+	Kind Kind
+	Do   func(context.Context) error
+}
+
+// Kind says what a Call does.
+type Kind uint8
+
+// The kinds of calls.
+const (
+	Inspects Kind = iota // also the computation of digests
+	Resolves
+	Reads
+	Writes
+)
+
+// callOn returns a call on the Member that the replica has now.
+func callOn(cp *core.Copy, kind Kind, do func(context.Context, member.Replica) error) Call {
+	replica := cp.Member
+	return Call{Copy: cp, Kind: kind, Do: func(ctx context.Context) error { return do(ctx, replica) }}
+}
+
+func reserveAndWrite(to member.Replica, io *block.IO) error {
+	if err := to.Reserve(io); err != nil {
+		return err
+	}
+	return to.Write(io)
+}
