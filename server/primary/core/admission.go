@@ -46,4 +46,4 @@ func (c *Core) SealQueued(cp *Copy, queued bool) { cp.seal.queued, cp.seal.tick 
 
 // MapReadAdmitted says that ReadMap is sent only now. The confirmed grant counts from here:
 // otherwise it would expire in a long queue, every time.
-func (c *Core) MapReadAdmitted() { c.reads.askedAt = c.leaseStart() }
+func (c *Core) MapReadAdmitted() { c.reads.askedAt = c.clock.leaseStart() }

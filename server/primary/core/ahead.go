@@ -49,15 +49,15 @@ func (b *burst) allowance(now time.Duration) int {
 
 // runsAhead chooses the unallocated runs that join the batch, from within the burst's span. They
 // follow the batch's first run, so the remaining gaps stay scattered and writes to them still jump.
-func (c *Core) runsAhead() (runs []block.RunIndex) {
-	b, batch := &c.allocation.burst, c.allocation.batch
-	limit := min(b.allowance(c.clock.tick), MaxRunsPerBirth-len(batch))
-	if limit == 0 || c.info.Preallocate || !c.mayAllocateAhead() {
+func (b *allocation) runsAhead(c *Core) (runs []block.RunIndex) {
+	burst, batch := &b.burst, b.batch
+	limit := min(burst.allowance(c.clock.tick), MaxRunsPerBirth-len(batch))
+	if limit == 0 || c.info.Preallocate || !b.mayAllocateAhead(c) {
 		return nil
 	}
-	span, first := b.highest-b.lowest+1, max(batch[0], b.lowest)-b.lowest
+	span, first := burst.highest-burst.lowest+1, max(batch[0], burst.lowest)-burst.lowest
 	for i := block.RunIndex(0); i < span && len(runs) < limit; i++ {
-		if run := b.lowest + (first+i)%span; c.runs.at(run) == unallocated {
+		if run := burst.lowest + (first+i)%span; c.runs.at(run) == unallocated {
 			runs = append(runs, run)
 		}
 	}
@@ -66,8 +66,8 @@ func (c *Core) runsAhead() (runs []block.RunIndex) {
 
 // mayAllocateAhead reports whether the volume is healthy and has no work that more runs would add
 // to.
-func (c *Core) mayAllocateAhead() bool {
-	return c.Active() && !c.short.on && len(c.cloning.wanted) == 0 &&
+func (b *allocation) mayAllocateAhead(c *Core) bool {
+	return c.Active() && !c.shortage.on && len(c.cloning.wanted) == 0 &&
 		c.migration.phase == migrationIdle && !c.migration.due &&
 		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.runs > 0 && !takesRunsAhead(cp) })
 }
@@ -76,13 +76,12 @@ func takesRunsAhead(cp *Copy) bool { return cp.inSync() && isComplete(cp) && !cp
 
 // reviewPlacement returns the placed runs to allocate. It drops those ahead unless the whole batch
 // is on healthy replicas of the volume, whose leases will cover them while the commit is pending.
-func (c *Core) reviewPlacement(runs []Run) []Run {
-	b := &c.allocation
+func (b *allocation) reviewPlacement(c *Core, runs []Run) []Run {
 	unfit := func(disk block.DiskID) bool {
 		return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.Disk == disk && takesRunsAhead(cp) })
 	}
 	if len(b.ahead) == 0 ||
-		c.mayAllocateAhead() && !slices.ContainsFunc(runs, func(r Run) bool { return slices.ContainsFunc(r.Disks, unfit) }) {
+		b.mayAllocateAhead(c) && !slices.ContainsFunc(runs, func(r Run) bool { return slices.ContainsFunc(r.Disks, unfit) }) {
 		return runs
 	}
 	b.ahead = nil
@@ -93,8 +92,7 @@ func (c *Core) reviewPlacement(runs []Run) []Run {
 func (b *allocation) proposesAhead() bool { return b.phase == allocProposed && len(b.ahead) > 0 }
 
 // extendBurst adds the committed batch to the burst.
-func (c *Core) extendBurst() {
-	b := &c.allocation
+func (b *allocation) extendBurst(c *Core) {
 	b.burst.ahead += len(b.ahead)
 	for _, run := range b.batch {
 		b.burst.add(run, c.clock.tick)
@@ -109,8 +107,8 @@ func (c *Core) extendBurst() {
 
 // retryWithoutAhead ends the burst and returns a failed batch without a report or a delay, because
 // the runs ahead may be what failed.
-func (c *Core) retryWithoutAhead() {
-	c.allocation.ahead, c.allocation.burst = nil, burst{}
+func (b *allocation) retryWithoutAhead(c *Core) {
+	b.ahead, b.burst = nil, burst{}
 	c.wake(opBlocked)
-	c.returnBatch(nil)
+	b.returnBatch(c, nil)
 }

@@ -18,7 +18,7 @@ type newVolume struct {
 func openNewVolume(t *testing.T, runs int64) *newVolume {
 	v := &newVolume{handled: byHand(t, Move{}, nil, 1, 2, 3)}
 	v.place = []block.DiskID{numbered(1), numbered(2), numbered(3)}
-	v.c.info.Size = runs << v.c.runShift
+	v.c.info.Size = runs << v.c.runs.shift
 	v.c.info.WantedSize, v.c.wantedSize = v.c.info.Size, v.c.info.Size
 	v.hold = func(a Action) bool {
 		if s, ok := a.(Send); ok {
@@ -39,7 +39,7 @@ func (v *newVolume) writeTo(depth int, runs ...block.RunIndex) {
 	v.t.Helper()
 	for some := range slices.Chunk(runs, depth) {
 		for i, run := range some {
-			off := int64(run)<<v.c.runShift + int64(i)*4096
+			off := int64(run)<<v.c.runs.shift + int64(i)*4096
 			v.c.Submit(v.conn, &block.Request{Op: block.OpWrite, Offset: off, Length: 4096, Data: make([]byte, 4096)})
 		}
 		v.pump()
@@ -146,7 +146,7 @@ func TestTroubledVolumeAllocatesNothingAhead(t *testing.T) {
 	for name, trouble := range map[string]func(c *Core, cp *Copy){
 		"a replica is out":      func(c *Core, cp *Copy) { c.lose(cp, errLate); cp.seal.notBefore = unknown },
 		"a disk is nearly full": func(_ *Core, cp *Copy) { cp.room.observe(true) },
-		"writes lack space":     func(c *Core, cp *Copy) { c.spaceShort(cp.Disk) },
+		"writes lack space":     func(c *Core, cp *Copy) { c.shortage.note(c, cp.Disk) },
 		"a move is due":         func(c *Core, _ *Copy) { c.migration.due, c.migration.notBefore = true, unknown },
 		"a clone is due":        func(c *Core, _ *Copy) { c.cloning.wanted, c.cloning.notBefore = []PendingCut{{}}, unknown },
 	} {

@@ -9,7 +9,8 @@ import (
 )
 
 // allocation is the state of run allocation. It handles one batch at a time: place the runs, seal
-// new disks, allocate on every disk, and commit.
+// new disks, allocate on every disk, and commit. A run is committed only when it is durable on every
+// in-sync replica of the run.
 type allocation struct {
 	wanted       []block.RunIndex // in order of demand, not in a batch yet
 	phase        allocPhase
@@ -24,9 +25,10 @@ type allocation struct {
 	deferred     bool         // the next batch waits for a retry
 	full         bool         // the last batch found no room
 	fullDisk     block.DiskID // the disk that caused err; zero if the placement failed
+	problem      string       // why an allocation that requests wait for is failing
 	refusal      refusal      // of placements that find no room
 
-	singly        int  // number of upcoming batches with one run each; see allocationTooLarge
+	singly        int  // number of upcoming batches with one run each; see tooLarge
 	limitReported bool // the FileSizeLimit event was sent
 
 	preallocation preallocation
@@ -50,22 +52,21 @@ const (
 	allocProposed            // CommitRuns is under way, or in doubt
 )
 
-// wantAllocation requests the allocation of the unallocated runs in [off, end).
-func (c *Core) wantAllocation(off, end int64) {
-	for run := block.RunIndex(off >> c.runShift); run <= block.RunIndex((end-1)>>c.runShift); run++ {
+// want requests the allocation of the unallocated runs in [off, end).
+func (b *allocation) want(c *Core, off, end int64) {
+	for run := block.RunIndex(off >> c.runs.shift); run <= block.RunIndex((end-1)>>c.runs.shift); run++ {
 		if c.runs.at(run) == unallocated {
 			c.runs.put(run, wanted)
-			c.allocation.wanted = append(c.allocation.wanted, run)
+			b.wanted = append(b.wanted, run)
 		}
 	}
 }
 
-func (c *Core) advanceAllocation() {
-	b := &c.allocation
+func (b *allocation) advance(c *Core) {
 	switch b.phase {
 	case allocIdle:
-		c.wantPreallocation()
-		if len(b.wanted) > 0 && !b.deferred && c.opened && c.mayAllocate() {
+		b.wantPreallocation(c)
+		if len(b.wanted) > 0 && !b.deferred && c.takeover.committed && c.leases.mayAllocate(c) {
 			n := min(len(b.wanted), MaxRunsPerBirth)
 			if b.singly > 0 {
 				n, b.singly = 1, b.singly-1
@@ -73,11 +74,11 @@ func (c *Core) advanceAllocation() {
 			b.batch = append(b.batch[:0], b.wanted[:n]...)
 			b.wanted = slices.Delete(b.wanted, 0, n)
 			b.phase, b.fullDisk = allocPlacing, block.DiskID{}
-			b.ahead = c.runsAhead()
+			b.ahead = b.runsAhead(c)
 			c.act(Place{Runs: slices.Concat(b.batch, b.ahead)})
 		}
 	case allocSealing:
-		c.startAllocation()
+		b.start(c)
 	}
 }
 
@@ -94,10 +95,10 @@ func (c *Core) Placed(runs []Run, err error) {
 		c.reads.want()
 	}
 	if err != nil {
-		c.allocationFailed(err)
+		c.allocation.failed(c, err)
 		return
 	}
-	b.placed, b.replicas = c.reviewPlacement(runs), b.replicas[:0]
+	b.placed, b.replicas = c.allocation.reviewPlacement(c, runs), b.replicas[:0]
 	for _, r := range b.placed {
 		for _, d := range r.Disks {
 			if cp := c.replicaOn(d); !slices.Contains(b.replicas, cp) {
@@ -124,11 +125,10 @@ func checkPlacement(batch []block.RunIndex, runs []Run) error {
 	return nil
 }
 
-// startAllocation allocates the batch once the availability of all its disks is known. A replica
+// start allocates the batch once the availability of all its disks is known. A replica
 // that is out, or new and unreachable, gets the runs when it resyncs. If too few replicas remain,
 // the batch fails and is placed again.
-func (c *Core) startAllocation() {
-	b := &c.allocation
+func (b *allocation) start(c *Core) {
 	var participants []*Copy
 	for _, cp := range b.replicas {
 		switch {
@@ -140,16 +140,16 @@ func (c *Core) startAllocation() {
 			return
 		case cp.recorded && !cp.inSync(): // marked out; its resync creates the runs
 		case cp.state != replicaUnreachable || !cp.deferred || cp.inSync() && !cp.leaveRefused &&
-			c.coveredElsewhere(cp, isComplete):
+			c.runs.coveredElsewhere(cp, isComplete):
 			return // a seal, a Takeover or a Leave comes first
 		case cp.inSync() || len(b.replicas) < 2:
-			c.allocationFailed(fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, cp.Disk, cp.problem))
+			b.failed(c, fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, cp.Disk, cp.problem))
 			return
 		}
 	}
 	for _, r := range b.placed {
-		if n := count(participants, r); n < c.minParticipants(r) {
-			c.allocationFailed(fmt.Errorf("%w: only %d of %d disks are reachable", block.ErrUnavailable, n, len(r.Disks)))
+		if n := count(participants, r); n < b.minParticipants(c, r) {
+			b.failed(c, fmt.Errorf("%w: only %d of %d disks are reachable", block.ErrUnavailable, n, len(r.Disks)))
 			return
 		}
 	}
@@ -169,7 +169,7 @@ func (c *Core) startAllocation() {
 
 // minParticipants returns how many disks must allocate a run before it is committed: the policy's
 // minimum, or fewer if the metadata service has already allowed that by marking replicas out.
-func (c *Core) minParticipants(r Run) int {
+func (b *allocation) minParticipants(c *Core, r Run) int {
 	n := 0
 	for _, d := range r.Disks {
 		if cp := c.replicaOn(d); !cp.recorded || cp.inSync() {
@@ -181,13 +181,12 @@ func (c *Core) minParticipants(r Run) int {
 
 // dropParticipant drops a failed replica from the batch, if it is not required and enough others
 // remain. A disk that is only full must leave two, as when it is marked out.
-func (c *Core) dropParticipant(cp *Copy, cause error) bool {
-	b := &c.allocation
+func (b *allocation) dropParticipant(c *Core, cp *Copy, cause error) bool {
 	left := slices.DeleteFunc(slices.Clone(b.participants), func(o *Copy) bool { return o == cp })
 	newAndFull := !cp.recorded && errors.Is(cause, block.ErrNoSpace)
 	tooFew := func(r Run) bool {
 		n := count(left, r)
-		return n < c.minParticipants(r) || newAndFull && n < 2
+		return n < b.minParticipants(c, r) || newAndFull && n < 2
 	}
 	if cp.required() || slices.ContainsFunc(b.placed, tooFew) {
 		return false
@@ -213,7 +212,7 @@ func (c *Core) Born(cp *Copy, err error) {
 	if errors.Is(err, block.ErrTooLarge) || refused && len(b.ahead) > 0 { // the replica stays in service
 		c.answered(cp, &cp.allocate, "allocate", nil)
 		b.err = err
-	} else if !c.answered(cp, &cp.allocate, "allocate", err) && !c.dropParticipant(cp, err) && b.err == nil {
+	} else if !c.answered(cp, &cp.allocate, "allocate", err) && !c.allocation.dropParticipant(c, cp, err) && b.err == nil {
 		b.err, b.fullDisk = err, cp.Disk
 		if err == nil {
 			b.err = fmt.Errorf("%w: disk %s became unreachable", block.ErrUnavailable, cp.Disk)
@@ -223,20 +222,20 @@ func (c *Core) Born(cp *Copy, err error) {
 		return
 	}
 	if b.err != nil {
-		c.allocationFailed(b.err)
+		c.allocation.failed(c, b.err)
 		return
 	}
 	b.phase = allocDurable
 }
 
-// allocationCommand builds the command that commits the batch. Disks that are new to the volume are
+// command builds the command that commits the batch. Disks that are new to the volume are
 // marked in if they allocated the runs, and out otherwise.
-func (c *Core) allocationCommand() CommitRuns {
-	cmd := CommitRuns{Runs: c.allocation.placed}
-	for _, cp := range c.allocation.replicas {
+func (b *allocation) command(c *Core) CommitRuns {
+	cmd := CommitRuns{Runs: b.placed}
+	for _, cp := range b.replicas {
 		switch {
 		case cp.recorded:
-		case slices.Contains(c.allocation.participants, cp):
+		case slices.Contains(b.participants, cp):
 			cmd.Members = append(cmd.Members,
 				Membership{Disk: cp.Disk, In: true, Incarnation: cp.seal.Incarnation, Admitted: c.generation})
 		default:
@@ -246,23 +245,23 @@ func (c *Core) allocationCommand() CommitRuns {
 	return cmd
 }
 
-// allocationCommitted applies a committed CommitRuns and unblocks the requests that waited for it.
-func (c *Core) allocationCommitted(cmd CommitRuns) {
+// committed applies a committed CommitRuns and unblocks the requests that waited for it.
+func (b *allocation) committed(c *Core, cmd CommitRuns) {
 	for _, m := range cmd.Members {
 		c.addReplica(c.replicaOn(m.Disk), m)
 	}
-	for _, cp := range c.allocation.replicas {
-		if !slices.Contains(c.allocation.participants, cp) {
+	for _, cp := range b.replicas {
+		if !slices.Contains(b.participants, cp) {
 			c.reseal(cp)
 		}
 	}
 	for _, r := range cmd.Runs {
 		c.commitRun(r)
 	}
-	c.allocation.phase, c.allocation.full, c.problem = allocIdle, false, ""
-	c.allocation.preallocation.notBefore = 0
+	b.phase, b.full, b.problem = allocIdle, false, ""
+	b.preallocation.notBefore = 0
 	c.wake(opAllocating)
-	c.extendBurst()
+	b.extendBurst(c)
 }
 
 // addReplica records a disk that is new to the volume. It needs no initial sync, because it holds
@@ -294,42 +293,40 @@ func (c *Core) commitRun(r Run) {
 	c.runs.put(r.Index, c.runs.setOf(replicas))
 }
 
-// allocationFailed abandons the batch. Waiting requests are retried, unless space is short and they
+// failed abandons the batch. Waiting requests are retried, unless space is short and they
 // may not wait for it.
-func (c *Core) allocationFailed(err error) {
-	if len(c.allocation.ahead) > 0 {
-		c.retryWithoutAhead()
+func (b *allocation) failed(c *Core, err error) {
+	if len(b.ahead) > 0 {
+		b.retryWithoutAhead(c)
 		return
 	}
 	if errors.Is(err, block.ErrTooLarge) {
-		c.allocationTooLarge(err)
+		b.tooLarge(c, err)
 		return
 	}
-	b := &c.allocation
 	full := errors.Is(err, block.ErrNoSpace)
 	b.deferred, b.full = true, full
 	if full {
 		for op := c.lists[opAllocating].head; op != nil; op = op.next {
-			if op.Req.Op.Mutates() && c.touches(op, b.batch) {
-				c.noteRefusal(op, b.fullDisk, err)
+			if op.Req.Op.Mutates() && c.runs.touches(op, b.batch) {
+				c.shortage.noteRefusal(c, op, b.fullDisk, err)
 			}
 		}
-		c.failRefused()
+		c.shortage.failRefused(c)
 	}
-	c.returnBatch(nil)
+	b.returnBatch(c, nil)
 	if c.count[opAllocating] == 0 {
 		return
 	}
-	c.problem = "allocation failed: " + err.Error()
+	b.problem = "allocation failed: " + err.Error()
 	if full {
-		c.spaceShort(b.fullDisk)
+		c.shortage.note(c, b.fullDisk)
 	}
 }
 
 // returnBatch ends a batch that allocated nothing. Requests that touch it fail with err, unless
 // that is nil; the others ask for their runs again, in the old order.
-func (c *Core) returnBatch(err error) {
-	b := &c.allocation
+func (b *allocation) returnBatch(c *Core, err error) {
 	b.phase = allocIdle
 	for _, run := range b.batch {
 		c.runs.put(run, unallocated)
@@ -340,7 +337,7 @@ func (c *Core) returnBatch(err error) {
 	var next *Op
 	for op := c.lists[opAllocating].head; op != nil; op = next {
 		next = op.next
-		if err != nil && c.touches(op, b.batch) {
+		if err != nil && c.runs.touches(op, b.batch) {
 			c.finish(op, err)
 			continue
 		}
@@ -348,12 +345,18 @@ func (c *Core) returnBatch(err error) {
 	}
 	c.examineReady()
 	if c.count[opAllocating] == 0 {
-		c.problem, b.full = "", false
+		b.problem, b.full = "", false
 	}
 }
 
-func (c *Core) touches(op *Op, runs []block.RunIndex) bool {
-	first := block.RunIndex(op.Req.Offset >> c.runShift)
-	last := block.RunIndex((op.Req.Offset + op.Req.Length - 1) >> c.runShift)
-	return slices.ContainsFunc(runs, func(r block.RunIndex) bool { return first <= r && r <= last })
+// mayBeAllocated reports whether a run's allocation may already be committed, so that another
+// primary may have written to it.
+func (b *allocation) mayBeAllocated(set setIndex) bool {
+	return set == wanted && b.phase == allocProposed
+}
+
+// addingReplicas reports whether a pending CommitRuns may already have added disks to the volume.
+func (b *allocation) addingReplicas() bool {
+	return b.phase == allocProposed &&
+		slices.ContainsFunc(b.replicas, func(cp *Copy) bool { return !cp.recorded })
 }

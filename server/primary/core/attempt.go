@@ -16,7 +16,7 @@ func (cn *Conn) sameStream(o *Conn) bool {
 }
 
 // admitAttempt refuses an attempt that must not resend requests here.
-func (c *Core) admitAttempt(a *attachment, cn *Conn) error {
+func (s *sessions) admitAttempt(c *Core, a *attachment, cn *Conn) error {
 	last := cn.Attempt.Last
 	switch {
 	case last.Generation > c.generation || last.CacheEpoch > c.info.CacheEpoch:
@@ -34,10 +34,10 @@ func (c *Core) admitAttempt(a *attachment, cn *Conn) error {
 }
 
 // closeOlderAttempts closes the other connections of an admitted attempt's stream.
-func (c *Core) closeOlderAttempts(a *attachment, cn *Conn) {
+func (s *sessions) closeOlderAttempts(c *Core, a *attachment, cn *Conn) {
 	for _, o := range slices.Clone(a.conns) {
 		if cn.sameStream(o) {
-			c.close(o, fmt.Errorf("%w: superseded by attempt %d", block.ErrStale, cn.Attempt.Number))
+			s.close(c, o, fmt.Errorf("%w: superseded by attempt %d", block.ErrStale, cn.Attempt.Number))
 		}
 	}
 }

@@ -17,7 +17,7 @@ func (c *Core) CheckReplica(disk block.DiskID) {
 	}
 }
 
-func (c *Core) listBadBlocks() {
+func (k *scrubbing) listBadBlocks(c *Core) {
 	for _, cp := range c.replicas {
 		if cp.badBlocks.reported && !cp.badBlocks.listing && cp.holdsData() && cp.state == replicaLive && cp.seal.checksums {
 			cp.badBlocks = badBlocks{listing: true}
@@ -28,9 +28,9 @@ func (c *Core) listBadBlocks() {
 }
 
 // badBlocksListed puts the regions at the front of the patrol.
-func (c *Core) badBlocksListed(cp *Copy, regions []block.ExtentMarks, err error) {
+func (k *scrubbing) badBlocksListed(c *Core, cp *Copy, regions []block.ExtentMarks, err error) {
 	if cp.badBlocks.listing = false; err != nil { // the disk repeats its report
 		return
 	}
-	c.scrub.patrol = c.toPatrol(regions, c.scrub.patrol)
+	k.patrol = k.toPatrol(c, regions, k.patrol)
 }

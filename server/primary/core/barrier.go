@@ -11,11 +11,10 @@ type barrier struct {
 }
 
 // syncsWrites reports whether a mutation that completes now must be synced before it is answered.
-func (c *Core) syncsWrites() bool { return c.info.WriteThrough || c.barrier.raised }
+func (b *barrier) syncsWrites(c *Core) bool { return c.info.WriteThrough || b.raised }
 
-// holdBarrier holds the barrier raised during a change to write-through and during a drop.
-func (c *Core) holdBarrier() {
-	b := &c.barrier
+// hold holds the barrier raised during a change to write-through and during a drop.
+func (b *barrier) hold(c *Core) {
 	needed := c.info.WantsWriteThrough || c.migration.phase == migrationDropping
 	if needed && !b.raised {
 		b.number++
@@ -24,26 +23,26 @@ func (c *Core) holdBarrier() {
 		return
 	}
 	for _, cp := range c.replicas {
-		if cp.needsFlush() && cp.syncable() && !c.flushed(cp) {
+		if cp.needsFlush() && cp.syncable() && !b.flushed(cp) {
 			c.startSync(cp)
 		}
 	}
 }
 
 // flushed reports whether the barrier guarantees that a replica has all acknowledged data durably.
-func (c *Core) flushed(cp *Copy) bool {
-	return c.barrier.raised && cp.syncable() && cp.sync.passed == c.barrier.number
+func (b *barrier) flushed(cp *Copy) bool {
+	return b.raised && cp.syncable() && cp.sync.passed == b.number
 }
 
 // writeThroughReady reports whether a wanted write-through can be confirmed.
-func (c *Core) writeThroughReady() bool {
+func (b *barrier) writeThroughReady(c *Core) bool {
 	return c.info.WantsWriteThrough &&
-		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.needsFlush() && !c.flushed(cp) })
+		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.needsFlush() && !b.flushed(cp) })
 }
 
 // writeThroughConfirmed applies a committed ConfirmWriteThrough, unless the core has already read a
 // later map, in which the policy may have changed again.
-func (c *Core) writeThroughConfirmed(k *command) {
+func (b *barrier) writeThroughConfirmed(c *Core, k *command) {
 	if c.info.Version <= k.version+1 {
 		c.info.WriteThrough, c.info.WantsWriteThrough = true, false
 	}

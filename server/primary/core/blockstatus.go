@@ -16,20 +16,20 @@ type Stretch struct {
 
 // Look describes the first stretch of [off, end) for BLOCK_STATUS.
 func (c *Core) Look(off, end int64) Stretch {
-	set, stop := c.stretch(off, end)
+	set, stop := c.runs.stretch(off, end)
 	changing, stop := c.locks.changes(off, stop)
 	s := Stretch{Length: stop - off}
 	switch {
 	case c.over != nil:
 	case set < firstSet:
-		s.Unborn = !c.mayBeAllocated(set) && c.solePrimary(c.arrival())
+		s.Unborn = !c.allocation.mayBeAllocated(set) && c.leases.solePrimary(c, c.arrival())
 		s.Asked = !s.Unborn
 	case changing, !c.reconciliation.finished(), c.runs.set(set).awaitsReconciliation():
 		// The content may still be undone.
 	case c.runs.set(set).hasStranded(): // no lease will come
 	default:
 		if cp := c.readSource(c.runs.set(set), off, stop, nil); cp != nil {
-			if s.Asked = !c.leased(c.runs.set(set), c.arrival()); !s.Asked {
+			if s.Asked = !c.leases.cover(c, c.runs.set(set), c.arrival()); !s.Asked {
 				s.Member = cp.Member
 			}
 		}
@@ -41,7 +41,7 @@ func (c *Core) Look(off, end int64) Stretch {
 // on the given member. A run that has migrated away may already be deleted there.
 func (c *Core) Stable(off, length int64, on member.Replica) int64 {
 	changing, stop := c.locks.changes(off, off+length)
-	set, stop := c.stretch(off, stop)
+	set, stop := c.runs.stretch(off, stop)
 	if changing || !slices.ContainsFunc(c.runs.set(set).replicas, func(cp *Copy) bool { return cp.Member == on && cp.host == nil }) {
 		return 0
 	}

@@ -31,12 +31,12 @@ type counted struct {
 }
 
 // reopens reports whether this primary has served the connection's stream before.
-func (c *Core) reopens(cn *Conn) bool { return cn.Attempt.Last.Generation == c.generation }
+func (s *sessions) reopens(c *Core, cn *Conn) bool { return cn.Attempt.Last.Generation == c.generation }
 
 // countIn adds a connection that is being answered to the census.
-func (c *Core) countIn(cn *Conn) {
+func (s *sessions) countIn(c *Core, cn *Conn) {
 	n := &cn.in.census
-	if !c.reopens(cn) {
+	if !s.reopens(c, cn) {
 		n.streams++
 	} else if !cn.readOnly {
 		cn.counted.graceUntil = c.clock.latest + resendGrace
@@ -50,15 +50,15 @@ func (c *Core) countIn(cn *Conn) {
 // awaitsResend reports whether a new stream must wait for a reopened one. The new stream's first write
 // would hand the reopened one back again, and a stream can probe its client only a few times for one
 // reply.
-func (c *Core) awaitsResend(cn *Conn) bool {
-	return !c.reopens(cn) && slices.ContainsFunc(cn.in.conns, func(o *Conn) bool {
+func (s *sessions) awaitsResend(c *Core, cn *Conn) bool {
+	return !s.reopens(c, cn) && slices.ContainsFunc(cn.in.conns, func(o *Conn) bool {
 		return o.state == connOpen && c.clock.latest < o.counted.graceUntil
 	})
 }
 
 // orderWriter takes note of an open connection's mutation. If a newer stream has written, it hands the
 // connection back instead: only the stream's server can find out whether its client has left.
-func (c *Core) orderWriter(cn *Conn) {
+func (s *sessions) orderWriter(c *Core, cn *Conn) {
 	n := &cn.in.census
 	cn.counted.graceUntil = 0
 	if cn.Attempt.Last.Generation == 0 && cn.counted.arrivedAt > n.writerAt {
@@ -67,16 +67,16 @@ func (c *Core) orderWriter(cn *Conn) {
 	if cn.counted.Streams >= n.written {
 		n.written = cn.counted.Streams
 	} else if cn.Attempt.Number > 0 {
-		c.handBack(cn)
+		s.handBack(c, cn)
 	}
 }
 
 // handBack completes a connection's waiting and future requests with ErrMoved, so that its stream
 // opens the volume again. The connection stays open, because the stream must learn of a failure that
 // keeps its running requests from finishing.
-func (c *Core) handBack(cn *Conn) {
+func (s *sessions) handBack(c *Core, cn *Conn) {
 	cn.handedBack = true
-	c.dropRequests(cn, func(op *Op) bool { return op.state != opRunning && op.state != opSyncing })
+	s.dropRequests(c, cn, func(op *Op) bool { return op.state != opRunning && op.state != opSyncing })
 }
 
 // addUnknownWriter counts a stream that may have written through an older primary.

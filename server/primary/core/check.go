@@ -135,7 +135,7 @@ func (c *Core) Checked(a Check, r CheckResult) {
 		cp.busy--
 		c.audit.returned(cp)
 	}
-	c.noteDamage(r.Findings)
+	c.damage.note(c, r.Findings)
 	switch {
 	case r.Err != nil || c.over != nil:
 	case r.Stopped:
@@ -170,7 +170,7 @@ func (c *Core) checkEnded(a Check, r *CheckResult) {
 		m.verification.add(a, r)
 	}
 	if m.kind == kindScrub {
-		set := c.runs.committed(block.RunIndex(a.Offset >> c.runShift))
+		set := c.runs.committed(block.RunIndex(a.Offset >> c.runs.shift))
 		m.step.add(a, r, a.Equal && len(a.Sources) == len(set.replicas))
 	}
 }
@@ -207,7 +207,7 @@ var errSwitching = fmt.Errorf("%w: checksums are being switched on or off", bloc
 // switchChecksums seals the next live replica again whose mode differs from the volume's.
 func (c *Core) switchChecksums() {
 	i := slices.IndexFunc(c.replicas, func(cp *Copy) bool { return cp.state == replicaLive && cp.seal.checksums != c.info.Checksums })
-	if i < 0 || !c.serving || c.handover != handoverNone || c.cloning.phase != cloneIdle || c.cmd != nil ||
+	if i < 0 || !c.serving || c.handover != handoverNone || c.cloning.phase != cloneIdle || c.commands.pending != nil ||
 		c.allocation.phase != allocIdle || c.admitting() || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.seal.switching }) {
 		return
 	}

@@ -17,19 +17,26 @@ type migrationState struct {
 	cleanup   call
 }
 
-// enterEpoch counts a starting request or repair in the current migration epoch.
-func (c *Core) enterEpoch(op *Op) {
-	op.epoch = c.epoch
-	c.begun[op.epoch%2]++
+// epochs tells when the ops that may know a run's old placement have finished. Every op in flight is of
+// the current epoch or the previous one.
+type epochs struct {
+	current uint64 // from 1
+	begun   [2]int // requests and repairs in flight, by the parity of their epoch
 }
 
-// epochDrained reports whether all ops that started in or before an epoch have finished. Until then
+// enter counts a starting request or repair in the current migration epoch.
+func (e *epochs) enter(op *Op) {
+	op.epoch = e.current
+	e.begun[op.epoch%2]++
+}
+
+// drained reports whether all ops that started in or before an epoch have finished. Until then
 // they may access a migrated run on its old disk, so the run must not be deleted there.
-func (c *Core) epochDrained(epoch uint64) bool {
-	if c.epoch == epoch && c.begun[(epoch+1)%2] == 0 { // the previous epoch has drained
-		c.epoch++
+func (e *epochs) drained(epoch uint64) bool {
+	if e.current == epoch && e.begun[(epoch+1)%2] == 0 { // the previous epoch has drained
+		e.current++
 	}
-	return c.epoch > epoch+1 || c.epoch == epoch+1 && c.begun[epoch%2] == 0
+	return e.current > epoch+1 || e.current == epoch+1 && e.begun[epoch%2] == 0
 }
 
 // vacate schedules the deletion of runs that have left a replica, and retries the writes for which
@@ -37,7 +44,7 @@ func (c *Core) epochDrained(epoch uint64) bool {
 func (c *Core) vacate(from *Copy, runs ...block.RunIndex) {
 	from.membership.Moved = c.generation
 	if from.state >= replicaSealed {
-		from.migration.unsettled, from.migration.since = append(from.migration.unsettled, runs...), c.epoch
+		from.migration.unsettled, from.migration.since = append(from.migration.unsettled, runs...), c.epochs.current
 		// A later resync must not restore them.
 		from.seal.Lost = slices.DeleteFunc(slices.Clone(from.seal.Lost), func(x block.ExtentIndex) bool {
 			return slices.Contains(runs, x.RunOf())
@@ -54,7 +61,7 @@ const cleanupBatch = 4
 
 // startCleanup tells a replica which migrated runs to keep and which to delete.
 func (c *Core) startCleanup(cp *Copy) {
-	if len(cp.migration.unsettled) == 0 || cp.migration.cleanup.running || cp.deferred || c.migrationPending(cp) || !c.knowsRemovals(cp) || !c.epochDrained(cp.migration.since) {
+	if len(cp.migration.unsettled) == 0 || cp.migration.cleanup.running || cp.deferred || c.commands.migrationPending(c, cp) || !c.layouts.knowsRemovals(cp) || !c.epochs.drained(cp.migration.since) {
 		return
 	}
 	if cp.resync != nil && cp.resync.phase == resyncRestoring { // Restore could recreate a deleted run
@@ -82,7 +89,7 @@ func (c *Core) Settled(a SettleRuns, err error) {
 	cp := a.Copy
 	switch done := c.answered(cp, &cp.migration.cleanup, "clean up after migration", err); {
 	case done && len(a.Gone) > 0:
-		c.needStamp(cp)
+		c.stamps.need(c, cp)
 	case !done && cp.deferred: // the disk is full; retry later
 		cp.migration.unsettled = append(cp.migration.unsettled, append(a.Here, a.Gone...)...)
 	}

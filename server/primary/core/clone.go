@@ -11,7 +11,8 @@ import (
 )
 
 // clone is the progress of a snapshot or clone of this volume. One runs at a time. A failed attempt
-// is restarted and then captures a later point in time.
+// is restarted and then captures a later point in time. No mutation is in flight while the replicas
+// capture it.
 type clone struct {
 	wanted    []PendingCut // all pending clones, in order
 	phase     clonePhase
@@ -96,20 +97,19 @@ func (k *clone) begin(p PendingCut) {
 	k.next.Generation++
 }
 
-// advanceClone advances the current clone or starts the next.
-func (c *Core) advanceClone() {
-	k := &c.cloning
+// advance advances the current clone or starts the next.
+func (k *clone) advance(c *Core) {
 	if k.phase != cloneIdle && k.err == nil {
-		if k.err = c.cloneError(); k.err != nil {
+		if k.err = k.obstacle(c); k.err != nil {
 			c.wake(opBlocked)
 		}
 	}
 	if k.err != nil {
 		if k.phase == cloneFinishing {
-			c.abortClone() // this makes the calls return
+			k.abort(c) // this makes the calls return
 		}
 		if k.left == 0 {
-			c.cloneFailed()
+			k.failed(c)
 		}
 		return
 	}
@@ -118,22 +118,22 @@ func (c *Core) advanceClone() {
 		if k.lastFailure != "" && !k.wants(k.next.Volume) {
 			k.attempts, k.lastFailure = 0, ""
 		}
-		if len(k.wanted) > 0 && c.clock.tick >= k.notBefore && c.cmd == nil && c.serving &&
+		if len(k.wanted) > 0 && c.clock.tick >= k.notBefore && c.commands.pending == nil && c.serving &&
 			c.handover == handoverNone && c.allLive() {
-			c.startClone()
+			k.start(c)
 		}
 	case cloneSyncing:
 		switch {
-		case c.cmd != nil || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.sync.forClone > 0 && cp.holdsData() }):
+		case c.commands.pending != nil || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.sync.forClone > 0 && cp.holdsData() }):
 		case k.next.Grouped:
-			c.offerPause()
+			k.offerPause(c)
 		default:
 			k.phase, k.since = clonePausing, c.ticks
-			c.advanceClone()
+			k.advance(c)
 		}
 	case clonePausing:
-		if c.mutating == 0 && c.cmd == nil && c.layoutCoversClone() {
-			c.takeClone()
+		if c.mutating == 0 && c.commands.pending == nil && c.layouts.coversClone(c) {
+			k.take(c)
 		}
 	case cloneFinishing:
 		if k.left == 0 {
@@ -142,9 +142,8 @@ func (c *Core) advanceClone() {
 	}
 }
 
-// startClone syncs the replicas for the next clone. A repeated offer to a group needs no new syncs.
-func (c *Core) startClone() {
-	k := &c.cloning
+// start syncs the replicas for the next clone. A repeated offer to a group needs no new syncs.
+func (k *clone) start(c *Core) {
 	next := k.choose()
 	synced := k.offered && next.Volume == k.next.Volume
 	k.begin(next)
@@ -158,7 +157,7 @@ func (c *Core) startClone() {
 		}
 	}
 	c.advanceReplicas()
-	c.advanceClone()
+	k.advance(c)
 }
 
 // allLive reports whether every replica that may hold acknowledged data is live.
@@ -166,9 +165,8 @@ func (c *Core) allLive() bool {
 	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && cp.state != replicaLive })
 }
 
-// cloneError returns the reason why the current attempt cannot succeed, or nil.
-func (c *Core) cloneError() error {
-	k := &c.cloning
+// obstacle returns the reason why the current attempt cannot succeed, or nil.
+func (k *clone) obstacle(c *Core) error {
 	gone := slices.IndexFunc(k.parts, func(p part) bool { return p.replica.life != p.life })
 	switch {
 	case !k.wants(k.next.Volume) && k.phase < cloneFinished:
@@ -178,7 +176,7 @@ func (c *Core) cloneError() error {
 		return ErrHandedOver
 	case k.phase < cloneFinished && gone >= 0:
 		return fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, k.parts[gone].replica.Disk, k.parts[gone].replica.problem)
-	case k.phase == cloneTaken && c.cmd == nil && c.info.Version != k.version:
+	case k.phase == cloneTaken && c.commands.pending == nil && c.info.Version != k.version:
 		// Cloned metadata, such as the formatting state, could be newer than the data.
 		return errChanged
 	case k.phase < cloneTaking && !c.allLive():
@@ -198,9 +196,8 @@ var (
 	errChanged   = fmt.Errorf("%w: the source volume's metadata changed", block.ErrStale)
 )
 
-// takeClone starts the clone on every in-sync replica. No mutation is in flight.
-func (c *Core) takeClone() {
-	k := &c.cloning
+// take starts the clone on every in-sync replica. No mutation is in flight.
+func (k *clone) take(c *Core) {
 	k.identical = c.identical()
 	k.phase, k.parts, k.at, k.version = cloneTaking, k.parts[:0], c.clock.tick, c.info.Version
 	for _, cp := range c.replicas {
@@ -213,38 +210,37 @@ func (c *Core) takeClone() {
 		}
 	}
 	if k.left += len(k.parts); k.left == 0 { // the call to a group's barrier may be outstanding
-		c.cloneTaken()
+		k.taken(c)
 	}
 }
 
 // Cut takes the result of CutCopy.
 func (c *Core) Cut(a CutCopy, err error) {
-	if c.partDone(a.Copy, err) {
-		c.resumeIfTaken()
+	if c.cloning.partDone(c, a.Copy, err) {
+		c.cloning.resumeIfTaken(c)
 	}
 }
 
 // resumeIfTaken ends the pause once all its calls have succeeded.
-func (c *Core) resumeIfTaken() {
-	if k := &c.cloning; k.left == 0 && k.err == nil {
-		if k.err = c.cloneError(); k.err == nil {
-			c.cloneTaken()
+func (k *clone) resumeIfTaken(c *Core) {
+	if k.left == 0 && k.err == nil {
+		if k.err = k.obstacle(c); k.err == nil {
+			k.taken(c)
 		}
 	}
 }
 
-// cloneTaken resumes mutations, which no longer affect the new volume.
-func (c *Core) cloneTaken() {
-	c.cloning.phase = cloneTaken
+// taken resumes mutations, which no longer affect the new volume.
+func (k *clone) taken(c *Core) {
+	k.phase = cloneTaken
 	c.wake(opBlocked)
 }
 
 // CopyFinished takes the result of FinishCopy.
-func (c *Core) CopyFinished(a FinishCopy, err error) { c.partDone(a.Copy, err) }
+func (c *Core) CopyFinished(a FinishCopy, err error) { c.cloning.partDone(c, a.Copy, err) }
 
 // partDone records a replica's result. It returns false if the core has ended.
-func (c *Core) partDone(cp *Copy, err error) bool {
-	k := &c.cloning
+func (k *clone) partDone(c *Core, cp *Copy, err error) bool {
 	k.left--
 	switch {
 	case c.over != nil:
@@ -252,7 +248,7 @@ func (c *Core) partDone(cp *Copy, err error) bool {
 	case errors.Is(err, block.ErrStale) && k.phase == cloneTaking:
 		c.depose(err)
 		return false
-	case errors.Is(err, block.ErrNoSpace) && c.mayCloneWithout(cp):
+	case errors.Is(err, block.ErrNoSpace) && k.mayGoWithout(c, cp):
 		k.full, k.parts = cp.Disk, slices.DeleteFunc(k.parts, func(p part) bool { return p.replica == cp })
 	case err != nil && k.err == nil:
 		k.err = fmt.Errorf("disk %s: %w", cp.Disk, err)
@@ -262,22 +258,20 @@ func (c *Core) partDone(cp *Copy, err error) bool {
 	return true
 }
 
-// mayCloneWithout reports whether the attempt goes on without a replica that has no room. As for a
+// mayGoWithout reports whether the attempt goes on without a replica that has no room. As for a
 // write, each of its runs must keep two others. The leader first gets time to reclaim space.
-func (c *Core) mayCloneWithout(cp *Copy) bool {
-	k := &c.cloning
+func (k *clone) mayGoWithout(c *Core, cp *Copy) bool {
 	waited := k.attempts > 0 && k.fullSince > 0 && c.clock.tick-k.fullSince >= remedyTimeout
 	return k.next.Revert && waited && k.full.IsZero() &&
-		c.keepsTwoWithout(cp, func(o *Copy) bool {
+		c.runs.keepsTwoWithout(cp, func(o *Copy) bool {
 			return slices.ContainsFunc(k.parts, func(p part) bool { return p.replica == o })
 		})
 }
 
-// cloneCommand returns the command that the clone needs, if any, and whether all other commands
+// command returns the command that the clone needs, if any, and whether all other commands
 // must wait. They wait until TakeCut is decided, so that it records the runs and replicas that were
 // cloned.
-func (c *Core) cloneCommand() (cmd Command, exclusive bool) {
-	k := &c.cloning
+func (k *clone) command() (cmd Command, exclusive bool) {
 	switch k.phase {
 	case cloneTaken:
 		return TakeCut{Volume: k.next.Volume, Generation: k.next.Generation, Identical: k.identical, Attempt: k.attempt}, true
@@ -287,10 +281,9 @@ func (c *Core) cloneCommand() (cmd Command, exclusive bool) {
 	return nil, k.pausesWrites()
 }
 
-// cloneCommitted applies a committed TakeCut. Each replica now completes its clone while this
+// committed applies a committed TakeCut. Each replica now completes its clone while this
 // volume is in use.
-func (c *Core) cloneCommitted(cmd TakeCut) {
-	k := &c.cloning
+func (k *clone) committed(c *Core, cmd TakeCut) {
 	k.wanted = slices.Clone(k.wanted)
 	for i := range k.wanted {
 		if k.wanted[i].Volume == cmd.Volume {
@@ -306,9 +299,8 @@ func (c *Core) cloneCommitted(cmd TakeCut) {
 	}
 }
 
-// cloneEnded applies a committed FinishCut.
-func (c *Core) cloneEnded(cmd FinishCut) {
-	k := &c.cloning
+// ended applies a committed FinishCut.
+func (k *clone) ended(c *Core, cmd FinishCut) {
 	k.wanted = slices.DeleteFunc(slices.Clone(k.wanted), func(p PendingCut) bool { return p.Volume == cmd.Volume })
 	if k.next.Grouped { // it is wanted again if the group is still pending
 		c.reads.want()
@@ -318,10 +310,9 @@ func (c *Core) cloneEnded(cmd FinishCut) {
 	}
 }
 
-// cloneFailed abandons an attempt. This volume is not affected.
-func (c *Core) cloneFailed() {
-	k := &c.cloning
-	c.abortClone()
+// failed abandons an attempt. This volume is not affected.
+func (k *clone) failed(c *Core) {
+	k.abort(c)
 	switch {
 	case errors.Is(k.err, errChanged):
 	case errors.Is(k.err, errNotWanted):
@@ -346,9 +337,8 @@ func (c *Core) cloneFailed() {
 	c.wake(opBlocked)
 }
 
-// abortClone tells the replicas to abort the clone, so that writes stop paying for it.
-func (c *Core) abortClone() {
-	k := &c.cloning
+// abort tells the replicas to abort the clone, so that writes stop paying for it.
+func (k *clone) abort(c *Core) {
 	for _, p := range k.parts {
 		if p.replica.life == p.life {
 			c.act(EndCut{Member: p.member, Volume: k.next.Volume})
@@ -357,14 +347,14 @@ func (c *Core) abortClone() {
 	k.parts = nil
 }
 
-// cloneRefused handles a rejected command if it is a TakeCut or a FinishCut. The usual cause is
+// refused handles a rejected command if it is a TakeCut or a FinishCut. The usual cause is
 // that the new volume was deleted.
-func (c *Core) cloneRefused(err error) bool {
-	switch c.cmd.cmd.(type) {
+func (k *clone) refused(c *Core, err error) bool {
+	switch c.commands.pending.cmd.(type) {
 	case TakeCut, FinishCut:
-		c.cmd = nil
-		if c.cloning.phase != cloneIdle {
-			c.cloning.err = err
+		c.commands.pending = nil
+		if k.phase != cloneIdle {
+			k.err = err
 		}
 		c.reads.want()
 		return true

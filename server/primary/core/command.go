@@ -10,6 +10,13 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
+// commands sends the volume's metadata commands. At most one is pending, and the core's copy of the
+// metadata changes only when its outcome is known.
+type commands struct {
+	pending *command // sent, outcome not yet known; or nil
+	held    bool     // commands wait until the next retry
+}
+
 // command is a metadata command that was sent and whose outcome is not yet known.
 type command struct {
 	cmd          Command
@@ -31,55 +38,64 @@ type mapReads struct {
 
 func (r *mapReads) want() { r.wanted = true }
 
-// sendDueCommand sends the most urgent command that is due, unless another is pending.
-func (c *Core) sendDueCommand() {
-	if c.cmd != nil || c.holdSend {
+func (r *mapReads) sendDue(c *Core) {
+	if r.wanted && !r.running && !r.deferred {
+		r.running, r.wanted = true, false
+		r.started++
+		r.askedAt = c.clock.leaseStart()
+		c.act(ReadMap{})
+	}
+}
+
+// sendDue sends the most urgent command that is due, unless another is pending.
+func (q *commands) sendDue(c *Core) {
+	if q.pending != nil || q.held {
 		return
 	}
-	cmd, epoch := c.due()
+	cmd, epoch := q.due(c)
 	if cmd == nil {
 		return
 	}
-	c.cmd = &command{cmd: cmd, version: c.info.Version, epoch: epoch}
-	c.send()
+	q.pending = &command{cmd: cmd, version: c.info.Version, epoch: epoch}
+	q.send(c)
 }
 
 // due returns the most urgent command, or nil, and the cache epoch that results from it.
-func (c *Core) due() (Command, block.CacheEpoch) {
+func (q *commands) due(c *Core) (Command, block.CacheEpoch) {
 	epoch := c.info.CacheEpoch
-	clone, exclusive := c.cloneCommand()
+	clone, exclusive := c.cloning.command()
 	if exclusive {
 		return clone, epoch
 	}
-	if c.opened {
+	if c.takeover.committed {
 		if l, ok := c.leaveCommand(); ok {
 			return l, epoch
 		}
 	}
-	if c.takeoverDue() {
-		t := c.takeover()
+	if c.takeover.due(c) {
+		t := c.takeover.command(c)
 		if t.RaiseCacheEpoch {
 			epoch++
 		}
 		return t, epoch
 	}
-	if !c.opened {
+	if !c.takeover.committed {
 		return nil, 0
 	}
-	if a := c.revoked(); a != nil && c.fencedAll() {
+	if a := c.sessions.revoked(); a != nil && c.leases.fencedAll(c) {
 		return ConfirmDetach{Attachment: a.id}, epoch
 	}
 	if c.allocation.phase == allocDurable {
 		c.allocation.phase = allocProposed
-		return c.allocationCommand(), epoch
+		return c.allocation.command(c), epoch
 	}
 	if j := c.joinCommand(); j != nil {
 		return j, epoch
 	}
-	if c.writeThroughReady() {
+	if c.barrier.writeThroughReady(c) {
 		return ConfirmWriteThrough{}, epoch
 	}
-	if d, ok := c.dropCommand(); ok {
+	if d, ok := c.drops.dropCommand(c); ok {
 		return d, epoch
 	}
 	if c.grown() {
@@ -88,13 +104,13 @@ func (c *Core) due() (Command, block.CacheEpoch) {
 	return clone, epoch
 }
 
-func (c *Core) send() {
-	c.cmd.inconclusive = false
-	if t, ok := c.cmd.cmd.(TakeCut); ok {
+func (q *commands) send(c *Core) {
+	q.pending.inconclusive = false
+	if t, ok := q.pending.cmd.(TakeCut); ok {
 		t.Age = c.clock.tick + TickEvery - c.cloning.at
-		c.cmd.cmd = t
+		q.pending.cmd = t
 	}
-	c.act(Send{Fence: Fence{Volume: c.info.ID, Generation: c.generation, Version: c.cmd.version}, Command: c.cmd.cmd})
+	c.act(Send{Fence: Fence{Volume: c.info.ID, Generation: c.generation, Version: q.pending.version}, Command: q.pending.cmd})
 }
 
 // Proposed takes the result of Send.
@@ -105,16 +121,16 @@ func (c *Core) Proposed(v block.Version, err error) {
 	switch {
 	case err == nil:
 		c.info.Version = max(c.info.Version, v)
-		c.applied()
+		c.commands.applied(c)
 	case !errors.Is(err, block.ErrInvalid) && !errors.Is(err, block.ErrPrecondition) && !errors.Is(err, block.ErrTooLarge):
-		c.cmd.inconclusive, c.cmd.after = true, c.reads.started
+		c.commands.pending.inconclusive, c.commands.pending.after = true, c.reads.started
 		c.reads.want()
-	case c.leaveRejected(), c.cloneRefused(err):
+	case c.commands.leaveRejected(c), c.cloning.refused(c, err):
 	default:
-		name := strings.TrimPrefix(fmt.Sprintf("%T", c.cmd.cmd), "core.")
+		name := strings.TrimPrefix(fmt.Sprintf("%T", c.commands.pending.cmd), "core.")
 		c.report("CommandRefused", block.DiskID{}, "the metadata service rejected the %s command: %v", name, err)
-		c.holdSend = true
-		c.refused(err)
+		c.commands.held = true
+		c.commands.refused(c, err)
 	}
 }
 
@@ -134,14 +150,14 @@ func (c *Core) MapRead(m Map, err error) {
 		c.depose(fmt.Errorf("%w: generation %d was granted", block.ErrStale, m.Generation))
 		return
 	}
-	c.confirmGrant()
+	c.leases.confirmGrant(c)
 	if m.Volume.Version < c.info.Version { // the map is older than the core's state
 		c.reads.want()
 		return
 	}
 	c.adopt(m)
-	if k := c.cmd; k != nil && k.inconclusive && c.reads.started > k.after {
-		c.decide(m)
+	if k := c.commands.pending; k != nil && k.inconclusive && c.reads.started > k.after {
+		c.commands.decide(c, m)
 	}
 }
 
@@ -154,29 +170,29 @@ func (c *Core) adopt(m Map) {
 	c.layouts.relabel(c.info)
 	c.wantedSize = max(c.wantedSize, m.Volume.WantedSize)
 	c.throttle.setLimits(c.clock.latest, m.Volume.Limits)
-	c.adoptAttachments(m.Attachments)
+	c.sessions.adopt(c, m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
-	c.adoptScrub(m.Scrub)
-	c.failRefused() // the on-full policy may have changed
+	c.scrub.adopt(c, m.Scrub)
+	c.shortage.failRefused(c) // the on-full policy may have changed
 }
 
 // decide resolves a command in doubt. If the map's version is higher than expected, the command can
 // no longer be applied, so the map shows its outcome. Otherwise it may still be in transit and is
 // resent; two commands that expect the same version cannot both succeed.
-func (c *Core) decide(m Map) {
+func (q *commands) decide(c *Core, m Map) {
 	switch {
-	case m.Volume.Version == c.cmd.version:
-		if c.holdSend {
+	case m.Volume.Version == q.pending.version:
+		if q.held {
 			c.reads.wanted, c.reads.deferred = true, true
 			return
 		}
-		c.holdSend = true // at most one resend per retry interval
-		c.send()
-	case c.cmd.in(m):
-		c.applied()
+		q.held = true // at most one resend per retry interval
+		q.send(c)
+	case q.pending.in(m):
+		q.applied(c)
 	default:
-		c.superseded()
+		q.superseded(c)
 	}
 }
 
@@ -243,15 +259,15 @@ func (m *Map) disksOf(run block.RunIndex) []block.DiskID {
 }
 
 // applied updates the core after the pending command was committed.
-func (c *Core) applied() {
-	k := c.cmd
-	c.cmd, c.holdSend = nil, false
+func (q *commands) applied(c *Core) {
+	k := q.pending
+	q.pending, q.held = nil, false
 	c.layouts.apply(k.cmd)
 	switch cmd := k.cmd.(type) {
 	case Takeover:
-		c.takenOver(cmd, k.epoch)
+		c.takeover.applied(c, cmd, k.epoch)
 	case CommitRuns:
-		c.allocationCommitted(cmd)
+		c.allocation.committed(c, cmd)
 	case Leave:
 		c.markedOut(cmd)
 	case Join:
@@ -259,26 +275,26 @@ func (c *Core) applied() {
 	case MoveRun:
 		c.migrated(cmd)
 	case DropReplica:
-		c.dropped(cmd)
+		c.drops.dropped(c, cmd)
 	case ConfirmWriteThrough:
-		c.writeThroughConfirmed(k)
+		c.barrier.writeThroughConfirmed(c, k)
 	case TakeCut:
-		c.cloneCommitted(cmd)
+		c.cloning.committed(c, cmd)
 	case FinishCut:
-		c.cloneEnded(cmd)
+		c.cloning.ended(c, cmd)
 	case ConfirmSize:
 		c.info.Size = cmd.Size
 		c.report("VolumeResized", block.DiskID{}, "the volume has grown to %d bytes", cmd.Size)
 	case ConfirmDetach:
-		c.forget(cmd.Attachment)
+		c.sessions.forget(cmd.Attachment)
 	}
 }
 
 // superseded drops a command whose expected version was taken by another. Its cause persists, so it
 // is rebuilt at the new version. An allocation is already durable and is not repeated.
-func (c *Core) superseded() {
-	k := c.cmd
-	c.cmd, c.holdSend = nil, false
+func (q *commands) superseded(c *Core) {
+	k := q.pending
+	q.pending, q.held = nil, false
 	switch cmd := k.cmd.(type) {
 	case CommitRuns:
 		c.allocation.phase = allocDurable
@@ -290,12 +306,12 @@ func (c *Core) superseded() {
 }
 
 // refused drops a command that the metadata service rejected.
-func (c *Core) refused(err error) {
-	k := c.cmd
-	c.cmd = nil
+func (q *commands) refused(c *Core, err error) {
+	k := q.pending
+	q.pending = nil
 	switch cmd := k.cmd.(type) {
 	case CommitRuns:
-		c.allocationFailed(err)
+		c.allocation.failed(c, err)
 	case Join:
 		cp := c.replicaOn(cmd.Member.Disk)
 		if cp.inSync() { // the cleanup can be confirmed at the next open
@@ -310,4 +326,34 @@ func (c *Core) refused(err error) {
 	case DropReplica:
 		c.migrationFailed(err.Error())
 	}
+}
+
+// leavePending reports whether a Leave for the replica is pending.
+func (q *commands) leavePending(cp *Copy) bool {
+	if q.pending == nil {
+		return false
+	}
+	l, ok := q.pending.cmd.(Leave)
+	return ok && l.Disk == cp.Disk
+}
+
+// migrationPending reports whether a MoveRun that targets the replica is pending.
+func (q *commands) migrationPending(c *Core, cp *Copy) bool {
+	if q.pending == nil {
+		return false
+	}
+	_, ok := q.pending.cmd.(MoveRun)
+	return ok && c.migration.to != nil && (cp == c.migration.to || cp == c.migration.to.host)
+}
+
+// joinPending reports whether a command that marks the replica in is pending.
+func (q *commands) joinPending(c *Core, cp *Copy) bool {
+	if q.pending == nil {
+		return false
+	}
+	if cp.host != nil {
+		return q.migrationPending(c, cp)
+	}
+	j, ok := q.pending.cmd.(Join)
+	return ok && j.Member.Disk == cp.Disk
 }

@@ -13,82 +13,73 @@ import (
 // methods, and collects the resulting work with Take. It is not safe for concurrent use.
 type Core struct {
 	geometry   block.Geometry
-	runShift   int
 	generation block.Generation
 	follows    block.Generation // see block.Term
 
-	info        VolumeInfo     // Version is the newest known; CacheEpoch is the one served
-	wantedSize  int64          // bytes, >= info.Size
-	sequence    block.Sequence // of the newest mutation
-	over        error          // why the core has ended; nil while it is active
-	handover    handover       // progress of a handover to another server
-	paused      bool           // requests wait for admission; see admission.go
-	serving     bool           // the first takeover is done, so sessions are accepted
-	opened      bool           // a takeover was committed in this generation
-	attachments []*attachment  // in order of ID
+	info       VolumeInfo     // Version is the newest known; CacheEpoch is the one served
+	wantedSize int64          // bytes, >= info.Size
+	sequence   block.Sequence // of the newest mutation
+	over       error          // why the core has ended; nil while it is active
+	handover   handover       // progress of a handover to another server
+	paused     bool           // requests wait for admission; see admission.go
+	serving    bool           // the first takeover is done, so sessions are accepted
+	diverged   bool           // a repair was abandoned, so the replicas may differ
 
-	replicas []*Copy // in order of first mention; never removed
-	runs     runTable
+	// Replicas, and where the runs are.
+	replicas  []*Copy // in order of first mention; never removed
+	runs      runTable
+	migration migration
+	newHold   func(to block.DiskID) Hold // nil: copies wait for no relative
+
+	// Requests and repairs.
 	locks    rangeLock
-
 	lists    [opStates]opList
 	count    [opStates]int
-	mutating int    // running mutations
-	epoch    uint64 // migration epoch, from 1; see epochDrained
-	begun    [2]int // requests and repairs in flight, by the parity of their epoch
-	free     *Op    // free list, linked through next
-	granted  []*Op  // scratch space for release
-	reorder  bool   // a repair may be queued behind a parked op
+	mutating int   // running mutations
+	timed    int   // unanswered requests that may need the current time
+	free     *Op   // free list, linked through next
+	granted  []*Op // scratch space for release
+	reorder  bool  // a repair may be queued behind a parked op
 
-	allocation     allocation
+	// The activities. A method of one takes the core if it needs more than the activity's own state.
+	// The Core methods that take the results of an activity's actions stand in its file.
+	sessions       sessions
+	leases         leases
+	throttle       throttle
+	queues         queues
+	flushes        flushHistory
+	epochs         epochs
+	commands       commands
+	reads          mapReads
+	takeover       takeover
 	reconciliation reconciliation
-	migration      migration
+	allocation     allocation
+	shortage       shortage
+	drops          drops
 	cloning        clone
+	barrier        barrier
 	scrub          scrubbing
 	damage         damage
-	barrier        barrier
-	flushes        flushHistory
 	layouts        layouts
 	stamps         stamps
 	expiry         expiry
-	writes         writes
-	throttle       throttle
-	queues         queues
-	cmd            *command // sent, outcome not yet known
-	reads          mapReads
+	watchdog       watchdog
+	longWait       longWait
 
-	sameNode        bool          // the previous grant was this node's, so its primary has ended
-	noStaleReaders  bool          // no previous primary can still serve reads
-	began           time.Duration // a time after the grant was made
-	grantValidUntil time.Duration // until then, a map read serves as a read lease
-	leasesAsked     uint64        // lease requests so far, to any replica
-	timed           int           // unanswered requests that may need the current time
-
-	clock     clock
-	ticks     int           // number of calls of Tick
-	hung      bool          // a local disk was unresponsive at the last Tick
-	retryAt   time.Duration // when deferred work is retried
-	holdSend  bool          // commands wait until retryAt
-	lastWrite time.Duration // Tick at which a new mutation was last seen
-	usedAt    time.Duration // last Tick with an attachment or background work
-	tickSeq   block.Sequence
-	idle      struct { // when the count of answered requests last changed
+	clock   clock
+	ticks   int           // number of calls of Tick
+	retryAt time.Duration // when deferred work is retried
+	usedAt  time.Duration // last Tick with an attachment or background work
+	idle    struct {      // when the count of answered requests last changed
 		requests int64
 		since    time.Duration
 	}
-	short   shortage
-	problem string // why an allocation that requests wait for is failing
 
-	newHold func(to block.DiskID) Hold // nil: copies wait for no relative
-
-	longWait   longWait
+	requests   int64 // answered
+	copied     int64 // bytes copied by repairs
 	reconnects Reconnects
-
-	requests int64 // answered
-	copied   int64 // bytes copied by repairs
-	diverged bool  // a repair was abandoned, so the replicas may differ
-	out      Output
-	audit    *audit // nil outside tests; see invariants.go
+	out        Output
+	audit      *audit // nil outside tests; see invariants.go
 }
 
 // clock is what the driver has told the core about the time.
@@ -103,8 +94,6 @@ const (
 	TickEvery = 200 * time.Millisecond
 	// RetryEvery is the interval between retries after a transient failure.
 	RetryEvery = 500 * time.Millisecond
-	// quietBeforeClear is the time without writes after which dirty bits are cleared.
-	quietBeforeClear = 30 * time.Second
 	// quietBeforeFree is the time without requests after which cached memory is freed.
 	quietBeforeFree = 10 * time.Second
 )
@@ -122,18 +111,19 @@ type Output struct {
 func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	sameNode := m.inherits(before)
 	c := &Core{
-		geometry: g, runShift: bits.TrailingZeros64(uint64(g.RunSize())), generation: m.Generation,
+		geometry: g, generation: m.Generation, follows: lastServed(&m, &before),
 		info: m.Volume, wantedSize: max(m.Volume.WantedSize, m.Volume.Size),
-		follows:  lastServed(&m, &before),
-		sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode && before.Orderly,
-		clock: clock{tick: now, exact: unknown, latest: now}, began: now, lastWrite: now, usedAt: now, epoch: 1,
-		writes: writes{older: writeSet{unknown: true}},
+		clock: clock{tick: now, exact: unknown, latest: now}, usedAt: now,
+		runs:   runTable{shift: bits.TrailingZeros64(uint64(g.RunSize()))},
+		leases: leases{sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode && before.Orderly, began: now},
+		expiry: expiry{lastWrite: now, writes: writes{older: writeSet{unknown: true}}},
+		queues: newQueues(), epochs: epochs{current: 1},
 	}
 	for _, mb := range m.Members {
 		cp := c.replicaOn(mb.Disk)
 		cp.record(mb)
 		cp.lastServed, cp.stamp.witnessed = mb.Admitted, mb.Stamp
-		c.confirmStamp(cp, mb.Stamp)
+		c.stamps.confirm(cp, mb.Stamp)
 	}
 	for _, r := range m.Runs {
 		c.commitRun(r)
@@ -141,12 +131,11 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	c.layouts.label = labelOf(m.Volume)
 	c.layouts.changeAll()
 	c.throttle.setLimits(now, m.Volume.Limits)
-	c.queues = newQueues()
-	c.adoptAttachments(m.Attachments)
+	c.sessions.adopt(c, m.Attachments)
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Cuts
 	c.scrub.patrolAt = now + PatrolEvery
-	c.adoptScrub(m.Scrub)
+	c.scrub.adopt(c, m.Scrub)
 	return c
 }
 
@@ -157,7 +146,7 @@ func (c *Core) Take(o *Output) {
 		c.queues.observe(c.clock.latest)
 	}
 	c.advance()
-	c.countThrottled()
+	c.throttle.countWait(c)
 	if c.audit != nil {
 		c.audit.check(c)
 	}
@@ -177,25 +166,20 @@ func (c *Core) advance() {
 		}
 		c.switchChecksums()
 		c.advanceReplicas()
-		c.advanceReconciliation()
+		c.reconciliation.advance(c)
 		c.advanceResyncs()
 		c.advanceMigration()
-		c.holdBarrier()
-		c.advanceClone()
-		c.advanceScrub()
+		c.barrier.hold(c)
+		c.cloning.advance(c)
+		c.scrub.advance(c)
 		c.letRepairsOvertake()
 	}
-	c.sendLayouts()
-	c.advanceAllocation()
-	c.reportShortage()
-	c.answerSessions()
-	c.sendDueCommand()
-	if c.reads.wanted && !c.reads.running && !c.reads.deferred {
-		c.reads.running, c.reads.wanted = true, false
-		c.reads.started++
-		c.reads.askedAt = c.leaseStart()
-		c.act(ReadMap{})
-	}
+	c.layouts.send(c)
+	c.allocation.advance(c)
+	c.shortage.report(c)
+	c.sessions.answer(c)
+	c.commands.sendDue(c)
+	c.reads.sendDue(c)
 }
 
 func (c *Core) examineReady() {
@@ -236,40 +220,34 @@ func (c *Core) Tick(now time.Duration) {
 	c.Now(now)
 	c.clock.tick = now
 	c.ticks++
-	c.freeIdleMemory() // first, because it discards pending output
-	c.checkProgress()  // also after the end, because the driver waits for requests in flight
+	c.freeIdleMemory()  // first, because it discards pending output
+	c.watchdog.check(c) // also after the end, because the driver waits for requests in flight
 	if c.over != nil {
 		return
 	}
-	c.tickQueues()
+	c.queues.tick(c)
 	c.countStranded()
 	c.countOutages()
-	c.ageWaits()
-	c.wakeForLateLayouts()
-	c.failRefused()
-	c.reportDamage()
-	c.startPatrol()
-	c.listBadBlocks()
-	c.tickStamps()
+	c.longWait.tick(c)
+	c.layouts.wakeIfLate(c)
+	c.shortage.failRefused(c)
+	c.damage.report(c)
+	c.scrub.startPatrol(c)
+	c.scrub.listBadBlocks(c)
+	c.stamps.tick(c)
 	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Copy).awaitsFullFlag) {
 		c.reads.want()
 	}
-	if c.tickSeq != c.sequence {
-		c.startExpiry()
-		c.tickSeq, c.lastWrite = c.sequence, now
-	}
-	c.advanceExpiry()
+	c.expiry.tick(c)
 	if now >= c.retryAt {
 		c.retryAt = now + RetryEvery
-		c.holdSend, c.reads.deferred, c.allocation.deferred = false, false, false
+		c.commands.held, c.reads.deferred, c.allocation.deferred = false, false, false
 		for _, cp := range c.replicas {
 			cp.deferred, cp.leaveRefused = false, false
 		}
 		c.wake(opSpace)
 	}
-	if now-c.lastWrite >= quietBeforeClear {
-		c.clearDirtyBits()
-	}
+	c.expiry.clearIfQuiet(c)
 }
 
 // freeIdleMemory frees the memory left by a burst of requests once the volume has been idle for a
@@ -324,7 +302,7 @@ func (c *Core) LinkLost(cp *Copy, err error) {
 // ReplicasEqual reports whether the in-sync replicas are known to be identical: no reconciliation,
 // repair or request is unfinished.
 func (c *Core) ReplicasEqual() bool {
-	return c.reconciliation.finished() && c.locks.entries == c.untouched() && !c.diverged
+	return c.reconciliation.finished() && c.locks.entries == c.sessions.untouched(c) && !c.diverged
 }
 
 // Stop ends the core cleanly. It starts nothing new and closes all connections. Requests in flight
@@ -370,16 +348,16 @@ func (c *Core) end(reason error) {
 		return
 	}
 	c.over = reason
-	c.reportDamage()
-	c.releaseLeases()
-	c.abortClone()
+	c.damage.report(c)
+	c.leases.release(c)
+	c.cloning.abort(c)
 	for _, cp := range c.replicas {
 		c.examineSyncing(cp) // the results of syncs are ignored from now on
 	}
-	for _, a := range c.attachments {
+	for _, a := range c.sessions.attachments {
 		for _, cn := range slices.Clone(a.conns) {
 			if c.handover == handoverNone || cn.running > 0 { // the others follow the volume
-				c.close(cn, reason)
+				c.sessions.close(c, cn, reason)
 			}
 		}
 	}

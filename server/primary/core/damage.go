@@ -36,16 +36,15 @@ func AddFinding(list []Finding, f Finding) []Finding {
 	return list
 }
 
-func (c *Core) noteDamage(findings []Finding) {
+func (d *damage) note(c *Core, findings []Finding) {
 	for _, f := range findings {
-		c.damage.pending = AddFinding(c.damage.pending, f)
+		d.pending = AddFinding(d.pending, f)
 	}
-	c.reportDamage()
+	d.report(c)
 }
 
-// reportDamage publishes the pending findings if they are due, or the core has ended.
-func (c *Core) reportDamage() {
-	d := &c.damage
+// report publishes the pending findings if they are due, or the core has ended.
+func (d *damage) report(c *Core) {
 	if len(d.pending) == 0 || c.clock.tick < d.notBefore && c.over == nil {
 		return
 	}

@@ -1,15 +1,22 @@
 package core
 
-import "github.com/gabion-storage/gabion/internal/block"
+import (
+	"time"
 
-// clearDirtyBits clears dirty bits on replicas that are synced up to the last mutation. Each
-// replica's "unflushed" bits are cleared independently. The "behind" bits are cleared only if all
-// replicas are identical, and the metadata has their stamps.
-func (c *Core) clearDirtyBits() {
-	if c.mutating > 0 {
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// quietBeforeClear is the time without writes after which dirty bits are cleared.
+const quietBeforeClear = 30 * time.Second
+
+// clearIfQuiet clears dirty bits on replicas that are synced up to the last mutation, once writes have
+// paused. Each replica's "unflushed" bits are cleared independently. The "behind" bits are cleared
+// only if all replicas are identical, and the metadata has their stamps.
+func (e *expiry) clearIfQuiet(c *Core) {
+	if c.clock.tick-e.lastWrite < quietBeforeClear || c.mutating > 0 {
 		return
 	}
-	equal := c.ReplicasEqual() && c.allInService() && c.witnessed(c.stamps.covering())
+	equal := c.ReplicasEqual() && c.allInService() && c.stamps.witnessed(c, c.stamps.covering())
 	for _, cp := range c.replicas {
 		// Repairs may have followed the last flush.
 		if cp.holdsData() && cp.state == replicaLive && !cp.sync.quiet.reached(c.sequence) {
@@ -18,18 +25,18 @@ func (c *Core) clearDirtyBits() {
 		}
 	}
 	if equal {
-		c.writes = writes{}
+		e.writes = writes{}
 	}
 	for _, cp := range c.replicas {
 		done := cp.cleared.reached(c.sequence) && (cp.clearedAll || !equal)
 		if cp.holdsData() && cp.state == replicaLive && cp.sync.quiet.reached(c.sequence) && !cp.clear.running && !done {
 			cp.clearedAll = equal
-			c.startClear(ClearMarks{Copy: cp, Upto: c.sequence, Equal: equal})
+			e.startClear(c, ClearMarks{Copy: cp, Upto: c.sequence, Equal: equal})
 		}
 	}
 }
 
-func (c *Core) startClear(a ClearMarks) {
+func (e *expiry) startClear(c *Core, a ClearMarks) {
 	a.Copy.clear = call{running: true, life: a.Copy.life, upto: a.Upto, covers: !a.Expire}
 	a.Copy.busy++
 	c.act(a)

@@ -10,27 +10,27 @@ import (
 // DropReplica. See "Dropping a replica" in server/primary/REPLICAS.md.
 
 // startDrop begins a batch of the planned runs that can do without the replica now.
-func (c *Core) startDrop() {
+func (d *drops) startDrop(c *Core) {
 	m := &c.migration
-	if !c.mayDrop() {
+	if !d.mayDrop(c) {
 		return
 	}
-	if c.diverged && !m.checks.reconciled { // until then a check cannot compare the replicas
-		m.checks.reconciled = true
-		c.repeatReconciliation()
+	if c.diverged && !d.reconciled { // until then a check cannot compare the replicas
+		d.reconciled = true
+		c.reconciliation.repeat(c)
 		return
 	}
-	m.phase, m.from, m.checks.batchEnds = migrationVerifying, c.replicaOn(m.plan.From), c.clock.tick+dropEvery
-	if c.verifyNext() {
-		c.advanceVerification()
+	m.phase, m.from, d.batchEnds = migrationVerifying, c.replicaOn(m.plan.From), c.clock.tick+dropEvery
+	if d.verifyNext(c) {
+		d.advanceVerification(c)
 	} else {
-		c.endBatch()
+		d.endBatch(c)
 	}
 }
 
 // mayDrop reports whether the volume as a whole is ready to lose a replica. A wanted write-through
 // comes first, because it may be meant to make up for that replica.
-func (c *Core) mayDrop() bool {
+func (d *drops) mayDrop(c *Core) bool {
 	return c.reconciliation.finished() && !c.info.WantsWriteThrough
 }
 
@@ -46,29 +46,28 @@ func (s *replicaSet) restAre(dropped *Copy, ok func(*Copy) bool) bool {
 }
 
 // keptAre reports whether all replicas that the current drop keeps satisfy ok.
-func (c *Core) keptAre(ok func(*Copy) bool) bool {
-	m := &c.migration
-	return !slices.ContainsFunc(m.dropping, func(r block.RunIndex) bool { return !c.runs.committed(r).restAre(m.from, ok) })
+func (d *drops) keptAre(c *Core, ok func(*Copy) bool) bool {
+	return !slices.ContainsFunc(d.runs, func(r block.RunIndex) bool { return !c.runs.committed(r).restAre(c.migration.from, ok) })
 }
 
 // abandonStaleDrop abandons a drop that is no longer wanted or safe, unless it may be committed.
-func (c *Core) abandonStaleDrop() {
-	if c.cmd == nil && (c.migration.cancelled || !c.mayDrop() || !c.keptAre(isCurrent)) {
+func (d *drops) abandonStaleDrop(c *Core) {
+	if c.commands.pending == nil && (c.migration.cancelled || !d.mayDrop(c) || !d.keptAre(c, isCurrent)) {
 		c.endMigration()
 	}
 }
 
 // dropCommand returns the command that commits the current drop, once the rest are flushed.
-func (c *Core) dropCommand() (cmd DropReplica, ok bool) {
+func (d *drops) dropCommand(c *Core) (cmd DropReplica, ok bool) {
 	m := &c.migration
-	if m.phase != migrationDropping || !c.keptAre(c.flushed) {
+	if m.phase != migrationDropping || !d.keptAre(c, c.barrier.flushed) {
 		return DropReplica{}, false
 	}
-	return DropReplica{Disk: m.from.Disk, Runs: m.dropping}, true
+	return DropReplica{Disk: m.from.Disk, Runs: d.runs}, true
 }
 
 // dropped applies a committed DropReplica.
-func (c *Core) dropped(cmd DropReplica) {
+func (d *drops) dropped(c *Core, cmd DropReplica) {
 	from := c.migration.from
 	for _, r := range cmd.Runs {
 		rest := slices.DeleteFunc(slices.Clone(c.runs.committed(r).replicas), func(cp *Copy) bool { return cp == from })

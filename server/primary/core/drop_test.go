@@ -26,7 +26,7 @@ func TestDropRules(t *testing.T) {
 		"a reconciliation is due":           {func(c *Core, _, _ *Copy) { c.reconciliation.due = true }, abandoned},
 		"write-through is wanted":           {func(c *Core, _, _ *Copy) { c.info.WantsWriteThrough = true }, abandoned},
 		"it is cancelled":                   {func(c *Core, _, _ *Copy) { c.migration.cancelled = true }, abandoned},
-		"it is cancelled too late":          {func(c *Core, _, _ *Copy) { c.migration.cancelled, c.cmd = true, new(command) }, commits},
+		"it is cancelled too late":          {func(c *Core, _, _ *Copy) { c.migration.cancelled, c.commands.pending = true, new(command) }, commits},
 	} {
 		c := byHand(t, Move{}, []Run{{Disks: []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3).c
 		replicas := c.runs.committed(0).replicas
@@ -34,11 +34,11 @@ func TestDropRules(t *testing.T) {
 		for _, cp := range replicas {
 			cp.state, cp.reconciled, cp.sync.passed = replicaLive, 1, 1
 		}
-		c.migration.phase, c.migration.from, c.migration.dropping = migrationDropping, replicas[2], []block.RunIndex{0}
+		c.migration.phase, c.migration.from, c.drops.runs = migrationDropping, replicas[2], []block.RunIndex{0}
 		row.change(c, replicas[1], replicas[2])
-		c.abandonStaleDrop()
+		c.drops.abandonStaleDrop(c)
 		got := waits
-		if _, ok := c.dropCommand(); ok {
+		if _, ok := c.drops.dropCommand(c); ok {
 			got = commits
 		} else if c.migration.phase == migrationIdle {
 			got = abandoned

@@ -38,9 +38,9 @@ func (h *flushHistory) expectsFlush() bool { return h.pairs == pairsToPredict }
 
 // syncsEarly reports whether an op that is about to start gets early syncs. It must be the only
 // mutation: the syncs then cover all earlier ones, and no other write could have shared them.
-func (c *Core) syncsEarly(op *Op) bool {
+func (h *flushHistory) syncsEarly(c *Core, op *Op) bool {
 	r := op.Req
-	return r.Op == block.OpWrite && (op.durable || c.flushes.expectsFlush()) &&
+	return r.Op == block.OpWrite && (op.durable || h.expectsFlush()) &&
 		r.Length <= maxEarlySyncWrite && op.IOs[0].Length == r.Length &&
 		c.mutating == 0 && c.count[opSyncing] == 0 && !c.otherMutationReady(op)
 }
@@ -76,7 +76,7 @@ func (c *Core) continueEarlySync(io *IO) {
 // earlySyncCoversFlush reports whether a FLUSH needs no sync of its own on a replica. The early sync
 // may have checked the generation before the FLUSH arrived, so a read lease stands in for that.
 func (c *Core) earlySyncCoversFlush(cp *Copy) bool {
-	return cp.sync.lastEarly != 0 && cp.sync.lastEarly == c.sequence && c.hasLease(cp, c.arrival())
+	return cp.sync.lastEarly != 0 && cp.sync.lastEarly == c.sequence && c.leases.has(c, cp, c.arrival())
 }
 
 // joinEarlySync makes an op wait for the replica's last early sync, if that has not completed.

@@ -14,9 +14,14 @@ const expiryPause = 10 * time.Second
 // syncBeforeStamp is how long before the next stamp a round stops waiting for a client's flush.
 const syncBeforeStamp = time.Second
 
-// expiry lets the dirty bits of a volume expire while it is being written, in rounds. See "Clearing
-// dirty bits" in server/primary/REPLICAS.md.
+// expiry lets the dirty bits of a volume expire while it is being written, in rounds. A mutation leaves
+// the dirty bits and the write set only when every replica has synced it, and the metadata has a later
+// stamp of each. See "Clearing dirty bits" in server/primary/REPLICAS.md.
 type expiry struct {
+	writes    writes
+	tickSeq   block.Sequence // the last mutation at the previous Tick
+	lastWrite time.Duration  // the Tick that last saw a new mutation
+
 	phase     expiryPhase
 	notBefore time.Duration  // earliest start of the next round
 	upto      block.Sequence // the last mutation that the round covers
@@ -33,22 +38,29 @@ const (
 	expiryStamping             // the metadata has yet to witness that
 )
 
-// startExpiry starts a round if one is due. Call it at a Tick that has seen new mutations, before
-// updating tickSeq. A short burst of writes needs no round, because an idle volume is cleared.
-func (c *Core) startExpiry() {
-	e, now := &c.expiry, c.clock.tick
+func (e *expiry) tick(c *Core) {
+	if e.tickSeq != c.sequence {
+		e.start(c)
+		e.tickSeq, e.lastWrite = c.sequence, c.clock.tick
+	}
+	e.advance(c)
+}
+
+// start starts a round if one is due. A short burst of writes needs no round, because an idle
+// volume is cleared.
+func (e *expiry) start(c *Core) {
+	now := c.clock.tick
 	switch {
 	case e.phase != expiryIdle:
-	case c.tickSeq == 0 || !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && !cp.clearedUpTo(c.tickSeq) }):
+	case e.tickSeq == 0 || !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && !cp.clearedUpTo(e.tickSeq) }):
 		e.notBefore = now + expiryPause
 	case now >= e.notBefore:
 		e.phase, e.upto = expiryDraining, c.sequence
 	}
 }
 
-// advanceExpiry advances the current round, at a Tick.
-func (c *Core) advanceExpiry() {
-	e := &c.expiry
+// advance advances the current round, at a Tick.
+func (e *expiry) advance(c *Core) {
 	if e.phase == expiryIdle || !c.allInService() {
 		e.phase = expiryIdle
 		return
@@ -59,24 +71,24 @@ func (c *Core) advanceExpiry() {
 		}
 		e.phase = expirySyncing
 		e.number++
-		c.writes.age()
+		e.writes.age()
 	}
 	switch {
-	case !c.syncForExpiry():
+	case !e.sync(c):
 		e.phase = expirySyncing
 	case e.phase == expirySyncing:
 		e.phase, e.stamp = expiryStamping, c.stamps.covering()
 	}
-	if e.phase == expiryStamping && c.witnessed(e.stamp) {
-		c.expire()
+	if e.phase == expiryStamping && c.stamps.witnessed(c, e.stamp) {
+		e.expire(c)
 	}
 }
 
-// syncForExpiry starts the syncs that the round lacks, and reports whether it has them all.
-func (c *Core) syncForExpiry() bool {
+// sync starts the syncs that the round lacks, and reports whether it has them all.
+func (e *expiry) sync(c *Core) bool {
 	synced := true
 	for _, cp := range c.replicas {
-		if cp.holdsData() && cp.sync.secured != c.expiry.number {
+		if cp.holdsData() && cp.sync.secured != e.number {
 			if synced = false; c.clock.tick >= c.stamps.nextAt-syncBeforeStamp {
 				c.startSync(cp)
 			}
@@ -86,12 +98,11 @@ func (c *Core) syncForExpiry() bool {
 }
 
 // expire ends a round.
-func (c *Core) expire() {
-	e := &c.expiry
-	c.writes.older = writeSet{}
+func (e *expiry) expire(c *Core) {
+	e.writes.older = writeSet{}
 	for _, cp := range c.replicas {
 		if cp.holdsData() && !cp.clear.running {
-			c.startClear(ClearMarks{Copy: cp, Upto: e.upto, Equal: true, Expire: true})
+			e.startClear(c, ClearMarks{Copy: cp, Upto: e.upto, Equal: true, Expire: true})
 		}
 	}
 	e.phase, e.notBefore = expiryIdle, c.clock.tick+expiryPause

@@ -10,21 +10,20 @@ import (
 // ErrTooLarge from a placement, an allocation or a growth means that an image file would pass the
 // largest file of its file system. The disk is healthy, and waiting does not help.
 
-// allocationTooLarge fails the requests that wait for a run beyond the limit with ErrNoSpace,
+// tooLarge fails the requests that wait for a run beyond the limit with ErrNoSpace,
 // whatever the on-full policy. The error does not say which run of a batch is beyond it, so the
 // runs of a larger batch are first retried one at a time.
-func (c *Core) allocationTooLarge(err error) {
-	b := &c.allocation
+func (b *allocation) tooLarge(c *Core, err error) {
 	if len(b.batch) > 1 {
-		c.returnBatch(nil)
+		b.returnBatch(c, nil)
 		b.singly = len(b.wanted)
 		return
 	}
 	if !b.limitReported {
 		b.limitReported = true
-		c.report("FileSizeLimit", block.DiskID{}, "writes at offset %d fail with ENOSPC: %v", int64(b.batch[0])<<c.runShift, err)
+		c.report("FileSizeLimit", block.DiskID{}, "writes at offset %d fail with ENOSPC: %v", int64(b.batch[0])<<c.runs.shift, err)
 	}
-	c.returnBatch(fmt.Errorf("%w: %v", block.ErrNoSpace, err))
+	b.returnBatch(c, fmt.Errorf("%w: %v", block.ErrNoSpace, err))
 }
 
 // postponeGrowth reports whether err says that an in-sync replica cannot grow to the wanted size.
@@ -39,9 +38,9 @@ func (c *Core) postponeGrowth(cp *Copy, err error) bool {
 		c.reads.wanted, c.reads.deferred = true, true
 	}
 	c.wantedSize = c.info.Size
-	if c.cmd != nil {
+	if c.commands.pending != nil {
 		// Keep the size of an earlier growth that all replicas have completed.
-		if confirm, ok := c.cmd.cmd.(ConfirmSize); ok {
+		if confirm, ok := c.commands.pending.cmd.(ConfirmSize); ok {
 			c.wantedSize = confirm.Size
 		}
 	}

@@ -24,8 +24,7 @@ type GroupAttempt struct {
 }
 
 // offerPause tells the leader that the replicas are synced. Mutations continue meanwhile.
-func (c *Core) offerPause() {
-	k := &c.cloning
+func (k *clone) offerPause(c *Core) {
 	var members []block.VolumeID
 	for _, p := range k.wanted {
 		if p.Grouped {
@@ -43,18 +42,17 @@ func (c *Core) GroupMet(step MeetGroup, attempt GroupAttempt, err error) {
 	switch {
 	case c.over != nil || k.err != nil:
 	case step.Paused == 0:
-		c.offerAnswered(attempt, err)
+		c.cloning.offerAnswered(c, attempt, err)
 	case err != nil:
 		k.err = err
 		c.wake(opBlocked)
 	case k.phase == cloneTaking:
-		c.resumeIfTaken()
+		c.cloning.resumeIfTaken(c)
 	}
 }
 
 // offerAnswered pauses mutations if an attempt has started.
-func (c *Core) offerAnswered(attempt GroupAttempt, err error) {
-	k := &c.cloning
+func (k *clone) offerAnswered(c *Core, attempt GroupAttempt, err error) {
 	i := slices.IndexFunc(k.wanted, func(p PendingCut) bool { return p.Volume == attempt.Clone })
 	switch {
 	case errors.Is(err, block.ErrStale):

@@ -26,11 +26,11 @@ func (c *Core) HandOver() {
 		return
 	}
 	c.handover = handoverDraining
-	c.wakeYielding() // a read there may have the memory that a running one waits for
-	for _, a := range c.attachments {
+	c.queues.wakeAll(c) // a read there may have the memory that a running one waits for
+	for _, a := range c.sessions.attachments {
 		for _, cn := range slices.Clone(a.conns) {
 			if cn.state == connWaiting {
-				c.close(cn, ErrHandedOver)
+				c.sessions.close(c, cn, ErrHandedOver)
 			}
 		}
 	}
@@ -41,23 +41,23 @@ func (c *Core) HandOver() {
 // durable, it disconnects plain clients instead, because they could not be told of a later loss.
 func (c *Core) GiveBack(durable bool) (follow []block.Stream) {
 	c.handover = handoverDone
-	for _, a := range c.attachments {
+	for _, a := range c.sessions.attachments {
 		for _, cn := range slices.Clone(a.conns) {
 			if durable || cn.Number > 0 {
 				cn.silent, follow = true, append(follow, cn.Stream)
 			}
-			c.close(cn, ErrHandedOver)
+			c.sessions.close(c, cn, ErrHandedOver)
 		}
 	}
 	return follow
 }
 
 // untouched counts the range locks of requests that a handover has kept from starting.
-func (c *Core) untouched() (n int) {
+func (s *sessions) untouched(c *Core) (n int) {
 	if c.handover != handoverDraining {
 		return 0
 	}
-	for _, a := range c.attachments {
+	for _, a := range s.attachments {
 		for _, cn := range a.conns {
 			for op := cn.firstOp; op != nil; op = op.nextConn {
 				if op.lock.held && op.state != opRunning && op.state != opSyncing && op.repair == nil && !op.partial {

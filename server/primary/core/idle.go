@@ -32,11 +32,11 @@ func (c *Core) CloseIfIdle() {
 // Unused reports whether no client can connect and no background work is due. An attachment keeps
 // the volume open even without a connection: only this core knows which of its sessions are stale.
 func (c *Core) Unused() bool {
-	return c.over == nil && c.handover == handoverNone && c.serving && len(c.attachments) == 0 &&
-		c.cmd == nil && max(c.wantedSize, c.info.WantedSize) == c.info.Size && c.ReplicasEqual() &&
+	return c.over == nil && c.handover == handoverNone && c.serving && len(c.sessions.attachments) == 0 &&
+		c.commands.pending == nil && max(c.wantedSize, c.info.WantedSize) == c.info.Size && c.ReplicasEqual() &&
 		c.allocation.phase == allocIdle && c.migration.phase == migrationIdle && !c.migration.due &&
 		c.cloning.phase == cloneIdle && len(c.cloning.wanted) == 0 && !c.info.WantsWriteThrough && c.scrub.current.ID == 0 &&
-		!c.patrolling() && !c.lacksRuns() && !slices.ContainsFunc(c.replicas, c.needsPrimary)
+		!c.scrub.patrolling(c) && !c.allocation.lacksRuns(c) && !slices.ContainsFunc(c.replicas, c.needsPrimary)
 }
 
 // needsPrimary reports whether a replica has to be resynced, moved or cleaned up. A former

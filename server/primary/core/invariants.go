@@ -91,7 +91,7 @@ func (k *audit) collect(c *Core) {
 			}
 		}
 	}
-	for _, a := range c.attachments {
+	for _, a := range c.sessions.attachments {
 		for _, cn := range a.conns {
 			for op := cn.firstOp; op != nil; op = op.nextConn {
 				if !op.lock.held {
@@ -164,8 +164,8 @@ func checkCounters(c *Core, ops []*Op) error {
 	for _, op := range ops {
 		count[op.state]++
 		if op.state == opRunning || op.state == opRepairing {
-			if op.epoch+1 < c.epoch {
-				return fmt.Errorf("an op of epoch %d is in flight in epoch %d", op.epoch, c.epoch)
+			if op.epoch+1 < c.epochs.current {
+				return fmt.Errorf("an op of epoch %d is in flight in epoch %d", op.epoch, c.epochs.current)
 			}
 			if begun[op.epoch%2]++; op.first != 0 {
 				mutating++
@@ -183,7 +183,7 @@ func checkCounters(c *Core, ops []*Op) error {
 		kept[k], timing = c.queues.of[k].inFlight, timing+len(c.queues.of[k].ended)
 	}
 	return cmp.Or(
-		checkCount("count", c.count, count), checkCount("begun", c.begun, begun),
+		checkCount("count", c.count, count), checkCount("begun", c.epochs.begun, begun),
 		checkCount("mutating", c.mutating, mutating), checkCount("timed", c.timed, timed),
 		checkCount("inFlight", kept, inFlight), checkCount("timing", c.queues.timing, timing),
 	)
@@ -215,7 +215,7 @@ func checkLists(c *Core, ops []*Op) error {
 }
 
 func checkConns(c *Core) error {
-	for _, a := range c.attachments {
+	for _, a := range c.sessions.attachments {
 		for _, cn := range a.conns {
 			running := 0
 			for op := cn.firstOp; op != nil; op = op.nextConn {
@@ -342,7 +342,7 @@ func checkRepairOwners(c *Core, repairs []*repair) error {
 	}
 	n = countFunc(repairs, func(m *repair) bool { return m.kind == kindScrub })
 	err = cmp.Or(err, checkCount("scrub.steps", countFunc(c.scrub.steps, func(t *scrubStep) bool { return !t.ended }), n))
-	if v := c.migration.checks.current; v != nil {
+	if v := c.drops.current; v != nil {
 		n = countFunc(repairs, func(m *repair) bool { return m.verification == v })
 		err = cmp.Or(err, checkCount("verification.running", v.running, n))
 	}

@@ -18,7 +18,8 @@ type StoreLayout struct {
 
 func (StoreLayout) action() {}
 
-// layouts numbers the changes of the volume's layout. All numbers in it are values of serial.
+// layouts numbers the changes of the volume's layout. All numbers in it are values of serial. No
+// mutation is acknowledged before its replicas have stored the changes that it depends on.
 type layouts struct {
 	serial uint64        // of the present layout, from 1
 	built  *block.Layout // the last one that was sent
@@ -110,9 +111,8 @@ func (l *layouts) relabel(v VolumeInfo) {
 	}
 }
 
-// sendLayouts sends the present layout to every sealed replica that lacks it, whether in or out.
-func (c *Core) sendLayouts() {
-	l := &c.layouts
+// send sends the present layout to every sealed replica that lacks it, whether in or out.
+func (l *layouts) send(c *Core) {
 	for _, cp := range c.replicas {
 		if joins := cp.commitPending && !cp.inSync(); joins != (cp.layout.intent > 0) {
 			l.serial++
@@ -126,11 +126,11 @@ func (c *Core) sendLayouts() {
 		k := &cp.layout
 		l.behind = l.behind || cp.inSync() && !cp.hasLayout(l.committed)
 		wanted := k.stored < l.serial || k.due && c.ticks >= k.retryAt
-		if !wanted || cp.host != nil || k.call.running || cp.state < replicaSealed || !c.opened {
+		if !wanted || cp.host != nil || k.call.running || cp.state < replicaSealed || !c.takeover.committed {
 			continue
 		}
 		if l.built == nil || l.built.Serial != l.serial {
-			l.built = c.buildLayout()
+			l.built = l.build(c)
 		}
 		k.call = call{running: true, life: cp.life}
 		cp.busy++
@@ -138,22 +138,22 @@ func (c *Core) sendLayouts() {
 	}
 }
 
-func (c *Core) buildLayout() *block.Layout {
-	l := &block.Layout{
-		Volume: c.info.ID, Generation: c.generation, Serial: c.layouts.serial, Version: c.info.Version,
-		CacheEpoch: c.info.CacheEpoch, Size: c.info.Size, LayoutLabel: c.layouts.label,
+func (l *layouts) build(c *Core) *block.Layout {
+	record := &block.Layout{
+		Volume: c.info.ID, Generation: c.generation, Serial: l.serial, Version: c.info.Version,
+		CacheEpoch: c.info.CacheEpoch, Size: c.info.Size, LayoutLabel: l.label,
 	}
 	if to := c.migration.to; to != nil && to.layout.intent > 0 {
-		l.Target, l.TargetRun = to.Disk, c.migration.run.Index
+		record.Target, record.TargetRun = to.Disk, c.migration.run.Index
 	}
 	for _, cp := range c.replicas {
-		if cp.host == nil && (cp.recorded || cp.Disk == l.Target) {
-			l.Members = append(l.Members,
+		if cp.host == nil && (cp.recorded || cp.Disk == record.Target) {
+			record.Members = append(record.Members,
 				block.LayoutMember{Disk: cp.Disk, In: cp.inSync(), Joining: cp.layout.intent > 0, Admitted: cp.membership.Admitted})
 		}
 	}
 	// A new primary meets the replicas in another order, which must not renumber them in the record.
-	slices.SortFunc(l.Members, func(a, b block.LayoutMember) int { return a.Disk.Compare(b.Disk.UUID) })
+	slices.SortFunc(record.Members, func(a, b block.LayoutMember) int { return a.Disk.Compare(b.Disk.UUID) })
 	placements := make([][]block.DiskID, len(c.runs.sets))
 	runs := 0
 	for i, set := range c.runs.sets {
@@ -164,11 +164,11 @@ func (c *Core) buildLayout() *block.Layout {
 			}
 		}
 	}
-	l.Runs = make([]block.LayoutRun, 0, runs)
+	record.Runs = make([]block.LayoutRun, 0, runs)
 	for r := range c.runs.all() {
-		l.Runs = append(l.Runs, block.LayoutRun{Index: r, Disks: placements[c.runs.at(r)-firstSet]})
+		record.Runs = append(record.Runs, block.LayoutRun{Index: r, Disks: placements[c.runs.at(r)-firstSet]})
 	}
-	return l
+	return record
 }
 
 // LayoutStored takes the result of StoreLayout.

@@ -25,12 +25,22 @@ const (
 	unknown = time.Duration(math.MaxInt64)
 )
 
+// leases decides when this primary may read and allocate. It answers a read only if no other primary
+// can have written before the read arrived.
+type leases struct {
+	sameNode        bool          // the previous grant was this node's, so its primary has ended
+	noStaleReaders  bool          // no previous primary can still serve reads
+	began           time.Duration // a time after the grant was made
+	grantValidUntil time.Duration // until then, a map read serves as a read lease
+	asked           uint64        // lease requests so far, to any replica
+}
+
 // leaseState is a replica's read lease, and the call that renews it.
 type leaseState struct {
 	call
 	askedAt time.Duration // when the pending lease was requested
 	until   time.Duration // expiry; 0 if there is no lease
-	// The values of Core.leasesAsked for the pending request, and for the last granted one.
+	// The values of leases.asked for the pending request, and for the last granted one.
 	asked, granted uint64
 }
 
@@ -41,7 +51,7 @@ func (l *leaseState) end() { l.until, l.granted = 0, 0 }
 // however late its answer comes.
 type arrival struct{ leases, mapReads uint64 }
 
-func (c *Core) arrival() arrival { return arrival{c.leasesAsked, c.reads.started} }
+func (c *Core) arrival() arrival { return arrival{c.leases.asked, c.reads.started} }
 
 // Now sets the time until the next Take. The clock must keep running while the machine is
 // suspended, and must be read after the submitted requests arrived. Without Now, all leases count
@@ -58,36 +68,36 @@ func (c *Core) NeedsTime() bool {
 }
 
 // leaseStart returns the time from which a lease requested now is counted.
-func (c *Core) leaseStart() time.Duration {
-	if c.clock.exact == unknown {
-		return c.clock.tick
+func (k *clock) leaseStart() time.Duration {
+	if k.exact == unknown {
+		return k.tick
 	}
-	return c.clock.exact
+	return k.exact
 }
 
-// hasLease reports whether a replica's lease is valid now, or was requested after an arrival. It
+// has reports whether a replica's lease is valid now, or was requested after an arrival. It
 // renews the lease if that is due.
-func (c *Core) hasLease(cp *Copy, since arrival) bool {
+func (l *leases) has(c *Core, cp *Copy, since arrival) bool {
 	if cp.lease.granted > since.leases {
 		return true
 	}
 	left := cp.lease.until - c.clock.exact
 	if left < renewBelow && cp.state >= replicaSealed && !cp.lease.running {
-		c.leasesAsked++
-		cp.lease.asked = c.leasesAsked
-		cp.lease.call, cp.lease.askedAt = call{running: true, life: cp.life}, c.leaseStart()
+		l.asked++
+		cp.lease.asked = l.asked
+		cp.lease.call, cp.lease.askedAt = call{running: true, life: cp.life}, c.clock.leaseStart()
 		cp.busy++
 		c.act(AskPromise{Copy: cp})
 	}
 	return left > 0
 }
 
-// leased reports whether every required replica of a set has a lease. No other primary can then
+// cover reports whether every required replica of a set has a lease. No other primary can then
 // have written to its runs before the arrival, because it must first seal one of those replicas.
-func (c *Core) leased(set *replicaSet, since arrival) bool {
+func (l *leases) cover(c *Core, set *replicaSet, since arrival) bool {
 	ok := true
 	for _, cp := range set.replicas {
-		ok = (!cp.required() || c.hasLease(cp, since)) && ok
+		ok = (!cp.required() || l.has(c, cp, since)) && ok
 	}
 	return ok
 }
@@ -95,12 +105,12 @@ func (c *Core) leased(set *replicaSet, since arrival) bool {
 // solePrimary reports whether no other primary can have allocated a run or grown the volume before
 // an arrival. That requires sealing a replica, so leases from all replicas rule it out. If there is
 // no replica, or one is unreachable, the metadata service confirms the grant instead.
-func (c *Core) solePrimary(since arrival) bool {
-	allSealed, held := !c.addingReplicas(), true
+func (l *leases) solePrimary(c *Core, since arrival) bool {
+	allSealed, held := !c.allocation.addingReplicas(), true
 	members := false
 	for _, cp := range c.replicas {
 		if cp.required() {
-			members, allSealed, held = true, allSealed && cp.state >= replicaSealed, c.hasLease(cp, since) && held
+			members, allSealed, held = true, allSealed && cp.state >= replicaSealed, l.has(c, cp, since) && held
 		}
 	}
 	if members && allSealed {
@@ -112,23 +122,11 @@ func (c *Core) solePrimary(since arrival) bool {
 	if c.reads.confirmed > since.mapReads {
 		return true
 	}
-	left := c.grantValidUntil - c.clock.exact
+	left := l.grantValidUntil - c.clock.exact
 	if left < renewBelow && !c.reads.running {
 		c.reads.want()
 	}
 	return left > 0
-}
-
-// mayBeAllocated reports whether a run's allocation may already be committed, so that another
-// primary may have written to it.
-func (c *Core) mayBeAllocated(set setIndex) bool {
-	return set == wanted && c.allocation.phase == allocProposed
-}
-
-// addingReplicas reports whether a pending CommitRuns may already have added disks to the volume.
-func (c *Core) addingReplicas() bool {
-	return c.allocation.phase == allocProposed &&
-		slices.ContainsFunc(c.allocation.replicas, func(cp *Copy) bool { return !cp.recorded })
 }
 
 // Promised takes the result of AskPromise.
@@ -141,13 +139,13 @@ func (c *Core) Promised(cp *Copy, err error) {
 }
 
 // confirmGrant records that this primary still held the grant when the map was requested.
-func (c *Core) confirmGrant() {
-	c.grantValidUntil, c.reads.confirmed = c.reads.askedAt+leaseDuration, c.reads.started
+func (l *leases) confirmGrant(c *Core) {
+	l.grantValidUntil, c.reads.confirmed = c.reads.askedAt+leaseDuration, c.reads.started
 	c.wake(opBlocked)
 }
 
-// releaseLeases releases all read leases, so that the next primary need not wait for them.
-func (c *Core) releaseLeases() {
+// release releases all read leases, so that the next primary need not wait for them.
+func (l *leases) release(c *Core) {
 	for _, cp := range c.replicas {
 		if cp.lease.until > 0 {
 			cp.lease.end()
@@ -156,48 +154,49 @@ func (c *Core) releaseLeases() {
 	}
 }
 
-// fenced reports whether a replica is in sync and no older primary can use it.
-func (c *Core) fenced(cp *Copy) bool {
-	return cp.inSync() && (cp.seal.fenced || c.generation == 1 || c.sameNode && cp.membership.Admitted+1 == c.generation)
-}
-
-// dropParked closes the connections that have pending requests, and those of devices, whose sockets
-// may hold some, if cp is the first replica of some run to be fenced. An older primary may have
-// served that run until now. Clients may have resent the requests there, followed by newer writes
-// that must not be overwritten.
-func (c *Core) dropParked(cp *Copy) {
-	if !c.serving || !cp.inSync() || !c.runs.some(func(replicas []*Copy) bool {
-		return slices.Contains(replicas, cp) && !slices.ContainsFunc(replicas, c.fenced)
-	}) {
-		return
-	}
-	for _, a := range c.attachments {
-		a.census.addUnknownWriter()
-		for _, cn := range slices.Clone(a.conns) {
-			if cn.firstOp != nil || cn.Number > 0 && cn.state == connOpen {
-				c.close(cn, errLateSeal)
-			}
-		}
-	}
+// anyFenced reports whether one of the replicas is in sync, and no older primary can use it.
+func (l *leases) anyFenced(c *Core, replicas []*Copy) bool {
+	return slices.ContainsFunc(replicas, func(cp *Copy) bool {
+		return cp.inSync() && (cp.seal.fenced || c.generation == 1 || l.sameNode && cp.membership.Admitted+1 == c.generation)
+	})
 }
 
 // fencedAll reports whether every run has a fenced replica, so that no older primary can complete a
 // write.
-func (c *Core) fencedAll() bool {
-	return !c.runs.some(func(replicas []*Copy) bool { return !slices.ContainsFunc(replicas, c.fenced) })
+func (l *leases) fencedAll(c *Core) bool {
+	return !c.runs.some(func(replicas []*Copy) bool { return !l.anyFenced(c, replicas) })
 }
 
 // OnlyReader reports whether every older primary's confirmation of its grant has expired.
 func (c *Core) OnlyReader() bool {
-	return c.noStaleReaders || c.clock.tick >= c.began+block.PromiseTime
+	return c.leases.noStaleReaders || c.clock.tick >= c.leases.began+block.PromiseTime
 }
 
 // mayAllocate reports whether runs may be allocated. An older primary reads unallocated runs as
 // zeros without asking a replica, so it must first have lost both a replica's lease and the
 // confirmation of its grant.
-func (c *Core) mayAllocate() bool {
+func (l *leases) mayAllocate(c *Core) bool {
 	if !c.OnlyReader() {
 		return false
 	}
-	return !slices.ContainsFunc(c.replicas, (*Copy).inSync) || slices.ContainsFunc(c.replicas, c.fenced)
+	return !slices.ContainsFunc(c.replicas, (*Copy).inSync) || l.anyFenced(c, c.replicas)
+}
+
+// mayRead reports whether, at some moment while a read was pending, no other primary had written to
+// a replica set. A stranded replica gives no lease. The substitute is a map read that began after
+// the request arrived and still names this primary.
+func (l *leases) mayRead(c *Core, op *Op, set *replicaSet) bool {
+	if l.cover(c, set, op.arrival) {
+		return true
+	}
+	if !set.hasStranded() {
+		return false
+	}
+	if c.reads.confirmed > op.arrival.mapReads {
+		return true
+	}
+	if c.reads.started == op.arrival.mapReads {
+		c.reads.want()
+	}
+	return false
 }

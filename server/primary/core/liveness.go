@@ -33,6 +33,11 @@ const (
 	lostTicks      = 3000
 )
 
+// watchdog applies that rule at each Tick.
+type watchdog struct {
+	hung bool // a local disk was unresponsive at the last Tick
+}
+
 // liveness is what the primary knows of a replica's progress.
 type liveness struct {
 	advanced int             // tick of its last progress
@@ -95,24 +100,24 @@ func (c *Core) noteAnswer(io *IO) {
 	}
 }
 
-// checkProgress gives up the replicas that have failed. It closes a remote one's link. I/O to a
+// check gives up the replicas that have failed. It closes a remote one's link. I/O to a
 // local disk cannot be cancelled, so that sets VolumeStatus.Hung, which asks for another primary.
-func (c *Core) checkProgress() {
-	c.measureStandstills()
+func (w *watchdog) check(c *Core) {
+	w.measureStandstills(c)
 	var failed []*Copy
 	for _, cp := range c.replicas {
-		if late := cp.liveness.overdue; late >= 0 && c.outpaced(cp, late) {
+		if late := cp.liveness.overdue; late >= 0 && w.outpaced(c, cp, late) {
 			failed = append(failed, cp)
 		}
 	}
-	c.hung = false
+	w.hung = false
 	for _, cp := range failed {
 		switch {
 		case cp.state == replicaSealing && !cp.seal.aborted:
 			cp.seal.aborted = true
 			c.act(AbortSeal{Copy: cp, Reason: errLate})
 		case cp.local, cp.state == replicaSealing: // only a seal on a local disk outlasts its abort
-			c.hung = true
+			w.hung = true
 		case cp.host != nil: // only closing the host's link cancels a guest's calls
 			c.lose(cp.host, errLate)
 		default:
@@ -124,16 +129,16 @@ func (c *Core) checkProgress() {
 var errLate = fmt.Errorf("%w: the replica timed out", block.ErrUnavailable)
 
 // measureStandstills ages all outstanding work by one tick.
-func (c *Core) measureStandstills() {
+func (w *watchdog) measureStandstills(c *Core) {
 	now := c.ticks % len(liveness{}.ended)
 	for _, cp := range c.replicas {
 		l := &cp.liveness
 		l.ended[now] = int32(l.still)
 		l.still, l.overdue, l.probe = l.probe, -1, 0
-		c.ageCalls(cp)
+		w.ageCalls(c, cp)
 	}
 	for op := c.lists[opRunning].head; op != nil; op = op.next {
-		c.ageRequest(op)
+		w.ageRequest(c, op)
 	}
 	for _, cp := range c.replicas {
 		if l := &cp.liveness; l.still >= int(l.ended[now]) { // it continues
@@ -143,7 +148,7 @@ func (c *Core) measureStandstills() {
 }
 
 // awaits notes work that has waited for a replica for age ticks.
-func (c *Core) awaits(cp *Copy, age, patience int, lost bool) {
+func (w *watchdog) awaits(c *Core, cp *Copy, age, patience int, lost bool) {
 	l, still := &cp.liveness, age
 	if !lost && age < lostTicks {
 		still = min(age, c.ticks-l.advanced)
@@ -151,7 +156,7 @@ func (c *Core) awaits(cp *Copy, age, patience int, lost bool) {
 	l.still, l.overdue = max(l.still, still), max(l.overdue, still-patience)
 }
 
-func (c *Core) ageRequest(op *Op) {
+func (w *watchdog) ageRequest(c *Core, op *Op) {
 	for i := range op.IOs {
 		io := &op.IOs[i]
 		if io.answered || io.Copy == nil {
@@ -166,7 +171,7 @@ func (c *Core) ageRequest(op *Op) {
 		if io.Op == block.OpRead && (io.remote || lost) || op.doneAt(io.Offset) {
 			patience = LateTicks
 		}
-		c.awaits(cp, age, patience, lost)
+		w.awaits(c, cp, age, patience, lost)
 	}
 }
 
@@ -181,7 +186,7 @@ func (op *Op) doneAt(off int64) bool {
 	return false
 }
 
-func (c *Core) ageCalls(cp *Copy) {
+func (w *watchdog) ageCalls(c *Core, cp *Copy) {
 	for _, k := range cp.calls() {
 		if !k.running {
 			k.ticks = 0
@@ -189,40 +194,32 @@ func (c *Core) ageCalls(cp *Copy) {
 		}
 		k.ticks++
 		patience := LongTicks
-		if k == &cp.layout.call && c.lagsWithLayout(cp) {
+		if k == &cp.layout.call && c.layouts.lags(c, cp) {
 			patience = LateTicks
 		}
-		c.awaits(cp, k.ticks, patience, false)
+		w.awaits(c, cp, k.ticks, patience, false)
 	}
 	if steps := cp.liveness.steps; len(steps) > 0 {
-		c.awaits(cp, c.ticks-steps[0], stepTicks, false)
+		w.awaits(c, cp, c.ticks-steps[0], stepTicks, false)
 	}
 	if cp.mayReturn() {
-		c.awaits(cp, c.ticks-cp.liveness.lostAt, never, false)
+		w.awaits(c, cp, c.ticks-cp.liveness.lostAt, never, false)
 	}
 	if cp.state == replicaSealing && !cp.seal.queued {
-		c.awaits(cp, c.ticks-cp.seal.tick, stepTicks, false)
+		w.awaits(c, cp, c.ticks-cp.seal.tick, stepTicks, false)
 	}
-}
-
-// lagsWithLayout reports whether requests are blocked while a replica lacks a layout record that
-// the others have. A write that waits for the record has no I/O that could time out instead.
-func (c *Core) lagsWithLayout(cp *Copy) bool {
-	has := func(o *Copy) bool { return o.hasLayout(c.layouts.committed) }
-	return c.count[opBlocked] > 0 && cp.holdsData() && !has(cp) &&
-		c.coveredElsewhere(cp, func(o *Copy) bool { return isComplete(o) && has(o) })
 }
 
 // outpaced reports whether replicas that have lately stood still for at most so many ticks hold all
 // of a replica's data. It is also true if the replica has no substitute to compare it with. It is
 // false while one that would stay is known to be slower, because requests would wait for that one.
-func (c *Core) outpaced(cp *Copy, ticks int) bool {
+func (w *watchdog) outpaced(c *Core, cp *Copy, ticks int) bool {
 	reachable := func(o *Copy) bool { return o.state != replicaUnreachable && o.problem == "" }
-	if !c.coveredElsewhere(cp, reachable) {
+	if !c.runs.coveredElsewhere(cp, reachable) {
 		return true
 	}
 	slower := func(o *Copy) bool { return o != cp && o.inSync() && reachable(o) && o.liveness.endedPause() > ticks }
-	return c.coveredElsewhere(cp, func(o *Copy) bool { return reachable(o) && o.liveness.pause() <= ticks }) &&
+	return c.runs.coveredElsewhere(cp, func(o *Copy) bool { return reachable(o) && o.liveness.pause() <= ticks }) &&
 		!c.runs.some(func(replicas []*Copy) bool {
 			return slices.Contains(replicas, cp) && slices.ContainsFunc(replicas, slower)
 		})
@@ -241,8 +238,8 @@ func (cp *Copy) mayReturn() bool {
 }
 
 // spares reports whether such a replica is not yet marked out, because the others stand still too.
-func (c *Core) spares(cp *Copy) bool {
-	return cp.mayReturn() && !c.outpaced(cp, max(cp.liveness.still-LateTicks, 0))
+func (w *watchdog) spares(c *Core, cp *Copy) bool {
+	return cp.mayReturn() && !w.outpaced(c, cp, max(cp.liveness.still-LateTicks, 0))
 }
 
 // refusedError is the error of a server that is alive, but cannot use a disk now.

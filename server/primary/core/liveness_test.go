@@ -41,7 +41,7 @@ func (m *mirrored) read(off, length int64) *Op {
 func (m *mirrored) blamedAfter(want int, each func(tick int)) {
 	m.t.Helper()
 	ticks := 0
-	for ; !m.c.hung && m.slow.state == replicaLive && ticks <= want; ticks++ {
+	for ; !m.c.watchdog.hung && m.slow.state == replicaLive && ticks <= want; ticks++ {
 		each(ticks)
 		m.tick(1)
 	}
@@ -124,7 +124,7 @@ func TestShorterStandstillsKeepExcusing(t *testing.T) {
 		}
 		m.start(block.OpWrite, 0)
 		for range LateTicks + pauseTicks {
-			if next(); m.c.hung || m.slow.state != replicaLive {
+			if next(); m.c.watchdog.hung || m.slow.state != replicaLive {
 				t.Fatalf("phase %d: the replica was given up", phase)
 			}
 		}
@@ -183,8 +183,8 @@ func TestLostReplicaIsSparedWhileTheOthersStandStill(t *testing.T) {
 func TestSlowLocalReadAsksForNoOtherPrimary(t *testing.T) {
 	m := newMirrored(t)
 	m.read(0, 4*kib)
-	if m.tick(2 * LateTicks); m.fast.liveness.still != 2*LateTicks || m.c.hung {
-		t.Errorf("the read has waited for %d ticks; hung: %t", m.fast.liveness.still, m.c.hung)
+	if m.tick(2 * LateTicks); m.fast.liveness.still != 2*LateTicks || m.c.watchdog.hung {
+		t.Errorf("the read has waited for %d ticks; hung: %t", m.fast.liveness.still, m.c.watchdog.hung)
 	}
 }
 

@@ -11,16 +11,16 @@ import (
 // bits record the writes that it misses until it resyncs.
 func (c *Core) leaveCommand() (cmd Leave, ok bool) {
 	for _, cp := range c.replicas {
-		if !cp.inSync() || isComplete(cp) || cp.state == replicaAdmitted || cp.seal.switching || !c.coveredElsewhere(cp, isComplete) {
+		if !cp.inSync() || isComplete(cp) || cp.state == replicaAdmitted || cp.seal.switching || !c.runs.coveredElsewhere(cp, isComplete) {
 			continue
 		}
 		restarted := cp.state == replicaSealed || cp.state == replicaLive
-		if restarted || !cp.leaveRefused && !c.spares(cp) {
+		if restarted || !cp.leaveRefused && !c.watchdog.spares(c, cp) {
 			return Leave{Disk: cp.Disk, Restarted: restarted}, true
 		}
 	}
 	for _, cp := range c.replicas {
-		if c.leavesFull(cp) {
+		if c.shortage.leavesFull(c, cp) {
 			return Leave{Disk: cp.Disk, Full: true}, true
 		}
 	}
@@ -29,21 +29,12 @@ func (c *Core) leaveCommand() (cmd Leave, ok bool) {
 
 // leaveRejected handles a rejected command if it is a Leave. Requests keep waiting for the replica,
 // and the Leave is sent again at the next retry. Other commands are not delayed.
-func (c *Core) leaveRejected() bool {
-	l, ok := c.cmd.cmd.(Leave)
+func (q *commands) leaveRejected(c *Core) bool {
+	l, ok := q.pending.cmd.(Leave)
 	if ok {
-		c.replicaOn(l.Disk).leaveRefused, c.cmd = true, nil
+		c.replicaOn(l.Disk).leaveRefused, q.pending = true, nil
 	}
 	return ok
-}
-
-// leavePending reports whether a Leave for the replica is pending.
-func (c *Core) leavePending(cp *Copy) bool {
-	if c.cmd == nil {
-		return false
-	}
-	l, ok := c.cmd.cmd.(Leave)
-	return ok && l.Disk == cp.Disk
 }
 
 // markedOut applies a committed Leave and unblocks the requests that waited for the replica.

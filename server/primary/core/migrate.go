@@ -19,8 +19,6 @@ type migration struct {
 	from  *Copy // the replica being replaced or dropped; nil if one is added
 	to    *Copy // the guest on the new disk
 
-	dropping  []block.RunIndex // the runs of a drop
-	checks    dropChecks
 	cancelled bool // the plan no longer includes this migration
 
 	plan        Move          // the planner's order, less the runs that are done
@@ -51,17 +49,17 @@ func (c *Core) advanceMigration() {
 	m := &c.migration
 	switch m.phase {
 	case migrationVerifying:
-		c.advanceVerification()
+		c.drops.advanceVerification(c)
 	case migrationDropping:
-		c.abandonStaleDrop()
+		c.drops.abandonStaleDrop(c)
 	case migrationSealing:
 		c.allocateTarget()
 	case migrationCopying:
-		if m.cancelled && !c.migrationPending(m.to) {
+		if m.cancelled && !c.commands.migrationPending(c, m.to) {
 			c.lose(m.to, errCancelled)
 		}
 		// Without a source, give up and free the slot for other volumes.
-		if !c.announced(m.to) && !c.coveredElsewhere(m.to, isComplete) {
+		if !c.layouts.announced(c, m.to) && !c.runs.coveredElsewhere(m.to, isComplete) {
 			c.lose(m.to, errNoSource)
 		}
 		// A lost guest fails the migration, unless MoveRun may be committed.
@@ -71,7 +69,7 @@ func (c *Core) advanceMigration() {
 	}
 	// Reconciliation goes first, unless it may be waiting for the space that the migration frees.
 	if m.phase == migrationIdle && m.due && c.serving && c.handover == handoverNone && c.clock.tick >= m.notBefore &&
-		(c.reconciliation.finished() || c.short.on) {
+		(c.reconciliation.finished() || c.shortage.on) {
 		c.startMigration()
 	}
 }
@@ -81,7 +79,7 @@ func (c *Core) startMigration() {
 	m := &c.migration
 	if m.plan.To.IsZero() {
 		if !c.migrationHeld(m.plan.Runs[0]) {
-			c.startDrop()
+			c.drops.startDrop(c)
 		}
 		return
 	}
@@ -273,7 +271,7 @@ func (c *Core) migrationFailed(why string) {
 		c.commitRun(m.was)
 		m.abandonedAt = c.clock.tick
 		if host := m.to.host; host.state >= replicaSealed {
-			host.migration.unsettled, host.migration.since = append(host.migration.unsettled, m.was.Index), c.epoch
+			host.migration.unsettled, host.migration.since = append(host.migration.unsettled, m.was.Index), c.epochs.current
 		}
 	}
 	if !m.cancelled {
@@ -293,15 +291,6 @@ func (c *Core) endMigration() {
 	if m.phase != migrationVerifying && m.phase != migrationDropping { // a drop takes no slot
 		c.act(MoveOver{})
 	}
-	m.phase, m.from, m.to, m.dropping, m.cancelled = migrationIdle, nil, nil, nil, false
+	m.phase, m.from, m.to, c.drops.runs, m.cancelled = migrationIdle, nil, nil, nil, false
 	c.wake(opBlocked)
-}
-
-// migrationPending reports whether a MoveRun that targets the replica is pending.
-func (c *Core) migrationPending(cp *Copy) bool {
-	if c.cmd == nil {
-		return false
-	}
-	_, ok := c.cmd.cmd.(MoveRun)
-	return ok && c.migration.to != nil && (cp == c.migration.to || cp == c.migration.to.host)
 }

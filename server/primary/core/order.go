@@ -38,7 +38,7 @@ func (c *Core) resyncHeld(cp *Copy) bool {
 // migrationHeld reports whether a run must not begin its planned move yet.
 func (c *Core) migrationHeld(run block.RunIndex) bool {
 	m := &c.migration
-	if c.newHold == nil || c.short.on {
+	if c.newHold == nil || c.shortage.on {
 		return false
 	}
 	if m.hold == nil {

@@ -78,7 +78,7 @@ func (c *Core) evaluateIO(io *IO) outcome {
 	case errors.Is(err, block.ErrCorrupt): // a partial write to an unreadable block
 		return c.unreadable(io)
 	case errors.Is(err, block.ErrNoSpace):
-		if !c.runs.committed(block.RunIndex(io.Offset >> c.runShift)).on(cp.Disk) { // it has moved since
+		if !c.runs.committed(block.RunIndex(io.Offset >> c.runs.shift)).on(cp.Disk) { // it has moved since
 			return outcomeAgain
 		}
 		cp.refusal.refuses(err, c.clock.tick)
@@ -107,7 +107,7 @@ func (c *Core) unreadable(io *IO) outcome {
 	op := io.op
 	cp, _ := io.owner()
 	op.bad = append(op.bad, cp)
-	index, _ := c.stretch(io.Offset, io.Offset+io.Length)
+	index, _ := c.runs.stretch(io.Offset, io.Offset+io.Length)
 	set := c.runs.set(index)
 	if c.unreadableEverywhere(op, set) && c.mayCheckAndRetry(op) {
 		op.checkDue = true

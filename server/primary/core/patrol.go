@@ -14,14 +14,13 @@ const afterReturn = time.Minute
 
 // startPatrol asks the replicas that are alone in some run for their busy regions, once the previous
 // patrol has ended.
-func (c *Core) startPatrol() {
-	k := &c.scrub
+func (k *scrubbing) startPatrol(c *Core) {
 	if c.clock.tick < k.patrolAt || len(k.patrol) > 0 {
 		return
 	}
 	k.patrolAt = c.clock.tick + PatrolEvery
 	for _, cp := range c.replicas {
-		if cp.holdsData() && cp.state == replicaLive && cp.seal.checksums && !c.coveredElsewhere(cp, isComplete) {
+		if cp.holdsData() && cp.state == replicaLive && cp.seal.checksums && !c.runs.coveredElsewhere(cp, isComplete) {
 			cp.busy++
 			c.act(ListStale{Copy: cp})
 		}
@@ -33,7 +32,7 @@ func (c *Core) StaleListed(cp *Copy, regions []block.ExtentMarks, err error) {
 	cp.busy--
 	c.audit.returned(cp)
 	if cp.badBlocks.listing {
-		c.badBlocksListed(cp, regions, err)
+		c.scrub.badBlocksListed(c, cp, regions, err)
 		return
 	}
 	if err != nil {
@@ -47,7 +46,7 @@ func (c *Core) StaleListed(cp *Copy, regions []block.ExtentMarks, err error) {
 }
 
 // patrolNext starts a step in the first regions of a list, which is not empty, and returns the rest.
-func (c *Core) patrolNext(list []block.ExtentMarks) []block.ExtentMarks {
+func (k *scrubbing) patrolNext(c *Core, list []block.ExtentMarks) []block.ExtentMarks {
 	m := &list[0]
 	some := c.regionBatch(m.Regions)
 	off, length := c.regionRange(m.Extent, some)
@@ -55,20 +54,20 @@ func (c *Core) patrolNext(list []block.ExtentMarks) []block.ExtentMarks {
 		list = list[1:]
 	}
 	if length > 0 {
-		c.startScrubStep(&scrubStep{stores: len(list) == 0}, off, length)
+		k.startStep(c, &scrubStep{stores: len(list) == 0}, off, length)
 	}
 	return list
 }
 
 // noteUncertain queues the regions in which a replica that has rejoined has uncertain checksums.
-func (c *Core) noteUncertain(regions []block.ExtentMarks) {
-	if k := &c.scrub; len(regions) > 0 {
-		k.uncertain, k.uncertainAt = c.toPatrol(k.uncertain, regions), c.clock.tick+afterReturn
+func (k *scrubbing) noteUncertain(c *Core, regions []block.ExtentMarks) {
+	if len(regions) > 0 {
+		k.uncertain, k.uncertainAt = k.toPatrol(c, k.uncertain, regions), c.clock.tick+afterReturn
 	}
 }
 
 // toPatrol returns each allocated region of two lists once, in their order.
-func (c *Core) toPatrol(first, second []block.ExtentMarks) (list []block.ExtentMarks) {
+func (k *scrubbing) toPatrol(c *Core, first, second []block.ExtentMarks) (list []block.ExtentMarks) {
 	queued := map[block.ExtentIndex]uint64{}
 	for _, m := range slices.Concat(first, second) {
 		if m.Regions &^= queued[m.Extent]; m.Regions != 0 && c.runs.committed(m.Extent.RunOf()) != nil {
@@ -80,7 +79,6 @@ func (c *Core) toPatrol(first, second []block.ExtentMarks) (list []block.ExtentM
 }
 
 // patrolling reports whether a patrol has checks left that it can run.
-func (c *Core) patrolling() bool {
-	k := &c.scrub
+func (k *scrubbing) patrolling(c *Core) bool {
 	return c.info.Checksums && len(k.uncertain)+len(k.patrol)+len(k.steps) > 0
 }

@@ -15,7 +15,7 @@ func (c *Core) adoptPlan(mp Map) {
 	m, next := &c.migration, mp.Move
 	if next.From != m.plan.From || next.To != m.plan.To || next.Urgent && !m.plan.Urgent {
 		m.attempts, m.lastFailure, m.notBefore, m.hold = 0, "", c.clock.tick, nil
-		m.checks.held, m.checks.reconciled = nil, false
+		c.drops.held, c.drops.reconciled = nil, false
 	}
 	next.Runs = slices.Clone(next.Runs)
 	m.plan, m.due = next, len(next.Runs) > 0
@@ -27,7 +27,7 @@ func (c *Core) adoptPlan(mp Map) {
 	switch m.phase {
 	case migrationIdle, migrationPlacing:
 	case migrationVerifying, migrationDropping:
-		m.cancelled = !next.orders(m.from.Disk, block.DiskID{}, m.dropping...)
+		m.cancelled = !next.orders(m.from.Disk, block.DiskID{}, c.drops.runs...)
 	default:
 		from, to, _ := change(m.was, m.run)
 		m.cancelled = !next.orders(from, to, m.run.Index)
@@ -80,7 +80,7 @@ func (c *Core) plannedRuns() iter.Seq2[block.RunIndex, *replicaSet] {
 func (c *Core) nextPlanned() (run block.RunIndex, ok bool) {
 	var waiting, first, rest []block.RunIndex
 	if from := c.migration.plan.From; !from.IsZero() {
-		waiting = c.refusedRuns(&c.replicaOn(from).refusal)
+		waiting = c.shortage.refusedRuns(c, &c.replicaOn(from).refusal)
 	}
 	for r, set := range c.plannedRuns() {
 		switch {

@@ -24,28 +24,28 @@ type preallocation struct {
 
 // lacksRuns reports whether a preallocated volume has runs left to allocate. A volume that was never
 // written stays without runs, which the format guard relies on.
-func (c *Core) lacksRuns() bool {
+func (b *allocation) lacksRuns(c *Core) bool {
 	if !c.info.Preallocate {
 		return false
 	}
-	p := &c.allocation.preallocation
+	p := &b.preallocation
 	for c.runs.committed(p.next) != nil {
 		p.next++
 	}
-	return int64(p.next)<<c.runShift < c.info.Size &&
+	return int64(p.next)<<c.runs.shift < c.info.Size &&
 		slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.runs > 0 })
 }
 
 // wantPreallocation requests the next batch, unless writes are waiting for one.
-func (c *Core) wantPreallocation() {
-	p := &c.allocation.preallocation
-	if !c.lacksRuns() || len(c.allocation.wanted) > 0 || c.clock.tick < p.notBefore {
+func (b *allocation) wantPreallocation(c *Core) {
+	p := &b.preallocation
+	if !b.lacksRuns(c) || len(b.wanted) > 0 || c.clock.tick < p.notBefore {
 		return
 	}
 	switch {
-	case c.mayAllocateAhead():
-		off := int64(p.next) << c.runShift
-		c.wantAllocation(off, min(c.info.Size, off+preallocationBatch<<c.runShift))
+	case b.mayAllocateAhead(c):
+		off := int64(p.next) << c.runs.shift
+		b.want(c, off, min(c.info.Size, off+preallocationBatch<<c.runs.shift))
 	case slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.room.full }):
 		c.reads.want() // no event says that a disk is below the high-water mark again
 	default:

@@ -65,7 +65,7 @@ type queue struct {
 	slack int   // ticks since depth was last reached
 }
 
-// queues holds a volume's queue of each kind.
+// queues holds a volume's queue of each kind. A request that waits in one keeps its range lock.
 type queues struct {
 	of     [queueKinds]queue
 	timing int  // large requests that are unanswered or in ended
@@ -99,10 +99,9 @@ func (s *queues) open(k queueKind) bool {
 	return q.depth == 0 || q.inFlight < q.depth
 }
 
-// withinQueue reports whether a planned request may start. A handover releases no request from a
+// admits reports whether a planned request may start. A handover releases no request from a
 // queue, so the reads that it still starts must not join one.
-func (c *Core) withinQueue(op *Op) bool {
-	s := &c.queues
+func (s *queues) admits(c *Core, op *Op) bool {
 	return op.admitted || s.of[op.kind].waiting.head == nil && s.open(op.kind) || s.stuck && !op.needsStuckReplica() ||
 		c.handover == handoverDraining
 }
@@ -118,10 +117,10 @@ func (op *Op) needsStuckReplica() bool {
 
 func (cp *Copy) stuck() bool { return cp.syncable() && cp.liveness.still >= stuckTicks }
 
-// releaseYielding makes the oldest request of an open queue ready, and reports whether there was one.
-func (c *Core) releaseYielding() bool {
+// release makes the oldest request of an open queue ready, and reports whether there was one.
+func (s *queues) release(c *Core) bool {
 	for k := range queueKinds {
-		if op := c.queues.of[k].waiting.head; op != nil && c.queues.open(k) {
+		if op := s.of[k].waiting.head; op != nil && s.open(k) {
 			op.admitted = true
 			c.setState(op, opReady)
 			return true
@@ -178,10 +177,9 @@ func (s *queues) adjustDepth(k queueKind, age int) {
 	}
 }
 
-// tickQueues lifts bounds that are no longer needed. While a replica stands still, its requests
+// tick lifts bounds that are no longer needed. While a replica stands still, its requests
 // fill the queues, so the waiting ones are examined again: they may need other replicas.
-func (c *Core) tickQueues() {
-	s := &c.queues
+func (s *queues) tick(c *Core) {
 	s.stuck = false
 	for _, cp := range c.replicas {
 		s.stuck = s.stuck || cp.stuck()
@@ -196,14 +194,14 @@ func (c *Core) tickQueues() {
 		}
 	}
 	if s.stuck {
-		c.wakeYielding()
+		s.wakeAll(c)
 	}
 }
 
-// wakeYielding schedules all requests that wait in a queue to be examined again.
-func (c *Core) wakeYielding() {
+// wakeAll schedules all requests that wait in a queue to be examined again.
+func (s *queues) wakeAll(c *Core) {
 	for k := range queueKinds {
-		for waiting := &c.queues.of[k].waiting; waiting.head != nil; {
+		for waiting := &s.of[k].waiting; waiting.head != nil; {
 			c.setState(waiting.head, opReady)
 		}
 	}

@@ -36,21 +36,20 @@ func (set *replicaSet) awaitsReconciliation() bool {
 	return slices.ContainsFunc(set.replicas, unreconciled) && !set.hasStranded()
 }
 
-// advanceReconciliation reads the dirty bits once no replica is still being admitted. It then lets
+// advance reads the dirty bits once no replica is still being admitted. It then lets
 // the volume serve, and starts background repairs.
-func (c *Core) advanceReconciliation() {
-	e := &c.reconciliation
-	if !c.opened || e.reading {
+func (e *reconciliation) advance(c *Core) {
+	if !c.takeover.committed || e.reading {
 		return
 	}
 	if (e.due || !c.serving) && !c.admitting() {
-		all, needed := c.toReconcile()
+		all, needed := e.participants(c)
 		if needed && (len(all) > 1 || all[0].suspect()) {
 			e.reading = true
 			c.readDirtyBits(nil, all)
 			return
 		}
-		c.markReconciled(all)
+		e.markReconciled(c, all)
 		e.due, c.serving = false, true
 	}
 	// After a handover, the next primary continues.
@@ -59,14 +58,14 @@ func (c *Core) advanceReconciliation() {
 		if left := e.regions[x]; left == 0 {
 			e.next++
 		} else {
-			c.reconcileRegions(x, c.regionBatch(left))
+			e.repairRegions(c, x, c.regionBatch(left))
 		}
 	}
 }
 
-// toReconcile lists the live in-sync replicas that share runs with others or have uncertain
+// participants lists the live in-sync replicas that share runs with others or have uncertain
 // checksums, and reports whether any of them is not yet reconciled.
-func (c *Core) toReconcile() (all []*Copy, needed bool) {
+func (e *reconciliation) participants(c *Core) (all []*Copy, needed bool) {
 	for _, cp := range c.replicas {
 		switch {
 		case !cp.inSync() || cp.state != replicaLive:
@@ -74,7 +73,7 @@ func (c *Core) toReconcile() (all []*Copy, needed bool) {
 			all = append(all, cp)
 			needed = needed || cp.reconciled == 0
 		case cp.reconciled == 0:
-			c.markReconciled([]*Copy{cp})
+			e.markReconciled(c, []*Copy{cp})
 		}
 	}
 	return all, needed
@@ -82,22 +81,22 @@ func (c *Core) toReconcile() (all []*Copy, needed bool) {
 
 // markReconciled makes replicas readable. The regions where they may differ are known, and are
 // repaired before they are read.
-func (c *Core) markReconciled(members []*Copy) {
-	c.reconciliation.number = max(c.reconciliation.number, 1)
+func (e *reconciliation) markReconciled(c *Core, members []*Copy) {
+	e.number = max(e.number, 1)
 	for _, cp := range members {
 		if cp.state == replicaLive && cp.reconciled == 0 {
-			cp.reconciled = c.reconciliation.number
-			c.reconcileLater(cp, members)
+			cp.reconciled = e.number
+			e.postpone(c, cp, members)
 			c.wake(opBlocked)
 		}
 	}
 }
 
-// reconcileLater schedules the reconciliation of replicas that share runs with cp but are absent
+// postpone schedules the reconciliation of replicas that share runs with cp but are absent
 // from the current one.
-func (c *Core) reconcileLater(cp *Copy, present []*Copy) {
+func (e *reconciliation) postpone(c *Core, cp *Copy, present []*Copy) {
 	for _, o := range c.replicas {
-		if o.inSync() && !slices.Contains(present, o) && c.share(cp, o) {
+		if o.inSync() && !slices.Contains(present, o) && c.runs.share(cp, o) {
 			o.reconciled = 0
 		}
 	}
@@ -131,16 +130,15 @@ func (c *Core) Marked(a ReadMarks, dirtyBits []block.ExtentMarks, of *Copy, err 
 	case a.For != nil:
 		c.resyncMarked(a.For, dirtyBits)
 	default:
-		c.beginReconciliation(a.Of, dirtyBits)
+		c.reconciliation.begin(c, a.Of, dirtyBits)
 	}
 }
 
-func (c *Core) beginReconciliation(of []*Copy, dirtyBits []block.ExtentMarks) {
-	e := &c.reconciliation
+func (e *reconciliation) begin(c *Core, of []*Copy, dirtyBits []block.ExtentMarks) {
 	e.number++
 	// The dirty bits of all replicas cover every abandoned repair.
 	c.diverged = c.diverged && slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && !slices.Contains(of, cp) })
-	c.markReconciled(of)
+	e.markReconciled(c, of)
 	if e.regions == nil {
 		e.regions = make(map[block.ExtentIndex]uint64)
 	}
@@ -153,32 +151,31 @@ func (c *Core) beginReconciliation(of []*Copy, dirtyBits []block.ExtentMarks) {
 		}
 	}
 	// As for new requests, the ranges of requests that are already waiting are repaired first.
-	for _, a := range c.attachments {
+	for _, a := range c.sessions.attachments {
 		for _, cn := range a.conns {
 			for op := cn.firstOp; op != nil; op = op.nextConn {
-				c.reconcileFirst(op.Req.Offset, op.Req.Length)
+				e.repairFirst(c, op.Req.Offset, op.Req.Length)
 			}
 		}
 	}
 	c.overtake()
 }
 
-// reconcileFirst starts the outstanding repairs in a range, ahead of a request to it.
-func (c *Core) reconcileFirst(off, length int64) {
+// repairFirst starts the outstanding repairs in a range, ahead of a request to it.
+func (e *reconciliation) repairFirst(c *Core, off, length int64) {
 	if length <= 0 {
 		return
 	}
 	g := c.geometry
 	for x := g.Extent(off); x <= g.Extent(off+length-1); x++ {
-		if left := c.reconciliation.regions[x] & g.Regions(x, off, length); left != 0 {
-			c.reconcileRegions(x, left)
+		if left := e.regions[x] & g.Regions(x, off, length); left != 0 {
+			e.repairRegions(c, x, left)
 		}
 	}
 }
 
-// reconcileRegions starts repairs for the given regions of an extent.
-func (c *Core) reconcileRegions(x block.ExtentIndex, regions uint64) {
-	e := &c.reconciliation
+// repairRegions starts repairs for the given regions of an extent.
+func (e *reconciliation) repairRegions(c *Core, x block.ExtentIndex, regions uint64) {
 	if e.regions[x] &^= regions; e.regions[x] == 0 {
 		delete(e.regions, x)
 	}
@@ -205,4 +202,22 @@ func (c *Core) regionRange(x block.ExtentIndex, regions uint64) (off, length int
 	size := c.geometry.RegionSize()
 	off = int64(x)*c.geometry.ExtentSize + int64(bits.TrailingZeros64(regions))*size
 	return off, min(int64(bits.OnesCount64(regions))*size, c.info.Size-off)
+}
+
+// repeat starts to reconcile the dirty regions of all live replicas.
+func (e *reconciliation) repeat(c *Core) {
+	all := slices.DeleteFunc(slices.Clone(c.replicas), func(cp *Copy) bool { return !cp.holdsData() || cp.state != replicaLive })
+	e.reading = true
+	c.readDirtyBits(nil, all)
+}
+
+// require schedules the reconciliation of an admitted replica, and of unreachable replicas
+// that share runs with it. They may return with data that it has lost.
+func (e *reconciliation) require(c *Core, cp *Copy) {
+	cp.reconciled = 0
+	for _, o := range c.replicas {
+		if o.inSync() && o.state < replicaAdmitted && c.runs.share(o, cp) {
+			o.reconciled = 0
+		}
+	}
 }

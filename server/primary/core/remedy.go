@@ -39,7 +39,7 @@ func (f *refusal) refuses(err error, now time.Duration) { f.err, f.lastAt = err,
 func (f *refusal) recent(now time.Duration) bool { return f.err != nil && now-f.lastAt <= 2*RetryEvery }
 
 // refusalOf returns the state for a disk, or for the placement if the disk is zero.
-func (c *Core) refusalOf(disk block.DiskID) *refusal {
+func (s *shortage) refusalOf(c *Core, disk block.DiskID) *refusal {
 	if disk.IsZero() {
 		return &c.allocation.refusal
 	}
@@ -47,8 +47,8 @@ func (c *Core) refusalOf(disk block.DiskID) *refusal {
 }
 
 // noteRefusal records that a disk, or the placement, had no room for an op.
-func (c *Core) noteRefusal(op *Op, disk block.DiskID, err error) {
-	f := c.refusalOf(disk)
+func (s *shortage) noteRefusal(c *Core, op *Op, disk block.DiskID, err error) {
+	f := s.refusalOf(c, disk)
 	f.refuses(err, c.clock.tick)
 	f.disk, f.due = disk, true
 	if op.refusal == nil {
@@ -57,20 +57,20 @@ func (c *Core) noteRefusal(op *Op, disk block.DiskID, err error) {
 	op.refusal = f
 }
 
-// waitForSpace parks an op that a disk refused. Its request fails instead if it may not wait.
-func (c *Core) waitForSpace(op *Op, disk block.DiskID, err error) {
-	c.noteRefusal(op, disk, err)
-	if repairs := op.repair != nil; c.givesUp(op) {
+// park parks an op that a disk refused. Its request fails instead if it may not wait.
+func (s *shortage) park(c *Core, op *Op, disk block.DiskID, err error) {
+	s.noteRefusal(c, op, disk, err)
+	if repairs := op.repair != nil; s.givesUp(c, op) {
 		if c.finish(op, err); !repairs {
 			return
 		}
 	}
-	c.spaceShort(disk)
+	s.note(c, disk)
 	c.setState(op, opSpace)
 }
 
 // givesUp reports whether a request that was refused fails now.
-func (c *Core) givesUp(op *Op) bool {
+func (s *shortage) givesUp(c *Core, op *Op) bool {
 	f := op.refusal
 	switch {
 	case f == nil || op.Req == nil || c.info.WaitWhenFull:
@@ -84,14 +84,14 @@ func (c *Core) givesUp(op *Op) bool {
 }
 
 // failRefused fails the parked requests that may wait no longer.
-func (c *Core) failRefused() {
-	for _, s := range []opState{opSpace, opAllocating} {
+func (s *shortage) failRefused(c *Core) {
+	for _, state := range []opState{opSpace, opAllocating} {
 		var next *Op
-		for op := c.lists[s].head; op != nil; op = next {
-			if next = op.next; c.givesUp(op) {
+		for op := c.lists[state].head; op != nil; op = next {
+			if next = op.next; s.givesUp(c, op) {
 				c.finish(op, op.refusal.err)
-				if !c.short.announced && c.waitingForSpace() == 0 { // it only waited for the answer
-					c.short = shortage{}
+				if !s.announced && s.waiting(c) == 0 { // it only waited for the answer
+					*s = shortage{}
 				}
 			}
 		}
@@ -99,13 +99,13 @@ func (c *Core) failRefused() {
 }
 
 // refusedRuns lists the runs of the refused ops that are parked or being retried.
-func (c *Core) refusedRuns(f *refusal) (runs []block.RunIndex) {
+func (s *shortage) refusedRuns(c *Core, f *refusal) (runs []block.RunIndex) {
 	for _, list := range c.lists {
 		for op := list.head; op != nil; op = op.next {
 			if op.refusal != f {
 				continue
 			}
-			for r := block.RunIndex(op.window.off >> c.runShift); int64(r)<<c.runShift < op.window.end; r++ {
+			for r := block.RunIndex(op.window.off >> c.runs.shift); int64(r)<<c.runs.shift < op.window.end; r++ {
 				set := c.runs.committed(r)
 				if (set == nil || set.on(f.disk)) && len(runs) < MaxRunsPerBirth && !slices.Contains(runs, r) {
 					runs = append(runs, r)
@@ -117,12 +117,12 @@ func (c *Core) refusedRuns(f *refusal) (runs []block.RunIndex) {
 }
 
 // reportRefusal sends a report if one is due and ops still wait.
-func (c *Core) reportRefusal(f *refusal) {
+func (s *shortage) reportRefusal(c *Core, f *refusal) {
 	if !f.due || f.asking || c.clock.tick < f.expires {
 		return
 	}
 	f.due = false
-	if runs := c.refusedRuns(f); len(runs) > 0 {
+	if runs := s.refusedRuns(c, f); len(runs) > 0 {
 		f.asking, f.askedAt = true, c.clock.tick
 		c.act(ReportFull{Disk: f.disk, Runs: runs})
 	}
@@ -136,29 +136,16 @@ func (c *Core) FullReported(a ReportFull, remedy Remedy, err error) {
 	if err != nil {
 		remedy = RemedyNone
 	}
-	f := c.refusalOf(a.Disk)
+	f := c.shortage.refusalOf(c, a.Disk)
 	f.asking, f.remedy, f.expires = false, remedy, c.clock.tick+RetryEvery
-	c.failRefused()
+	c.shortage.failRefused(c)
 }
 
 // leavesFull reports whether a working replica is to be marked out because it is full. The primary
 // may know before the planner that another has failed or is full, so it counts the rest too.
-func (c *Core) leavesFull(cp *Copy) bool {
+func (s *shortage) leavesFull(c *Core, cp *Copy) bool {
 	if !cp.refusal.advises(RemedyMarkOut, c.clock.tick) || !cp.holdsData() || cp.state != replicaLive || cp.leaveRefused {
 		return false
 	}
-	return c.keepsTwoWithout(cp, func(o *Copy) bool { return isCurrent(o) && !o.refusal.recent(c.clock.tick) })
-}
-
-// keepsTwoWithout reports whether each run of a replica has two others that are usable.
-func (c *Core) keepsTwoWithout(cp *Copy, usable func(*Copy) bool) bool {
-	return !c.runs.some(func(replicas []*Copy) bool {
-		rest := 0
-		for _, o := range replicas {
-			if o != cp && usable(o) {
-				rest++
-			}
-		}
-		return rest < 2 && slices.Contains(replicas, cp)
-	})
+	return c.runs.keepsTwoWithout(cp, func(o *Copy) bool { return isCurrent(o) && !o.refusal.recent(c.clock.tick) })
 }

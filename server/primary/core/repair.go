@@ -133,7 +133,7 @@ func (c *Core) examineRepair(op *Op) {
 	}
 	m.waits, m.again, m.full = len(work), false, nil
 	m.turn = block.DiskID{} // its turn covers one attempt
-	c.enterEpoch(op)
+	c.epochs.enter(op)
 	c.setState(op, opRepairing)
 	for _, a := range work {
 		switch a := a.(type) {
@@ -214,9 +214,9 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 		c.stamps.written = true
 	}
 	if op.first != 0 && m.kind != kindResync { // a resync only removes differences
-		c.noteWrite(op.window)
+		c.expiry.writes.note(op.window, c.info.Size, len(c.replicas))
 	}
-	c.begun[op.epoch%2]--
+	c.epochs.begun[op.epoch%2]--
 	switch {
 	case c.over != nil:
 		c.repaired(op)
@@ -233,7 +233,7 @@ func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, er
 		c.splitOff(op)
 		c.windowRepaired(op)
 	default:
-		c.waitForSpace(op, m.full.Disk, errFull)
+		c.shortage.park(c, op, m.full.Disk, errFull)
 	}
 }
 
@@ -260,19 +260,19 @@ func reversible(op *Op, from, to *Copy) bool {
 // write-through. No cache epoch would tell a reader that a power failure had undone it.
 func (c *Core) syncRepair(op *Op) {
 	m := op.repair
-	if op.Req != nil && m.err == nil && op.Req.Op.Mutates() && !c.layoutCovers(op) {
+	if op.Req != nil && m.err == nil && op.Req.Op.Mutates() && !c.layouts.covers(c, op) {
 		c.setState(op, opBlocked)
 		return
 	}
 	// A resync has its own final sync.
-	if !c.syncsWrites() && !op.durable || m.kind == kindResync || m.readOnly() {
+	if !c.barrier.syncsWrites(c) && !op.durable || m.kind == kindResync || m.readOnly() {
 		c.repaired(op)
 		return
 	}
 	c.setState(op, opSyncing)
 	op.pending = 0
 	for off, end := m.off, m.off+m.length; off < end; {
-		set, stop := c.stretch(off, end)
+		set, stop := c.runs.stretch(off, end)
 		if set >= firstSet {
 			for _, cp := range c.runs.set(set).replicas {
 				switch {
@@ -307,7 +307,7 @@ func (c *Core) repaired(op *Op) {
 	case m.delays != nil:
 		m.delays.running--
 	case m.kind == kindScrub && c.over == nil:
-		c.stepEnded(m)
+		c.scrub.stepEnded(c, m)
 	case m.kind == kindResync && !m.obsolete():
 		m.resyncing.resync.compared(m.copied)
 	}

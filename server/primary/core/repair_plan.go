@@ -22,7 +22,7 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 	}
 	for off, stop := op.window.off, int64(0); off < op.window.end; off = stop {
 		var index setIndex
-		if index, stop = c.stretch(off, op.window.end); index < firstSet {
+		if index, stop = c.runs.stretch(off, op.window.end); index < firstSet {
 			continue
 		}
 		set := c.runs.set(index)

@@ -214,8 +214,8 @@ func (c *Core) advanceReplicas() {
 				cp.busy++
 				cp.requestedSize, cp.seal.checksums = c.wantedSize, c.info.Checksums
 				c.act(SealCopy{Copy: cp, Volume: c.info, Chosen: cp.membership.Chosen, Seal: block.Seal{
-					Generation: c.generation, Admitted: cp.membership.Admitted, Heir: c.sameNode, Size: cp.requestedSize, Born: c.runs.allocatedOn(cp), Moved: c.movedOff(cp),
-					Renew: cp.recorded && !cp.required() && c.coveredElsewhere(cp, isComplete), Checksums: cp.seal.checksums,
+					Generation: c.generation, Admitted: cp.membership.Admitted, Heir: c.leases.sameNode, Size: cp.requestedSize, Born: c.runs.allocatedOn(cp), Moved: c.movedOff(cp),
+					Renew: cp.recorded && !cp.required() && c.runs.coveredElsewhere(cp, isComplete), Checksums: cp.seal.checksums,
 					Layouts: true, Stamp: cp.stamp.stored,
 				}})
 			}
@@ -244,7 +244,7 @@ func (c *Core) advanceReplicas() {
 func (c *Core) advanceSealed(cp *Copy) {
 	m := &cp.membership
 	switch {
-	case c.leavePending(cp), c.joinPending(cp), c.migrationPending(cp):
+	case c.commands.leavePending(cp), c.commands.joinPending(c, cp), c.commands.migrationPending(c, cp):
 		// Wait for the command's outcome.
 	case cp.inSync() && m.Admitted == c.generation && cp.continuous() && !cp.rolledBack():
 		cp.state = replicaAdmitted
@@ -253,7 +253,7 @@ func (c *Core) advanceSealed(cp *Copy) {
 		c.startCleanup(cp)
 	case cp.recorded && !m.In:
 		c.startResync(cp)
-	case c.opened && cp.inSync() && cp.rolledBack() && !c.coveredElsewhere(cp, isComplete):
+	case c.takeover.committed && cp.inSync() && cp.rolledBack() && !c.runs.coveredElsewhere(cp, isComplete):
 		c.rejectRolledBack(cp)
 	}
 }
@@ -294,7 +294,7 @@ func (c *Core) Sealed(cp *Copy, m member.Replica, s block.Sealed, err error) {
 	case cp.seal.outdated: // the seal listed outdated runs; repeat it
 		c.closeLink(m)
 	default:
-		c.dropParked(cp)
+		c.sessions.dropParked(c, cp)
 		if cp.problem != "" && cp.Member != nil && !cp.local && !switched {
 			c.reconnects.Links++
 		}
@@ -304,7 +304,7 @@ func (c *Core) Sealed(cp *Copy, m member.Replica, s block.Sealed, err error) {
 		cp.size, cp.problem, cp.migration.unsettled, cp.migration.since = cp.requestedSize, "", s.Unsettled, 0
 		cp.sync.quiet, cp.cleared = progress{}, progress{}
 		cp.layout.due, c.layouts.behind = true, true // the record may have been lost with its image
-		c.confirmStamp(cp, s.Stamp)
+		c.stamps.confirm(cp, s.Stamp)
 		cp.stamp.rejected = cp.stamp.rejected && cp.rolledBack()
 		// Sealed in this generation, it is no longer the collector's to clean up.
 		cp.migration.hosted = cp.migration.hosted || !cp.recorded && len(s.Unsettled) > 0
@@ -331,7 +331,7 @@ func (c *Core) lose(cp *Copy, err error) {
 	if cp.resync != nil {
 		c.resyncFailed(cp, err)
 	}
-	c.scrubLoses(cp)
+	c.scrub.loses(c, cp)
 	if cp.holdsData() {
 		c.expiry.phase = expiryIdle
 	}
@@ -341,7 +341,7 @@ func (c *Core) lose(cp *Copy, err error) {
 	if cp.state == replicaLive {
 		cp.seal.lastLive = c.ticks
 	}
-	cp.state, cp.resync, cp.commitPending = replicaUnreachable, nil, c.joinPending(cp)
+	cp.state, cp.resync, cp.commitPending = replicaUnreachable, nil, c.commands.joinPending(c, cp)
 	cp.liveness.lostAt, cp.liveness.gone = c.ticks-cp.liveness.still, false
 	cp.lease.end()
 	cp.life++

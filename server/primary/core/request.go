@@ -9,10 +9,10 @@ import (
 // Submit accepts a request from a connection that has received its Answer.
 func (c *Core) Submit(cn *Conn, r *block.Request) {
 	if cn.accepts() && r.Op.Mutates() {
-		c.orderWriter(cn)
+		c.sessions.orderWriter(c, cn)
 	}
 	if len(c.reconciliation.regions) > 0 && cn.accepts() && r.Op != block.OpFlush {
-		c.reconcileFirst(r.Offset, r.Length)
+		c.reconciliation.repairFirst(c, r.Offset, r.Length)
 	}
 	op := c.newOp(cn, r)
 	c.flushes.note(op)
@@ -50,7 +50,7 @@ func (c *Core) examine(op *Op) {
 	allocates := r.Op == block.OpWrite || r.Op == block.OpZero && r.NoHole
 	needAllocation, blocked, unreadable := false, false, false
 	for off, end := op.window.off, op.window.end; off < end; {
-		set, stop := c.stretch(off, end)
+		set, stop := c.runs.stretch(off, end)
 		switch {
 		case set >= firstSet:
 			if !c.plan(op, c.runs.set(set), off, stop) {
@@ -58,11 +58,11 @@ func (c *Core) examine(op *Op) {
 				unreadable = unreadable || c.unreadableEverywhere(op, c.runs.set(set))
 			}
 		case allocates:
-			c.wantAllocation(off, stop)
+			c.allocation.want(c, off, stop)
 			needAllocation = true
-		case c.mayBeAllocated(set):
+		case c.allocation.mayBeAllocated(set):
 			needAllocation = true
-		case !c.solePrimary(op.arrival):
+		case !c.leases.solePrimary(c, op.arrival):
 			blocked = true
 		case r.Op == block.OpRead:
 			op.IOs = append(op.IOs, IO{IO: block.IO{Op: block.OpRead, Offset: off, Length: stop - off}, op: op})
@@ -84,11 +84,11 @@ func (c *Core) examine(op *Op) {
 		c.setState(op, opBlocked)
 	case len(op.IOs) == 0: // a trim of an unallocated range
 		c.finish(op, nil)
-	case r.Op.Mutates() && !c.layoutCovers(op):
+	case r.Op.Mutates() && !c.layouts.covers(c, op):
 		c.setState(op, opBlocked)
-	case !c.withinLimits(op):
+	case !c.throttle.admits(c, op):
 		c.setState(op, opThrottled)
-	case !c.withinQueue(op):
+	case !c.queues.admits(c, op):
 		c.setState(op, opYielding)
 	default:
 		c.start(op)
@@ -103,25 +103,12 @@ func (c *Core) unreadableEverywhere(op *Op, set *replicaSet) bool {
 	})
 }
 
-// stretch returns the replica set of the run at off, and how far, up to end, the following runs
-// have the same set.
-func (c *Core) stretch(off, end int64) (setIndex, int64) {
-	run := block.RunIndex(off >> c.runShift)
-	set := c.runs.at(run)
-	stop := int64(run+1) << c.runShift
-	for stop < end && c.runs.at(run+1) == set {
-		run++
-		stop += 1 << c.runShift
-	}
-	return set, min(stop, end)
-}
-
 // plan appends the IOs for one stretch to an op, or returns false if the op is blocked. A mutation
 // needs all in-sync replicas; a read needs one.
 func (c *Core) plan(op *Op, set *replicaSet, off, end int64) bool {
 	if !op.Req.Op.Mutates() {
 		cp := c.readSource(set, off, end, op.bad)
-		if cp == nil || !c.mayRead(op, set) || set.awaitsReconciliation() {
+		if cp == nil || !c.leases.mayRead(c, op, set) || set.awaitsReconciliation() {
 			return false
 		}
 		op.add(cp, off, end)
@@ -173,7 +160,7 @@ func (c *Core) readSource(set *replicaSet, off, end int64, but []*Copy) *Copy {
 
 // start assigns one sequence number per stretch and hands the op to the driver.
 func (c *Core) start(op *Op) {
-	mutates, early := op.Req.Op.Mutates(), c.syncsEarly(op)
+	mutates, early := op.Req.Op.Mutates(), c.flushes.syncsEarly(c, op)
 	for i := range op.IOs {
 		io := &op.IOs[i]
 		io.Generation, io.Err, io.answered = c.generation, nil, false
@@ -197,7 +184,7 @@ func (c *Core) start(op *Op) {
 	if mutates {
 		c.mutating++
 	}
-	c.enterEpoch(op)
+	c.epochs.enter(op)
 	c.setState(op, opRunning)
 	c.queues.enter(op, c.clock.exact)
 	c.out.Start = append(c.out.Start, op)
@@ -225,18 +212,18 @@ func (c *Core) Finished(io *IO) {
 // returned decides an op's next state after all its IOs have completed.
 func (c *Core) returned(op *Op) {
 	cn := op.conn
-	c.begun[op.epoch%2]--
+	c.epochs.begun[op.epoch%2]--
 	cn.running--
 	if op.Req.Op.Mutates() {
 		c.mutating--
 		c.stamps.written = true
-		c.noteWrite(op.window)
+		c.expiry.writes.note(op.window, c.info.Size, len(c.replicas))
 	}
 	o := c.evaluate(op)
 	if op.Undone && o.outcome == outcomeOK { // the replica that refused is not required
 		o.outcome = outcomeAgain
 	}
-	if o.outcome == outcomeOK && op.Req.Op.Mutates() && !c.layoutCovers(op) { // the layout changed meanwhile
+	if o.outcome == outcomeOK && op.Req.Op.Mutates() && !c.layouts.covers(c, op) { // the layout changed meanwhile
 		o.outcome = outcomeAgain
 	}
 	if op.Req.Op.Mutates() && !op.Undone { // otherwise partial keeps its value
@@ -247,8 +234,8 @@ func (c *Core) returned(op *Op) {
 		if o.outcome > outcomeFailed { // it may be retried
 			op.bad = nil
 		}
-		op.durable = op.durable || c.syncsWrites() // the barrier covers writes that were in flight
-		op.unsynced = c.syncsWrites() && op.Err == nil
+		op.durable = op.durable || c.barrier.syncsWrites(c) // the barrier covers writes that were in flight
+		op.unsynced = c.barrier.syncsWrites(c) && op.Err == nil
 	}
 	switch {
 	case c.over != nil || cn.state == connClosed && o.outcome != outcomeOK:
@@ -256,7 +243,7 @@ func (c *Core) returned(op *Op) {
 	case o.outcome == outcomeAgain:
 		c.setState(op, opReady) // examine will block it
 	case o.outcome == outcomeNoSpace:
-		c.waitForSpace(op, o.replica.Disk, o.err)
+		c.shortage.park(c, op, o.replica.Disk, o.err)
 	case o.outcome != outcomeOK:
 		c.finish(op, o.err)
 	case op.durable && cn.state == connClosed:
@@ -269,7 +256,7 @@ func (c *Core) returned(op *Op) {
 	default:
 		c.finish(op, nil)
 	}
-	c.drained(cn)
+	c.sessions.drained(cn)
 }
 
 // finish answers an op in any state except running. A mutation that is partial or unsynced first

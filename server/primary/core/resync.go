@@ -72,15 +72,11 @@ func (c *Core) resyncFailed(cp *Copy, err error) {
 // all of its runs.
 func (c *Core) sources(cp *Copy) (list []*Copy, ok bool) {
 	for _, o := range c.replicas {
-		if o != cp && o.inSync() && o.state == replicaLive && c.share(cp, o) {
+		if o != cp && o.inSync() && o.state == replicaLive && c.runs.share(cp, o) {
 			list = append(list, o)
 		}
 	}
-	return list, c.coveredElsewhere(cp, isComplete)
-}
-
-func (c *Core) share(a, b *Copy) bool {
-	return c.runs.some(func(replicas []*Copy) bool { return slices.Contains(replicas, a) && slices.Contains(replicas, b) })
+	return list, c.runs.coveredElsewhere(cp, isComplete)
 }
 
 // startResync starts a resync if every run of the replica has a source.
@@ -88,7 +84,7 @@ func (c *Core) startResync(cp *Copy) {
 	if cp.waitsForRoom() && !cp.room.expected(c.clock.tick) {
 		return
 	}
-	if !c.coveredElsewhere(cp, isComplete) || !c.serving || cp.resync != nil || !c.knowsRemovals(cp) {
+	if !c.runs.coveredElsewhere(cp, isComplete) || !c.serving || cp.resync != nil || !c.layouts.knowsRemovals(cp) {
 		return
 	}
 	cp.resync, cp.room.lacking = new(resync), false
@@ -154,13 +150,14 @@ func (c *Core) advanceResyncs() {
 // findRegions lists the regions that a resync compares, or asks for the dirty bits that it needs.
 func (c *Core) findRegions(cp *Copy, sources []*Copy) {
 	j := cp.resync
-	j.phase, j.exact = resyncReading, cp.host == nil && c.usesWriteSet()
+	// The write set cannot replace a snapshot's dirty bits, which its disk may set on its own.
+	j.phase, j.exact = resyncReading, cp.host == nil && c.expiry.writes.known() && !c.info.Snapshot
 	switch {
 	case cp.host != nil:
 		c.resyncRegions(cp, c.allRegions())
 		c.compareAhead(cp)
 	case j.exact:
-		j.dirtyBits = c.writtenRegions(cp.restored)
+		j.dirtyBits = c.expiry.writes.writtenRegions(c.geometry, cp.restored)
 		c.readDirtyBits(cp, []*Copy{cp})
 	default:
 		c.readDirtyBits(cp, append(sources, cp))
@@ -240,7 +237,7 @@ func (c *Core) compareAhead(cp *Copy) {
 		j.running++
 		step := resyncRepair(off, length, cp, c.leavingFor(cp))
 		if j.exact && !cp.wasRestored(m.Extent.RunOf()) {
-			step.selected, step.selectedFrom = c.writes.writtenBlocks(off, length), off
+			step.selected, step.selectedFrom = c.expiry.writes.writtenBlocks(off, length), off
 		}
 		c.startStep(step.following(j.survey))
 	}
@@ -263,7 +260,7 @@ func (j *resync) compared(copied int64) {
 func (c *Core) resyncSynced(cp *Copy) {
 	if cp.resync.phase == resyncSyncing {
 		cp.resync.phase = resyncDone
-		c.needStamp(cp)
+		c.stamps.need(c, cp)
 	}
 }
 
@@ -272,7 +269,7 @@ func (c *Core) resyncSynced(cp *Copy) {
 func (c *Core) joinCommand() Command {
 	for _, cp := range c.replicas {
 		whole := cp.state == replicaResyncing && cp.resync.phase == resyncDone && cp.size >= c.wantedSize &&
-			!c.allocation.without(cp) && c.announced(cp)
+			!c.allocation.without(cp) && c.layouts.announced(c, cp)
 		switch {
 		case !cp.stamped():
 		case whole && cp.host != nil:
@@ -284,22 +281,10 @@ func (c *Core) joinCommand() Command {
 	return nil
 }
 
-// joinPending reports whether a command that marks the replica in is pending.
-func (c *Core) joinPending(cp *Copy) bool {
-	if c.cmd == nil {
-		return false
-	}
-	if cp.host != nil {
-		return c.migrationPending(cp)
-	}
-	j, ok := c.cmd.cmd.(Join)
-	return ok && j.Member.Disk == cp.Disk
-}
-
 // restartResyncs aborts the resyncs that relied on a source which has since restarted.
 func (c *Core) restartResyncs(source *Copy) {
 	for _, cp := range c.replicas {
-		if cp.resync != nil && c.share(cp, source) {
+		if cp.resync != nil && c.runs.share(cp, source) {
 			c.lose(cp, errOtherSource)
 		}
 	}
@@ -327,7 +312,7 @@ func (c *Core) markedIn(m Membership) {
 	copied := int64(0)
 	if cp.resync != nil {
 		copied = cp.resync.copied
-		c.noteUncertain(cp.resync.uncertain)
+		c.scrub.noteUncertain(c, cp.resync.uncertain)
 	}
 	cp.restored = nil
 	cp.resync, cp.commitPending, cp.reconciled, cp.attempts, cp.lastFailure = nil, false, c.reconciliation.number, 0, ""

@@ -33,24 +33,24 @@ func diagnoseRollback(cp *Copy) (problem, remedy string) {
 // outranked reports whether a sealed replica could have been rolled back by too little for a stamp to
 // show it, while others that share all its runs are more likely to be current. It then resyncs from
 // them, by their dirty bits. A reconciliation could choose it as the source.
-func (c *Core) outranked(cp *Copy) bool {
+func (t *takeover) outranked(c *Core, cp *Copy) bool {
 	if cp.state != replicaSealed || cp.runs == 0 || cp.continuous() {
 		return false
 	}
-	return c.coveredElsewhere(cp, func(o *Copy) bool {
-		if c.upToDate(o) {
+	return c.runs.coveredElsewhere(cp, func(o *Copy) bool {
+		if t.upToDate(c, o) {
 			return o.outranks(cp)
 		}
 		// Neither is intact, but both have all flushed writes unless one was rolled back.
-		return !c.intact(cp) && o.state == replicaSealed && !o.rolledBack() && len(o.seal.Lost) == 0 && o.seal.Stamp > cp.seal.Stamp
+		return !t.intact(c, cp) && o.state == replicaSealed && !o.rolledBack() && len(o.seal.Lost) == 0 && o.seal.Stamp > cp.seal.Stamp
 	})
 }
 
 // predatesWrites reports whether another replica shows writes under a stamp that a sealed one lacks.
 // A disk that was reverted to an idle moment has no unflushed bits, and must not pass for intact.
-func (c *Core) predatesWrites(cp *Copy) bool {
+func (t *takeover) predatesWrites(c *Core, cp *Copy) bool {
 	return slices.ContainsFunc(c.replicas, func(o *Copy) bool {
-		return o.state == replicaSealed && o.inSync() && !o.rolledBack() && o.seal.Unflushed && o.seal.Stamp > cp.seal.Stamp && c.share(cp, o)
+		return o.state == replicaSealed && o.inSync() && !o.rolledBack() && o.seal.Unflushed && o.seal.Stamp > cp.seal.Stamp && c.runs.share(cp, o)
 	})
 }
 
@@ -73,7 +73,7 @@ func (cp *Copy) continuous() bool { return cp.seal.Incarnation == cp.membership.
 // movedOff returns Seal.Moved. The metadata has forgotten a former replica, but a rollback can bring
 // its runs back. Sealed refuses those that are not allocated elsewhere.
 func (c *Core) movedOff(cp *Copy) block.Generation {
-	if c.opened && cp.membership.Admitted == 0 {
+	if c.takeover.committed && cp.membership.Admitted == 0 {
 		return max(cp.membership.Moved, c.generation-1)
 	}
 	return cp.membership.Moved

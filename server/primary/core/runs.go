@@ -10,6 +10,7 @@ import (
 // runTable maps each run to its replicas. Pages exist only where runs are allocated or wanted, so
 // an empty 64 TiB volume costs one slice header.
 type runTable struct {
+	shift int // from an offset to its run
 	pages []*[runPage]setIndex
 	sets  []replicaSet        // sets[i] is setIndex i+firstSet
 	known map[string]setIndex // keyed by concatenated disk ids; never iterated
@@ -139,4 +140,67 @@ func (t *runTable) allocatedOn(cp *Copy) (runs []block.RunIndex) {
 		}
 	}
 	return runs
+}
+
+func (t *runTable) touches(op *Op, runs []block.RunIndex) bool {
+	first := block.RunIndex(op.Req.Offset >> t.shift)
+	last := block.RunIndex((op.Req.Offset + op.Req.Length - 1) >> t.shift)
+	return slices.ContainsFunc(runs, func(r block.RunIndex) bool { return first <= r && r <= last })
+}
+
+func (t *runTable) holdsPartOf(cp *Copy, r *block.Request) bool {
+	for off, end := r.Offset, r.Offset+r.Length; off < end; {
+		set, stop := t.stretch(off, end)
+		if set >= firstSet && slices.Contains(t.set(set).replicas, cp) {
+			return true
+		}
+		off = stop
+	}
+	return false
+}
+
+// keepsTwoWithout reports whether each run of a replica has two others that are usable.
+func (t *runTable) keepsTwoWithout(cp *Copy, usable func(*Copy) bool) bool {
+	return !t.some(func(replicas []*Copy) bool {
+		rest := 0
+		for _, o := range replicas {
+			if o != cp && usable(o) {
+				rest++
+			}
+		}
+		return rest < 2 && slices.Contains(replicas, cp)
+	})
+}
+
+// stretch returns the replica set of the run at off, and how far, up to end, the following runs
+// have the same set.
+func (t *runTable) stretch(off, end int64) (setIndex, int64) {
+	run := block.RunIndex(off >> t.shift)
+	set := t.at(run)
+	stop := int64(run+1) << t.shift
+	for stop < end && t.at(run+1) == set {
+		run++
+		stop += 1 << t.shift
+	}
+	return set, min(stop, end)
+}
+
+func (t *runTable) share(a, b *Copy) bool {
+	return t.some(func(replicas []*Copy) bool { return slices.Contains(replicas, a) && slices.Contains(replicas, b) })
+}
+
+// partlyUnavailable reports whether some extent group has no reachable in-sync replica.
+func (t *runTable) partlyUnavailable() bool {
+	return t.some(func(replicas []*Copy) bool {
+		return !slices.ContainsFunc(replicas, func(cp *Copy) bool { return cp.inSync() && cp.problem == "" })
+	})
+}
+
+// coveredElsewhere reports whether every run of cp is also on another in-sync replica that
+// satisfies ok. It is true for a replica without runs.
+func (t *runTable) coveredElsewhere(cp *Copy, ok func(*Copy) bool) bool {
+	return !t.some(func(replicas []*Copy) bool {
+		return slices.Contains(replicas, cp) &&
+			!slices.ContainsFunc(replicas, func(o *Copy) bool { return o != cp && o.inSync() && ok(o) })
+	})
 }

@@ -25,7 +25,8 @@ type ListStale struct{ Copy *Copy }
 func (ReportScrub) action() {}
 func (ListStale) action()   {}
 
-// scrubbing is the state of the background checks: a scrub and a patrol, which take turns.
+// scrubbing is the state of the background checks: a scrub and a patrol, which take turns. A scrub's
+// offset passes no data that was not verified.
 type scrubbing struct {
 	current    Scrub  // its ID is 0 if there is none
 	safe       Scrub  // as far as no crash can undo it
@@ -65,10 +66,9 @@ type scrubStep struct {
 	lost, conflicts []block.Range
 }
 
-// adoptScrub starts, resumes or cancels a scrub. Progress does not change the volume's version, so
+// adopt starts, resumes or cancels a scrub. Progress does not change the volume's version, so
 // a map that ends the current scrub may be the older one, and is read again.
-func (c *Core) adoptScrub(s Scrub) {
-	k := &c.scrub
+func (k *scrubbing) adopt(c *Core, s Scrub) {
 	if s.ID <= k.ended {
 		s = Scrub{}
 	}
@@ -89,31 +89,30 @@ func (k *scrubbing) markSafe() {
 	k.safe.Damaged = slices.Clone(k.current.Damaged)
 }
 
-// scrubLoses notes that a replica which leaves service may forget the checksums that it has gained.
-func (c *Core) scrubLoses(cp *Copy) {
-	if k := &c.scrub; k.current.ID != 0 && c.info.Unchecked && cp.holdsData() && (len(k.steps) > 0 || k.current.Offset != k.safe.Offset) {
+// loses notes that a replica which leaves service may forget the checksums that it has gained.
+func (k *scrubbing) loses(c *Core, cp *Copy) {
+	if k.current.ID != 0 && c.info.Unchecked && cp.holdsData() && (len(k.steps) > 0 || k.current.Offset != k.safe.Offset) {
 		k.current.Partial = true
 	}
 }
 
-// advanceScrub starts the next background check, and reports progress.
-func (c *Core) advanceScrub() {
-	k := &c.scrub
+// advance starts the next background check, and reports progress.
+func (k *scrubbing) advance(c *Core) {
 	if k.current.ID == 0 && len(k.patrol)+len(k.uncertain) == 0 {
 		return
 	}
-	if len(k.steps) == 0 && c.mayCheck() {
+	if len(k.steps) == 0 && k.mayCheck(c) {
 		// A patrol does not wait for copying, because a rebuild is when a replica is alone.
 		scrubs := k.current.ID != 0 && !k.current.Done && !c.copying()
 		if k.patrolled = len(k.patrol) > 0 && (!k.patrolled || !scrubs); k.patrolled {
-			k.patrol = c.patrolNext(k.patrol)
-		} else if scrubs && !c.reconcileDiverged() {
-			c.scrubNext()
+			k.patrol = k.patrolNext(c, k.patrol)
+		} else if scrubs && !k.reconcileDiverged(c) {
+			k.next(c)
 		} else if k.current.ID == 0 && c.clock.tick >= k.uncertainAt && !c.copying() {
-			k.uncertain = c.patrolNext(k.uncertain)
+			k.uncertain = k.patrolNext(c, k.uncertain)
 		}
 	}
-	c.scrubAhead()
+	k.stepAhead(c)
 	if s := k.safe; k.current.ID != 0 && !k.reporting && c.clock.tick >= k.reportAt && (s.Done || s.Offset != k.reported) {
 		k.reporting = true
 		c.act(ReportScrub{Scrub: s})
@@ -122,39 +121,31 @@ func (c *Core) advanceScrub() {
 
 // reconcileDiverged repeats the reconciliation once per scrub if a repair was abandoned. Until then
 // the replicas may differ, so they could not be compared. It reports whether it has started.
-func (c *Core) reconcileDiverged() bool {
-	k := &c.scrub
+func (k *scrubbing) reconcileDiverged(c *Core) bool {
 	if !c.diverged || k.reconciled == k.current.ID {
 		return false
 	}
 	k.reconciled = k.current.ID
-	c.repeatReconciliation()
+	c.reconciliation.repeat(c)
 	return true
 }
 
-// repeatReconciliation starts to reconcile the dirty regions of all live replicas.
-func (c *Core) repeatReconciliation() {
-	all := slices.DeleteFunc(slices.Clone(c.replicas), func(cp *Copy) bool { return !cp.holdsData() || cp.state != replicaLive })
-	c.reconciliation.reading = true
-	c.readDirtyBits(nil, all)
-}
-
 // mayCheck reports whether the replicas can be compared.
-func (c *Core) mayCheck() bool {
+func (k *scrubbing) mayCheck(c *Core) bool {
 	return c.serving && c.info.Checksums && c.handover == handoverNone && c.reconciliation.finished() &&
 		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.seal.switching || cp.state == replicaLive && !cp.seal.checksums })
 }
 
-func (c *Core) scrubNext() {
-	k, s := &c.scrub, &c.scrub.current
+func (k *scrubbing) next(c *Core) {
+	s := &k.current
 	for s.Offset < c.info.Size {
-		run := block.RunIndex(s.Offset >> c.runShift)
+		run := block.RunIndex(s.Offset >> c.runs.shift)
 		if c.runs.committed(run) == nil {
 			_, s.Offset = c.runRange(run)
 			continue
 		}
 		if k.survey == nil || k.survey.run != run {
-			c.scrubReaches(run)
+			k.reaches(c, run)
 		}
 		if k.survey.waits > 0 {
 			return
@@ -162,7 +153,7 @@ func (c *Core) scrubNext() {
 		var stop int64
 		if s.Offset, stop = c.nextData(k.survey, s.Offset); s.Offset < stop {
 			stores := c.info.Unchecked && (stop == c.info.Size || stop%min(scrubStoreEvery, c.geometry.RunSize()) < RepairStep)
-			c.startScrubStep(&scrubStep{scrub: s.ID, after: s.Offset, stores: stores}, s.Offset, stop-s.Offset)
+			k.startStep(c, &scrubStep{scrub: s.ID, after: s.Offset, stores: stores}, s.Offset, stop-s.Offset)
 			return
 		}
 		if !c.info.Unchecked {
@@ -171,25 +162,24 @@ func (c *Core) scrubNext() {
 	}
 	s.Done, k.reportAt = true, c.clock.tick
 	c.damage.notBefore = 0 // the scrub's result repeats events, so they must not wait for their batch
-	c.reportDamage()
+	c.damage.report(c)
 	k.markSafe()
 }
 
-// scrubAhead adds steps behind those that run, up to the end of their run. A scrub that adds
+// stepAhead adds steps behind those that run, up to the end of their run. A scrub that adds
 // checksums gets none, because a step that stores them must follow all earlier ones.
-func (c *Core) scrubAhead() {
-	k := &c.scrub
+func (k *scrubbing) stepAhead(c *Core) {
 	if k.current.ID == 0 || k.survey == nil || len(k.patrol) > 0 || c.info.Unchecked || c.diverged {
 		return
 	}
-	for len(k.steps) > 0 && len(k.steps) < k.lookahead.steps() && c.mayCheck() && !c.copying() {
+	for len(k.steps) > 0 && len(k.steps) < k.lookahead.steps() && k.mayCheck(c) && !c.copying() {
 		last := k.steps[len(k.steps)-1]
 		if last.scrub != k.current.ID || last.final {
 			return
 		}
 		off, stop := c.nextData(k.survey, last.end)
 		if last.final = off == stop; !last.final {
-			c.startScrubStep(&scrubStep{scrub: last.scrub, after: last.end}, off, stop-off)
+			k.startStep(c, &scrubStep{scrub: last.scrub, after: last.end}, off, stop-off)
 		}
 	}
 }
@@ -199,37 +189,36 @@ func (c *Core) copying() bool {
 	return slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.resync != nil })
 }
 
-// scrubReaches provides the surveys of an allocated run and of the next one.
-func (c *Core) scrubReaches(run block.RunIndex) {
-	k := &c.scrub
+// reaches provides the surveys of an allocated run and of the next one.
+func (k *scrubbing) reaches(c *Core, run block.RunIndex) {
 	if k.survey, k.ahead = k.ahead, nil; k.survey == nil || k.survey.run != run {
-		k.survey = c.surveyForScrub(run)
+		k.survey = k.surveyRun(c, run)
 	}
 	for run++; k.ahead == nil && int64(run) < c.geometry.Runs(c.info.Size); run++ {
 		if c.runs.committed(run) != nil {
-			k.ahead = c.surveyForScrub(run)
+			k.ahead = k.surveyRun(c, run)
 		}
 	}
 }
 
-// surveyForScrub surveys a run. A scrub that adds checksums skips nothing, because holes need them
+// surveyRun surveys a run. A scrub that adds checksums skips nothing, because holes need them
 // too. Nor does one that lacks an in-sync replica: its checks wait for that.
-func (c *Core) surveyForScrub(run block.RunIndex) *survey {
+func (k *scrubbing) surveyRun(c *Core, run block.RunIndex) *survey {
 	set := c.runs.committed(run)
 	if c.info.Unchecked || slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.inSync() && !isCurrent(cp) && !cp.stranded() }) {
 		return c.startSurvey(run, nil, false)
 	}
 	of := set.current()
-	c.scrub.current.Partial = c.scrub.current.Partial || len(of) < len(set.replicas)
-	return c.startRelatedSurvey(run, Relation{Purpose: ForScrub, Sources: of, Scrub: c.scrub.current.ID}, false)
+	k.current.Partial = k.current.Partial || len(of) < len(set.replicas)
+	return c.startRelatedSurvey(run, Relation{Purpose: ForScrub, Sources: of, Scrub: k.current.ID}, false)
 }
 
-func (c *Core) startScrubStep(t *scrubStep, off, length int64) {
+func (k *scrubbing) startStep(c *Core, t *scrubStep, off, length int64) {
 	t.off, t.end = off, off+length
-	c.scrub.steps = append(c.scrub.steps, t)
+	k.steps = append(k.steps, t)
 	m := scrubRepair(off, length, t)
 	if t.scrub != 0 {
-		m = m.following(c.scrub.survey)
+		m = m.following(k.survey)
 	}
 	c.startStep(m)
 }
@@ -249,16 +238,15 @@ func (t *scrubStep) add(a Check, r *CheckResult, compared bool) {
 }
 
 // stepEnded counts finished steps in order, so that the scrub's offset passes no unverified data.
-func (c *Core) stepEnded(m *repair) {
-	k := &c.scrub
+func (k *scrubbing) stepEnded(c *Core, m *repair) {
 	for m.step.ended = true; len(k.steps) > 0 && k.steps[0].ended; k.steps = k.steps[1:] {
-		c.countStep(k.steps[0])
+		k.countStep(c, k.steps[0])
 	}
 }
 
 // countStep adds a finished step to its scrub, unless that was cancelled.
-func (c *Core) countStep(t *scrubStep) {
-	s := &c.scrub.current
+func (k *scrubbing) countStep(c *Core, t *scrubStep) {
+	s := &k.current
 	if t.scrub == 0 || t.scrub != s.ID || t.after != s.Offset {
 		return
 	}
@@ -270,7 +258,7 @@ func (c *Core) countStep(t *scrubStep) {
 	s.Lost += s.addDamaged(t.lost)
 	s.Conflicts += s.addDamaged(t.conflicts)
 	if t.stores || !c.info.Unchecked {
-		c.scrub.markSafe()
+		k.markSafe()
 	}
 }
 

@@ -40,6 +40,12 @@ const (
 	connClosed // stays in its attachment's list until it is drained
 )
 
+// sessions has the volume's attachments and their connections. A connection is answered only when no
+// request of an older session of its attachment is in flight.
+type sessions struct {
+	attachments []*attachment // in order of ID
+}
+
 // attachment is one consumer's right to connect, with its connections.
 type attachment struct {
 	id       block.AttachmentID
@@ -78,7 +84,7 @@ func (s session) before(o session) bool {
 func (c *Core) Authorize(digest [32]byte) (block.AttachmentID, bool) {
 	var id block.AttachmentID
 	found := 0
-	for _, a := range c.attachments {
+	for _, a := range c.sessions.attachments {
 		if same := subtle.ConstantTimeCompare(a.digest[:], digest[:]); same == 1 && !a.revoked {
 			id, found = a.id, 1
 		}
@@ -90,12 +96,12 @@ func (c *Core) Authorize(digest [32]byte) (block.AttachmentID, bool) {
 // attempt of a stream, closes older ones at once and is answered when they are drained. The driver
 // calls Now first.
 func (c *Core) Connect(cn *Conn) {
-	if err := c.admit(cn); err != nil {
+	if err := c.sessions.admit(c, cn); err != nil {
 		cn.state = connClosed
 		c.act(Answer{cn, err})
 		return
 	}
-	a := c.attachment(cn.Attachment)
+	a := c.sessions.attachment(cn.Attachment)
 	if a.newest.before(cn.session()) {
 		a.newest = cn.session()
 		if cn.Number > 1 {
@@ -103,19 +109,19 @@ func (c *Core) Connect(cn *Conn) {
 		}
 		for _, o := range slices.Clone(a.conns) {
 			if o.session().before(a.newest) {
-				c.close(o, fmt.Errorf("%w: superseded by session %d", block.ErrStale, cn.Number))
+				c.sessions.close(c, o, fmt.Errorf("%w: superseded by session %d", block.ErrStale, cn.Number))
 			}
 		}
 	}
-	c.closeOlderAttempts(a, cn)
+	c.sessions.closeOlderAttempts(c, a, cn)
 	cn.in, cn.readOnly, a.numbered = a, a.readOnly, cn.Number > 0
 	cn.arrival, cn.counted.arrivedAt = c.arrival(), c.clock.latest
 	a.conns = append(a.conns, cn)
 }
 
 // admit returns the reason for rejecting a new connection, or nil.
-func (c *Core) admit(cn *Conn) error {
-	a := c.attachment(cn.Attachment)
+func (s *sessions) admit(c *Core, cn *Conn) error {
+	a := s.attachment(cn.Attachment)
 	switch {
 	case c.over != nil:
 		return c.over
@@ -127,7 +133,7 @@ func (c *Core) admit(cn *Conn) error {
 		if slices.ContainsFunc(a.conns, func(o *Conn) bool { return o.Number > 0 && o.state != connClosed }) {
 			return fmt.Errorf("%w: the volume is in use as a device on %s", block.ErrInUse, a.node)
 		}
-		return c.admitAttempt(a, cn)
+		return s.admitAttempt(c, a, cn)
 	case cn.Epoch < c.info.CacheEpoch:
 		return CacheLost(cn.Epoch, c.info.CacheEpoch)
 	case cn.Epoch > c.info.CacheEpoch:
@@ -143,18 +149,18 @@ func (c *Core) admit(cn *Conn) error {
 // Answer. Its requests that are not in flight are dropped.
 func (c *Core) Disconnect(cn *Conn) {
 	cn.silent = true
-	c.close(cn, ErrConnClosed)
+	c.sessions.close(c, cn, ErrConnClosed)
 }
 
 // close stops accepting requests from a connection, drops those that are not in flight, in order,
 // and notifies the stream. The connection is removed when the rest have been answered.
-func (c *Core) close(cn *Conn, reason error) {
+func (s *sessions) close(c *Core, cn *Conn, reason error) {
 	was := cn.state
 	if was == connClosed {
 		return
 	}
 	cn.state = connClosed
-	c.dropRequests(cn, func(op *Op) bool { return op.state != opRunning })
+	s.dropRequests(c, cn, func(op *Op) bool { return op.state != opRunning })
 	if !cn.silent {
 		if was == connWaiting {
 			c.act(Answer{cn, reason})
@@ -162,11 +168,11 @@ func (c *Core) close(cn *Conn, reason error) {
 			c.act(CloseConn{cn, reason})
 		}
 	}
-	c.drained(cn)
+	s.drained(cn)
 }
 
 // dropRequests refuses some of a connection's requests, in order.
-func (c *Core) dropRequests(cn *Conn, drops func(*Op) bool) {
+func (s *sessions) dropRequests(c *Core, cn *Conn, drops func(*Op) bool) {
 	for op := cn.firstOp; op != nil; {
 		next := op.nextConn
 		if drops(op) {
@@ -180,7 +186,7 @@ func (c *Core) dropRequests(cn *Conn, drops func(*Op) bool) {
 func (cn *Conn) accepts() bool { return cn.state == connOpen && !cn.handedBack }
 
 // drained removes a connection if it is closed and has no request in flight.
-func (c *Core) drained(cn *Conn) {
+func (s *sessions) drained(cn *Conn) {
 	a := cn.in
 	if a == nil || cn.state != connClosed || cn.running > 0 {
 		return
@@ -190,25 +196,25 @@ func (c *Core) drained(cn *Conn) {
 		a.conns = slices.Delete(a.conns, i, i+1)
 	}
 	if a.gone && len(a.conns) == 0 {
-		c.forget(a.id)
+		s.forget(a.id)
 	}
 }
 
-// answerSessions answers waiting connections once the volume is serving and no request of another
+// answer answers waiting connections once the volume is serving and no request of another
 // session, or of an older attempt of the same stream, is in flight.
-func (c *Core) answerSessions() {
+func (s *sessions) answer(c *Core) {
 	if !c.serving {
 		return
 	}
-	for _, a := range c.attachments {
+	for _, a := range s.attachments {
 		for _, cn := range a.conns {
 			if cn.state != connWaiting {
 				continue
 			}
-			others := slices.ContainsFunc(a.conns, cn.waitsFor) || c.awaitsResend(cn)
-			if !others && c.solePrimary(cn.arrival) { // a stale primary could announce an old size
+			others := slices.ContainsFunc(a.conns, cn.waitsFor) || s.awaitsResend(c, cn)
+			if !others && c.leases.solePrimary(c, cn.arrival) { // a stale primary could announce an old size
 				cn.state, cn.answeredIn = connOpen, c.info.CacheEpoch
-				c.countIn(cn)
+				s.countIn(c, cn)
 				c.act(Answer{Conn: cn})
 			}
 		}
@@ -229,11 +235,11 @@ func (cn *Conn) cacheEpoch() block.CacheEpoch {
 }
 
 // raiseEpoch closes every connection whose client relies on an earlier cache epoch.
-func (c *Core) raiseEpoch() {
-	for _, a := range c.attachments {
+func (s *sessions) raiseEpoch(c *Core) {
+	for _, a := range s.attachments {
 		for _, cn := range slices.Clone(a.conns) {
 			if epoch := cn.cacheEpoch(); epoch > 0 && epoch < c.info.CacheEpoch {
-				c.close(cn, CacheLost(epoch, c.info.CacheEpoch))
+				s.close(c, cn, CacheLost(epoch, c.info.CacheEpoch))
 			}
 		}
 	}
@@ -244,8 +250,8 @@ func CacheLost(old, served block.CacheEpoch) error {
 	return fmt.Errorf("%w: the cache epoch rose from %d to %d; detach the device and attach it again", block.ErrCacheLost, old, served)
 }
 
-func (c *Core) attachment(id block.AttachmentID) *attachment {
-	for _, a := range c.attachments {
+func (s *sessions) attachment(id block.AttachmentID) *attachment {
+	for _, a := range s.attachments {
 		if a.id == id {
 			return a
 		}
@@ -253,42 +259,42 @@ func (c *Core) attachment(id block.AttachmentID) *attachment {
 	return nil
 }
 
-// adoptAttachments applies the map's attachments, and closes the connections of those that are
+// adopt applies the map's attachments, and closes the connections of those that are
 // revoked or absent.
-func (c *Core) adoptAttachments(list []Attachment) {
+func (s *sessions) adopt(c *Core, list []Attachment) {
 	for _, m := range list {
-		a := c.attachment(m.ID)
+		a := s.attachment(m.ID)
 		if a == nil {
 			a = &attachment{id: m.ID}
-			c.attachments = append(c.attachments, a)
+			s.attachments = append(s.attachments, a)
 		}
 		a.node, a.readOnly, a.digest = m.Node, m.ReadOnly, m.TokenDigest
 		if m.Revoking {
-			c.revoke(a)
+			s.revoke(c, a)
 		}
 	}
-	for _, a := range slices.Clone(c.attachments) {
+	for _, a := range slices.Clone(s.attachments) {
 		if !slices.ContainsFunc(list, func(m Attachment) bool { return m.ID == a.id }) {
 			a.gone = true
-			c.revoke(a)
+			s.revoke(c, a)
 			if len(a.conns) == 0 {
-				c.forget(a.id)
+				s.forget(a.id)
 			}
 		}
 	}
-	slices.SortFunc(c.attachments, func(a, b *attachment) int { return a.id.Compare(b.id.UUID) })
+	slices.SortFunc(s.attachments, func(a, b *attachment) int { return a.id.Compare(b.id.UUID) })
 }
 
-func (c *Core) revoke(a *attachment) {
+func (s *sessions) revoke(c *Core, a *attachment) {
 	a.revoked = true
 	for _, cn := range slices.Clone(a.conns) {
-		c.close(cn, fmt.Errorf("%w: the attachment was revoked", block.ErrPermission))
+		s.close(c, cn, fmt.Errorf("%w: the attachment was revoked", block.ErrPermission))
 	}
 }
 
 // revoked returns an attachment that is revoked and drained and awaits ConfirmDetach, or nil.
-func (c *Core) revoked() *attachment {
-	for _, a := range c.attachments {
+func (s *sessions) revoked() *attachment {
+	for _, a := range s.attachments {
 		if a.revoked && !a.gone && len(a.conns) == 0 {
 			return a
 		}
@@ -296,8 +302,8 @@ func (c *Core) revoked() *attachment {
 	return nil
 }
 
-func (c *Core) forget(id block.AttachmentID) {
-	c.attachments = slices.DeleteFunc(c.attachments, func(a *attachment) bool { return a.id == id })
+func (s *sessions) forget(id block.AttachmentID) {
+	s.attachments = slices.DeleteFunc(s.attachments, func(a *attachment) bool { return a.id == id })
 }
 
 // Info returns the export's properties for a connection. After a handover it reports the maximum
@@ -332,5 +338,25 @@ func DeviceInfo(v *VolumeInfo, readOnly bool, n block.SessionNumber) block.Info 
 	return block.Info{
 		Size: v.Size, MinBlock: 512, PreferredBlock: v.BlockSize,
 		ReadOnly: readOnly, MultiConn: true, Resends: n > 0,
+	}
+}
+
+// dropParked closes the connections that have pending requests, and those of devices, whose sockets
+// may hold some, if cp is the first replica of some run to be fenced. An older primary may have
+// served that run until now. Clients may have resent the requests there, followed by newer writes
+// that must not be overwritten.
+func (s *sessions) dropParked(c *Core, cp *Copy) {
+	if !c.serving || !cp.inSync() || !c.runs.some(func(replicas []*Copy) bool {
+		return slices.Contains(replicas, cp) && !c.leases.anyFenced(c, replicas)
+	}) {
+		return
+	}
+	for _, a := range s.attachments {
+		a.census.addUnknownWriter()
+		for _, cn := range slices.Clone(a.conns) {
+			if cn.firstOp != nil || cn.Number > 0 && cn.state == connOpen {
+				s.close(c, cn, errLateSeal)
+			}
+		}
 	}
 }

@@ -6,7 +6,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// shortage is a period in which requests were refused for lack of space.
+// shortage is a period in which requests were refused for lack of space. A refused request waits,
+// unless the on-full policy is to fail it and the planner has no remedy.
 type shortage struct {
 	on          bool
 	announced   bool
@@ -20,27 +21,26 @@ func (c *Core) SpaceChanged() {
 	c.wake(opSpace)
 }
 
-// spaceShort notes that a request waits for space.
-func (c *Core) spaceShort(disk block.DiskID) {
-	if s := &c.short; !s.on {
+// note notes that a request waits for space.
+func (s *shortage) note(c *Core, disk block.DiskID) {
+	if !s.on {
 		*s = shortage{on: true, disk: disk, first: c.clock.tick}
 	}
-	c.short.last = c.clock.tick
+	s.last = c.clock.tick
 }
 
-// reportShortage tells the planner of refusals. It announces a shortage once it has lasted a while,
+// report tells the planner of refusals. It announces a shortage once it has lasted a while,
 // and later its end. The end requires a period without refusals, because no request is waiting
 // while all are being retried.
-func (c *Core) reportShortage() {
-	s := &c.short
+func (s *shortage) report(c *Core) {
 	if !s.on {
 		return
 	}
-	c.reportRefusal(&c.allocation.refusal)
+	s.reportRefusal(c, &c.allocation.refusal)
 	for _, cp := range c.replicas {
-		c.reportRefusal(&cp.refusal)
+		s.reportRefusal(c, &cp.refusal)
 	}
-	waiting := c.waitingForSpace() > 0
+	waiting := s.waiting(c) > 0
 	switch {
 	case waiting && !s.announced && c.clock.tick-s.first >= RetryEvery:
 		s.announced = true
@@ -53,8 +53,8 @@ func (c *Core) reportShortage() {
 	}
 }
 
-// waitingForSpace returns the number of requests that wait for space.
-func (c *Core) waitingForSpace() int {
+// waiting returns the number of requests that wait for space.
+func (s *shortage) waiting(c *Core) int {
 	n := c.count[opSpace]
 	if c.allocation.full {
 		n += c.count[opAllocating]

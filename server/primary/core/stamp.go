@@ -39,7 +39,8 @@ type ReplicaStamp struct {
 func (StoreStamp) action()   {}
 func (ReportStamps) action() {}
 
-// stamps is the volume's clock for its replicas' content.
+// stamps is the volume's clock for its replicas' content. A stamp only rises, and the metadata
+// witnesses only stamps that a replica has stored.
 type stamps struct {
 	issued    block.Stamp   // at least the stamp of every replica that was sealed
 	content   block.Stamp   // the first one after the last mutation and its sync, unless one is due
@@ -70,23 +71,22 @@ func (s *stamps) issue() block.Stamp {
 	return s.issued
 }
 
-// confirmStamp records that a replica has a stamp.
-func (c *Core) confirmStamp(cp *Copy, s block.Stamp) {
-	cp.stamp.stored, c.stamps.issued = max(cp.stamp.stored, s), max(c.stamps.issued, s)
+// confirm records that a replica has a stamp.
+func (s *stamps) confirm(cp *Copy, stamp block.Stamp) {
+	cp.stamp.stored, s.issued = max(cp.stamp.stored, stamp), max(s.issued, stamp)
 }
 
-// tickStamps issues a stamp if the content has changed, and passes stamps on. The first one after
+// tick issues a stamp if the content has changed, and passes stamps on. The first one after
 // a pause is not delayed. No request waits for any of this.
-func (c *Core) tickStamps() {
-	if !c.opened {
+func (s *stamps) tick(c *Core) {
+	if !c.takeover.committed {
 		return
 	}
-	s := &c.stamps
 	if s.due() && c.clock.tick >= s.nextAt {
 		s.issue()
 		s.nextAt = c.clock.tick + StampEvery
 	}
-	c.sendStamps()
+	s.send(c)
 	if s.reporting {
 		return
 	}
@@ -104,30 +104,30 @@ func (c *Core) tickStamps() {
 	}
 }
 
-// sendStamps sends the newest stamp to the live replicas, and to others for which a command waits.
-func (c *Core) sendStamps() {
+// send sends the newest stamp to the live replicas, and to others for which a command waits.
+func (s *stamps) send(c *Core) {
 	for _, cp := range c.replicas {
 		k := &cp.stamp
 		lacks := !cp.stamped() && cp.state >= replicaSealed
 		if cp.holdsData() { // a takeover may still compare its stamp with others
-			lacks = cp.state == replicaLive && k.stored < c.stamps.issued
+			lacks = cp.state == replicaLive && k.stored < s.issued
 		}
 		if lacks && cp.host == nil && !k.call.running && !cp.deferred {
 			k.call = call{running: true, life: cp.life}
 			cp.busy++
-			c.act(StoreStamp{Copy: cp, Stamp: c.stamps.issued})
+			c.act(StoreStamp{Copy: cp, Stamp: s.issued})
 		}
 	}
 }
 
-// needStamp issues the stamp that tells a finished resync, migration or cleanup from a copy of the
+// need issues the stamp that tells a finished resync, migration or cleanup from a copy of the
 // disk that was taken earlier. The command that relies on that work carries it.
-func (c *Core) needStamp(cp *Copy) {
-	cmp.Or(cp.host, cp).stamp.needed = c.stamps.issue()
-	c.sendStamps()
+func (s *stamps) need(c *Core, cp *Copy) {
+	cmp.Or(cp.host, cp).stamp.needed = s.issue()
+	s.send(c)
 }
 
-// stamped reports whether a replica's disk has stored the stamp that needStamp issued.
+// stamped reports whether a replica's disk has stored the stamp that stamps.need issued.
 func (cp *Copy) stamped() bool {
 	k := &cmp.Or(cp.host, cp).stamp
 	return k.stored >= k.needed
@@ -136,8 +136,8 @@ func (cp *Copy) stamped() bool {
 // StampStored takes the result of StoreStamp.
 func (c *Core) StampStored(a StoreStamp, err error) {
 	if c.answered(a.Copy, &a.Copy.stamp.call, "store the stamp", err) {
-		c.confirmStamp(a.Copy, a.Stamp)
-		c.sendStamps()
+		c.stamps.confirm(a.Copy, a.Stamp)
+		c.stamps.send(c)
 	}
 }
 
@@ -166,13 +166,12 @@ func (s *stamps) covering() block.Stamp {
 // witnessed reports whether the metadata would reveal any rollback to before a stamp. Until then,
 // only the "behind" bits show what a rolled-back replica lacks. A replica that is commit pending may
 // be marked in with an earlier stamp.
-func (c *Core) witnessed(s block.Stamp) bool {
-	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.commitPending || cp.holdsData() && cp.stamp.witnessed < s })
+func (s *stamps) witnessed(c *Core, stamp block.Stamp) bool {
+	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.commitPending || cp.holdsData() && cp.stamp.witnessed < stamp })
 }
 
-// finalStamp returns the stamp for the replicas of a stopped core, or 0 if they need none.
-func (c *Core) finalStamp() block.Stamp {
-	s := &c.stamps
+// final returns the stamp for the replicas of a stopped core, or 0 if they need none.
+func (s *stamps) final(c *Core) block.Stamp {
 	unwitnessed := func(cp *Copy) bool { return cp.holdsData() && cp.stamp.witnessed < s.issued }
 	if !s.due() && !slices.ContainsFunc(c.replicas, unwitnessed) {
 		return 0

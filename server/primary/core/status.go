@@ -81,7 +81,7 @@ func (c *Core) Status() VolumeStatus {
 	s := VolumeStatus{
 		ID: c.info.ID, Name: c.info.Name, Size: c.info.Size, Generation: c.generation, CacheEpoch: c.info.CacheEpoch,
 		InFlight: c.count[opRunning], Queued: c.count[opQueued], Blocked: c.count[opBlocked],
-		Births: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.hung,
+		Births: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.watchdog.hung,
 		Throttled: c.count[opThrottled], Yielding: c.count[opYielding],
 		Limits: c.throttle.limits, ThrottledTime: c.throttle.waited, Overruns: c.throttle.overruns,
 	}
@@ -90,7 +90,7 @@ func (c *Core) Status() VolumeStatus {
 			s.Members = append(s.Members, c.memberStatus(cp))
 		}
 	}
-	for _, a := range c.attachments {
+	for _, a := range c.sessions.attachments {
 		for _, cn := range a.conns {
 			if cn.state == connOpen {
 				s.Sessions++
@@ -135,7 +135,7 @@ func (c *Core) diagnose() (problem, remedy string) {
 		}
 		problem = fmt.Sprintf("Disk %s is unreachable (%s): all flushes and the writes to its %s are blocked.",
 			cp.Disk, cp.problem, text.Count(cp.runs, "extent group"))
-		if c.partlyUnavailable() {
+		if c.runs.partlyUnavailable() {
 			problem += " Some ranges have no reachable in-sync replica; `gabion volume map` shows which can be read."
 		}
 		return problem, "Bring the disk back online; requests resume automatically."
@@ -147,15 +147,15 @@ func (c *Core) diagnose() (problem, remedy string) {
 		}
 	}
 	switch {
-	case c.short.announced || c.short.on && c.waitingForSpace() > 0:
+	case c.shortage.announced || c.shortage.on && c.shortage.waiting(c) > 0:
 		// A reported shortage stays visible during retries.
-		if c.refusalOf(c.short.disk).remedy == RemedyMove {
+		if c.shortage.refusalOf(c, c.shortage.disk).remedy == RemedyMove {
 			return "Writes wait for space.", "Data is moving to make room; see `gabion rebalance`."
 		}
 		return "Writes wait for space.",
 			"Delete or trim data, or add a disk; the writes resume automatically."
-	case c.problem != "":
-		return "Writes to unallocated ranges are blocked: " + c.problem + ".", "Fix the cause; allocation is retried twice a second."
+	case c.allocation.problem != "":
+		return "Writes to unallocated ranges are blocked: " + c.allocation.problem + ".", "Fix the cause; allocation is retried twice a second."
 	case !c.serving:
 		return "The volume is being opened.", "If this persists, check its disks and the metadata service."
 	}

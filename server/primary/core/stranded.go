@@ -17,7 +17,7 @@ func (set *replicaSet) hasStranded() bool {
 
 // missingButNeeded reports whether a replica can neither serve nor be marked out.
 func (c *Core) missingButNeeded(cp *Copy) bool {
-	return cp.inSync() && !isComplete(cp) && !c.coveredElsewhere(cp, isComplete)
+	return cp.inSync() && !isComplete(cp) && !c.runs.coveredElsewhere(cp, isComplete)
 }
 
 // countStranded advances each replica's count by one tick.
@@ -41,34 +41,8 @@ func (c *Core) releaseStranded() {
 	}
 }
 
-// mayRead reports whether, at some moment while a read was pending, no other primary had written to
-// a replica set. A stranded replica gives no lease. The substitute is a map read that began after
-// the request arrived and still names this primary.
-func (c *Core) mayRead(op *Op, set *replicaSet) bool {
-	if c.leased(set, op.arrival) {
-		return true
-	}
-	if !set.hasStranded() {
-		return false
-	}
-	if c.reads.confirmed > op.arrival.mapReads {
-		return true
-	}
-	if c.reads.started == op.arrival.mapReads {
-		c.reads.want()
-	}
-	return false
-}
-
 // skips reports whether a repair proceeds without a replica. A repair that answers a request never
 // does. The check before a deletion does not wait for the leaving replica, which may be dead.
 func (op *Op) skips(cp *Copy) bool {
 	return op.Req == nil && (cp.stranded() || op.repair.kind.verifies() && cp == op.repair.leaving && !isComplete(cp))
-}
-
-// partlyUnavailable reports whether some extent group has no reachable in-sync replica.
-func (c *Core) partlyUnavailable() bool {
-	return c.runs.some(func(replicas []*Copy) bool {
-		return !slices.ContainsFunc(replicas, func(cp *Copy) bool { return cp.inSync() && cp.problem == "" })
-	})
 }

@@ -43,7 +43,7 @@ type survey struct {
 
 // runRange returns the bytes of a run, clipped to the volume's size.
 func (c *Core) runRange(run block.RunIndex) (off, end int64) {
-	return int64(run) << c.runShift, min(c.info.Size, int64(run+1)<<c.runShift)
+	return int64(run) << c.runs.shift, min(c.info.Size, int64(run+1)<<c.runs.shift)
 }
 
 // startSurvey surveys a run on some replicas. Without any, all regions count as data.

@@ -28,7 +28,7 @@ type syncState struct {
 // connection: they are already on the replicas, and the syncs that it relies on start later than
 // they completed there.
 func (c *Core) flush(op *Op) {
-	if c.addingReplicas() { // a new replica may be committed already, and would need a sync
+	if c.allocation.addingReplicas() { // a new replica may be committed already, and would need a sync
 		c.setState(op, opAllocating)
 		return
 	}
@@ -38,7 +38,7 @@ func (c *Core) flush(op *Op) {
 			return
 		}
 	}
-	if !c.layoutCoversFlush(op) {
+	if !c.layouts.coversFlush(c, op) {
 		c.setState(op, opBlocked)
 		return
 	}
@@ -57,7 +57,7 @@ func (c *Core) flush(op *Op) {
 	}
 	switch {
 	case op.pending > 0:
-	case leased || c.solePrimary(op.arrival):
+	case leased || c.leases.solePrimary(c, op.arrival):
 		c.finish(op, nil)
 	default: // there is no replica whose sync would reveal a newer primary
 		c.setState(op, opBlocked)
@@ -176,13 +176,13 @@ type FinalSync struct {
 
 // PlanFinalSync returns the final sync of a stopped core.
 func (c *Core) PlanFinalSync() FinalSync {
-	s := FinalSync{Upto: c.sequence, Complete: true, Equal: c.ReplicasEqual(), Stamp: c.finalStamp()}
+	s := FinalSync{Upto: c.sequence, Complete: true, Equal: c.ReplicasEqual(), Stamp: c.stamps.final(c)}
 	for _, cp := range c.replicas {
 		if cp.needsFlush() && cp.syncable() { // includes a replica whose Join may be committed
 			s.Copies = append(s.Copies, cp)
 			s.Equal = s.Equal && cp.state == replicaLive
 		} else {
-			s.Complete = s.Complete && (!cp.holdsData() || c.coveredElsewhere(cp, isComplete))
+			s.Complete = s.Complete && (!cp.holdsData() || c.runs.coveredElsewhere(cp, isComplete))
 			s.Equal = s.Equal && cp.runs == 0
 		}
 	}

@@ -9,7 +9,8 @@ import (
 // burstTime is the burst allowance: a volume saves up unused limits for this long.
 const burstTime = 500 * time.Millisecond
 
-// throttle enforces a volume's rate limits. See "Rate limits" in server/primary/LOAD.md.
+// throttle enforces a volume's rate limits. It charges each request at most once, however often the
+// request is retried. See "Rate limits" in server/primary/LOAD.md.
 type throttle struct {
 	limits          block.Limits
 	requests, bytes bucket
@@ -60,9 +61,8 @@ func transferred(r *block.Request) int64 {
 	return 0
 }
 
-// withinLimits reports whether the limits let a request start now, and charges it once if so.
-func (c *Core) withinLimits(op *Op) bool {
-	t := &c.throttle
+// admits reports whether the limits let a request start now, and charges it once if so.
+func (t *throttle) admits(c *Core, op *Op) bool {
 	switch {
 	case op.charged:
 	case t.limits == block.Limits{}:
@@ -73,10 +73,9 @@ func (c *Core) withinLimits(op *Op) bool {
 	return op.charged
 }
 
-// releaseThrottled makes the next throttled request ready, if it may start. An overdue one is not
+// release makes the next throttled request ready, if it may start. An overdue one is not
 // charged: its debt would outlast the overload and keep the volume below its limits.
-func (c *Core) releaseThrottled() bool {
-	t := &c.throttle
+func (t *throttle) release(c *Core) bool {
 	op := t.waiting.overdue(c.clock.latest)
 	switch {
 	case c.count[opThrottled] > 0 && c.clock.latest >= t.paidUntil():
@@ -92,9 +91,8 @@ func (c *Core) releaseThrottled() bool {
 	return true
 }
 
-// countThrottled adds up the time in which at least one request was throttled.
-func (c *Core) countThrottled() {
-	t := &c.throttle
+// countWait adds up the time in which at least one request was throttled.
+func (t *throttle) countWait(c *Core) {
 	if t.wasHeld {
 		t.waited += c.clock.latest - t.waitingAt
 	}

@@ -92,7 +92,7 @@ func (AskTurn) action() {}
 // startStep starts one repair of a resync, migration or scrub, when its turn comes.
 func (c *Core) startStep(m *repair) {
 	a := AskTurn{Length: m.length, MayBeSlow: c.mayBeSlow(m), repair: m}
-	replicas := c.runs.committed(block.RunIndex(m.off >> c.runShift)).replicas
+	replicas := c.runs.committed(block.RunIndex(m.off >> c.runs.shift)).replicas
 	if a.To = replicas[len(replicas)-1].Disk; m.kind == kindResync {
 		a.To = m.resyncing.Disk
 	}
@@ -150,7 +150,7 @@ func (c *Core) Degraded(run block.RunIndex) bool {
 }
 
 // CopyIsUrgent reports whether writes wait for the volume's migration, which is then not paced.
-func (c *Core) CopyIsUrgent() bool { return c.short.on || c.migration.plan.Urgent }
+func (c *Core) CopyIsUrgent() bool { return c.shortage.on || c.migration.plan.Urgent }
 
 // Migrates reports whether the repair is a step of a migration.
 func (a Equalise) Migrates() bool { return a.To.host != nil }

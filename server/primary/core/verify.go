@@ -15,9 +15,11 @@ import (
 // much work, and one run.
 const dropEvery = 2 * time.Second
 
-// dropChecks is what a drop remembers from one batch of runs to the next.
-type dropChecks struct {
-	current    *verification           // of the last run in migration.dropping
+// drops is the progress of a drop, one batch of runs at a time. A run loses a replica only when
+// the others are verified, in sync and flushed.
+type drops struct {
+	runs       []block.RunIndex        // of the current batch
+	current    *verification           // of the last of them
 	batchEnds  time.Duration           // when the verified runs are dropped
 	held       map[block.RunIndex]bool // failed runs, which wait until the others are done; never iterated
 	why        string                  // the reason for the last of them
@@ -37,18 +39,18 @@ type verification struct {
 }
 
 // verifyNext starts to verify the next run that can do without the replica, if there is one.
-func (c *Core) verifyNext() bool {
+func (d *drops) verifyNext(c *Core) bool {
 	m := &c.migration
 	for r, set := range c.plannedRuns() {
-		if set.restAre(m.from, isCurrent) && !m.checks.held[r] && !slices.Contains(m.dropping, r) {
-			if len(m.dropping) > 0 && c.migrationHeld(r) { // the batch ends, and the next one waits
+		if set.restAre(m.from, isCurrent) && !d.held[r] && !slices.Contains(d.runs, r) {
+			if len(d.runs) > 0 && c.migrationHeld(r) { // the batch ends, and the next one waits
 				return false
 			}
 			off, _ := c.runRange(r)
 			sources := set.current()
 			relation := Relation{Purpose: ForDrop, Sources: sources, Target: keeperOfNotes(sources, m.from)}
-			m.checks.current = &verification{survey: c.startRelatedSurvey(r, relation, false), offset: off}
-			m.dropping = append(m.dropping, r)
+			d.current = &verification{survey: c.startRelatedSurvey(r, relation, false), offset: off}
+			d.runs = append(d.runs, r)
 			return true
 		}
 	}
@@ -56,28 +58,28 @@ func (c *Core) verifyNext() bool {
 }
 
 // advanceVerification advances the checks of a drop, and ends its batch when that is due.
-func (c *Core) advanceVerification() {
-	m, k := &c.migration, &c.migration.checks
-	if m.cancelled || c.handover != handoverNone || !c.mayDrop() || !c.keptAre(isCurrent) {
+func (d *drops) advanceVerification(c *Core) {
+	m := &c.migration
+	if m.cancelled || c.handover != handoverNone || !d.mayDrop(c) || !d.keptAre(c, isCurrent) {
 		c.endMigration()
 		return
 	}
-	for c.verifyAhead(k.current) {
-		if why := c.objection(k.current); why != "" {
-			if k.held == nil {
-				k.held = map[block.RunIndex]bool{}
+	for d.verifyAhead(c, d.current) {
+		if why := d.objection(c, d.current); why != "" {
+			if d.held == nil {
+				d.held = map[block.RunIndex]bool{}
 			}
-			k.held[k.current.survey.run], k.why, m.dropping = true, why, m.dropping[:len(m.dropping)-1]
+			d.held[d.current.survey.run], d.why, d.runs = true, why, d.runs[:len(d.runs)-1]
 		}
-		if n := len(m.dropping); n == MaxRunsPerBirth || n > 0 && c.clock.tick >= k.batchEnds || !c.verifyNext() {
-			c.endBatch()
+		if n := len(d.runs); n == MaxRunsPerBirth || n > 0 && c.clock.tick >= d.batchEnds || !d.verifyNext(c) {
+			d.endBatch(c)
 			return
 		}
 	}
 }
 
 // verifyAhead keeps several checks running, and reports whether all have ended.
-func (c *Core) verifyAhead(v *verification) bool {
+func (d *drops) verifyAhead(c *Core, v *verification) bool {
 	if v.survey.waits > 0 {
 		return false
 	}
@@ -102,7 +104,7 @@ func (v *verification) add(a Check, r *CheckResult) {
 }
 
 // objection says why a verified run must keep the leaving replica. It is empty if it need not.
-func (c *Core) objection(v *verification) string {
+func (d *drops) objection(c *Core, v *verification) string {
 	from := c.migration.from.Disk
 	switch {
 	case len(v.conflicts) > 0:
@@ -118,14 +120,14 @@ func (c *Core) objection(v *verification) string {
 }
 
 // endBatch goes on to drop the verified runs. If there are none, the drop is tried again later.
-func (c *Core) endBatch() {
+func (d *drops) endBatch(c *Core) {
 	m := &c.migration
 	switch {
-	case len(m.dropping) > 0:
+	case len(d.runs) > 0:
 		m.phase = migrationDropping
-	case len(m.checks.held) > 0:
-		m.checks.held = nil
-		c.migrationFailed(m.checks.why)
+	case len(d.held) > 0:
+		d.held = nil
+		c.migrationFailed(d.why)
 	default:
 		m.notBefore = c.clock.tick + RetryEvery
 		c.endMigration()

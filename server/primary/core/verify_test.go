@@ -24,14 +24,14 @@ func newVerifyCase(t *testing.T) verifyCase {
 		cp.state, cp.reconciled = replicaLive, 1
 	}
 	c.reconciliation.due, c.migration.plan = false, Move{From: disks[2], Runs: []block.RunIndex{0, 1}}
-	c.startDrop()
-	c.kept, c.leaving, c.first = c.replicaOn(disks[1]), c.replicaOn(disks[2]), c.migration.checks.current
+	c.drops.startDrop(c.Core)
+	c.kept, c.leaving, c.first = c.replicaOn(disks[1]), c.replicaOn(disks[2]), c.drops.current
 	c.endChecks()
 	return c
 }
 
 func (c verifyCase) endChecks() {
-	v := c.migration.checks.current
+	v := c.drops.current
 	v.survey.waits, v.survey.data = 0, allData()
 	v.offset, v.running = v.survey.end, 0
 }
@@ -39,28 +39,28 @@ func (c verifyCase) endChecks() {
 // surveysEnd answers the survey of a drop that has started.
 func (c verifyCase) surveysEnd() {
 	if c.migration.phase == migrationVerifying {
-		s := c.migration.checks.current.survey
+		s := c.drops.current.survey
 		s.waits, s.data = 0, allData()
-		c.advanceVerification()
+		c.drops.advanceVerification(c.Core)
 	}
 }
 
 // finds reports the result of a check of the current run, and then that of a clean one.
 func (c verifyCase) finds(r CheckResult, sources ...*Copy) {
-	v := c.migration.checks.current
+	v := c.drops.current
 	a := Check{Sources: sources, Op: &Op{repair: dropRepair(0, 1, c.leaving, v)}}
 	v.add(a, &r)
 	v.add(a, &CheckResult{})
 }
 
-func (c verifyCase) nextRun() { c.advanceVerification(); c.endChecks() }
+func (c verifyCase) nextRun() { c.drops.advanceVerification(c.Core); c.endChecks() }
 
 func (c verifyCase) outcome() string {
 	switch m := c.migration; {
 	case m.phase == migrationVerifying:
-		return fmt.Sprint("verifies ", m.dropping)
+		return fmt.Sprint("verifies ", c.drops.runs)
 	case m.phase == migrationDropping:
-		return fmt.Sprint("drops ", m.dropping)
+		return fmt.Sprint("drops ", c.drops.runs)
 	case m.attempts > 0:
 		return "fails: " + m.lastFailure
 	case m.notBefore > 0:
@@ -101,18 +101,18 @@ func TestVerificationRules(t *testing.T) {
 		"the next run has no other":      {func(c verifyCase) { c.runs.put(1, c.runs.setOf([]*Copy{c.leaving})) }, "drops [0]"},
 		"the batch is due":               {func(c verifyCase) { c.clock.tick += dropEvery }, "drops [0]"},
 		"an empty batch is due":          {func(c verifyCase) { conflict(c); c.clock.tick += dropEvery }, isHeld},
-		"the batch is full":              {func(c verifyCase) { c.migration.dropping = make([]block.RunIndex, MaxRunsPerBirth) }, "drops"},
+		"the batch is full":              {func(c verifyCase) { c.drops.runs = make([]block.RunIndex, MaxRunsPerBirth) }, "drops"},
 		"the next run must wait":         {pace, "drops [0]"},
 		"it must wait in an empty batch": {func(c verifyCase) { conflict(c); pace(c) }, isHeld},
 		"both runs pass":                 {verifyCase.nextRun, "drops [0 1]"},
 		"the first run is held":          {func(c verifyCase) { conflict(c); c.nextRun() }, "drops [1]"},
 		"the second run is held":         {func(c verifyCase) { c.nextRun(); conflict(c) }, "drops [0]"},
 		"both runs are held":             {func(c verifyCase) { conflict(c); c.nextRun(); conflict(c) }, "fails: the replicas differ"},
-		"they are tried again":           {func(c verifyCase) { conflict(c); c.nextRun(); conflict(c); c.nextRun(); c.startDrop() }, waits},
+		"they are tried again":           {func(c verifyCase) { conflict(c); c.nextRun(); conflict(c); c.nextRun(); c.drops.startDrop(c.Core) }, waits},
 	} {
 		c := newVerifyCase(t)
 		row.change(c)
-		if c.advanceVerification(); !strings.HasPrefix(c.outcome(), row.want) {
+		if c.drops.advanceVerification(c.Core); !strings.HasPrefix(c.outcome(), row.want) {
 			t.Errorf("%s: the drop %s, want: %s", name, c.outcome(), row.want)
 		}
 	}
@@ -128,14 +128,14 @@ func TestVerificationStart(t *testing.T) {
 		"a kept one is dead":      {func(c verifyCase) { c.kept.state = replicaUnreachable }, "retries", 0},
 		"write-through is wanted": {func(c verifyCase) { c.info.WantsWriteThrough = true }, "ends", 0},
 		"both at once":            {func(c verifyCase) { c.info.WantsWriteThrough, c.kept.state = true, replicaUnreachable }, "ends", 0},
-		"the replicas may differ": {func(c verifyCase) { c.diverged = true; c.startDrop() }, "ends", 0},
-		"they were reconciled":    {func(c verifyCase) { c.diverged = true; c.startDrop(); c.reconciliation = reconciliation{} }, "verifies [0]", 4},
+		"the replicas may differ": {func(c verifyCase) { c.diverged = true; c.drops.startDrop(c.Core) }, "ends", 0},
+		"they were reconciled":    {func(c verifyCase) { c.diverged = true; c.drops.startDrop(c.Core); c.reconciliation = reconciliation{} }, "verifies [0]", 4},
 	} {
 		c := newVerifyCase(t)
 		c.endMigration()
 		c.out = Output{}
 		row.change(c)
-		c.startDrop()
+		c.drops.startDrop(c.Core)
 		c.surveysEnd()
 		steps := countFunc(c.out.Actions, func(a Action) bool { _, ok := a.(AskTurn); return ok })
 		if c.outcome() != row.want || steps != row.steps {

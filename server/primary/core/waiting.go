@@ -75,11 +75,11 @@ type longWait struct {
 	advanced int // the tick of the last progress that the slowest waiter has seen
 }
 
-// ageWaits adds a tick to everything that clients wait for, and records the longest wait.
-func (c *Core) ageWaits() {
+// tick adds a tick to everything that clients wait for, and records the longest wait.
+func (l *longWait) tick(c *Core) {
 	var oldest, slowest waiter // by all ticks, and by the active ones
-	c.eachWaiter(func(w waiter, a *age) {
-		a.tick(c.isQueued(w))
+	l.eachWaiter(c, func(w waiter, a *age) {
+		a.tick(l.isQueued(c, w))
 		w.age = *a
 		if w.ticks > oldest.ticks {
 			oldest = w
@@ -88,36 +88,35 @@ func (c *Core) ageWaits() {
 			slowest = w
 		}
 	})
-	if c.longWait.Stuck = false; c.ticks >= c.longWait.until {
-		c.longWait = longWait{}
+	if l.Stuck = false; c.ticks >= l.until {
+		*l = longWait{}
 	}
 	if oldest.ticks < explainedTicks {
 		return
 	}
 	if problem, _ := c.diagnose(); problem != "" {
-		c.eachWaiter(func(_ waiter, a *age) { *a = age{} })
-		c.longWait = longWait{}
+		l.eachWaiter(c, func(_ waiter, a *age) { *a = age{} })
+		*l = longWait{}
 	} else if time.Duration(oldest.ticks)*TickEvery >= LongWait {
-		c.longWait.Wait, c.longWait.until = c.describeWait(oldest, slowest), c.ticks+waitShownTicks
-		c.judgeWait(slowest)
+		l.Wait, l.until = l.describe(c, oldest, slowest), c.ticks+waitShownTicks
+		l.judge(c, slowest)
 	}
 }
 
-// judgeWait decides whether the slowest waiter is stuck. Behind a busy disk, a request can wait for
+// judge decides whether the slowest waiter is stuck. Behind a busy disk, a request can wait for
 // a minute while the disk works off its queue.
-func (c *Core) judgeWait(slowest waiter) {
-	w := &c.longWait
-	if _, cp := c.awaited(slowest.op); cp != nil {
-		w.advanced = max(w.advanced, min(cp.liveness.advanced, c.ticks-cp.liveness.still))
+func (l *longWait) judge(c *Core, slowest waiter) {
+	if _, cp := l.awaited(c, slowest.op); cp != nil {
+		l.advanced = max(l.advanced, min(cp.liveness.advanced, c.ticks-cp.liveness.still))
 	}
-	w.Stuck = time.Duration(min(slowest.active(), c.ticks-w.advanced))*TickEvery >= StuckWait
+	l.Stuck = time.Duration(min(slowest.active(), c.ticks-l.advanced))*TickEvery >= StuckWait
 }
 
 // eachWaiter visits the new connections, and the requests that wait for more than a rate limit,
 // free space or their own client.
-func (c *Core) eachWaiter(visit func(waiter, *age)) {
+func (l *longWait) eachWaiter(c *Core, visit func(waiter, *age)) {
 	limited := c.count[opThrottled]+c.count[opSpace] > 0
-	for _, a := range c.attachments {
+	for _, a := range c.sessions.attachments {
 		for _, cn := range a.conns {
 			if cn.state == connWaiting {
 				visit(waiter{conn: cn}, &cn.age)
@@ -132,25 +131,25 @@ func (c *Core) eachWaiter(visit func(waiter, *age)) {
 }
 
 // isQueued reports whether a waiter is behind other requests.
-func (c *Core) isQueued(w waiter) bool {
+func (l *longWait) isQueued(c *Core, w waiter) bool {
 	if w.op == nil {
 		return slices.ContainsFunc(w.conn.in.conns, w.conn.waitsFor)
 	}
 	return w.op.state == opQueued || w.op.state.held() || w.op.state == opBlocked && c.paused
 }
 
-// describeWait blames the queue if the oldest waiter has spent most of its time there, unless the
+// describe blames the queue if the oldest waiter has spent most of its time there, unless the
 // slowest one explains that queue.
-func (c *Core) describeWait(oldest, slowest waiter) Wait {
+func (l *longWait) describe(c *Core, oldest, slowest waiter) Wait {
 	w := Wait{Age: time.Duration(oldest.ticks) * TickEvery, Connection: oldest.op == nil}
 	var cp *Copy
 	switch {
 	case 2*oldest.active() > oldest.ticks:
-		w.Reason, cp = c.awaited(oldest.op)
+		w.Reason, cp = l.awaited(c, oldest.op)
 	case 2*slowest.active() > oldest.ticks:
-		w.Reason, cp = c.awaited(slowest.op)
+		w.Reason, cp = l.awaited(c, slowest.op)
 	case slowest.active() > 0:
-		_, cp = c.awaited(slowest.op)
+		_, cp = l.awaited(c, slowest.op)
 		fallthrough
 	default:
 		w.Reason = WaitQueue
@@ -162,9 +161,9 @@ func (c *Core) describeWait(oldest, slowest waiter) Wait {
 }
 
 // awaited returns what an op waits for now. A nil op is a new connection.
-func (c *Core) awaited(op *Op) (WaitReason, *Copy) {
+func (l *longWait) awaited(c *Core, op *Op) (WaitReason, *Copy) {
 	if op == nil {
-		return c.obstacle(true)
+		return l.obstacle(c, true)
 	}
 	switch op.state {
 	case opRunning:
@@ -179,13 +178,13 @@ func (c *Core) awaited(op *Op) (WaitReason, *Copy) {
 		}
 		return WaitMetadata, nil
 	case opBlocked:
-		return c.obstacle(op.Req.Op != block.OpWrite)
+		return l.obstacle(c, op.Req.Op != block.OpWrite)
 	}
 	return WaitQueue, nil
 }
 
 // obstacle returns what keeps a blocked op or a new connection waiting.
-func (c *Core) obstacle(needsLease bool) (WaitReason, *Copy) {
+func (l *longWait) obstacle(c *Core, needsLease bool) (WaitReason, *Copy) {
 	if cp := c.firstReplica(func(cp *Copy) bool { return cp.required() && cp.lease.running && cp.lease.until <= c.clock.tick }); cp != nil && needsLease {
 		return WaitLease, cp
 	}
@@ -194,7 +193,7 @@ func (c *Core) obstacle(needsLease bool) (WaitReason, *Copy) {
 	}); cp != nil {
 		return WaitReplica, cp
 	}
-	if c.cmd != nil || c.reads.running || c.reads.wanted {
+	if c.commands.pending != nil || c.reads.running || c.reads.wanted {
 		return WaitMetadata, nil
 	}
 	return WaitQueue, nil

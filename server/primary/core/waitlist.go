@@ -98,5 +98,5 @@ func (c *Core) held() int { return c.count[opThrottled] + c.count[opYielding] }
 
 // releaseHeld makes one held request ready, and reports whether there was one that may proceed.
 func (c *Core) releaseHeld() bool {
-	return c.held() > 0 && c.Active() && (c.releaseYielding() || c.releaseThrottled())
+	return c.held() > 0 && c.Active() && (c.queues.release(c) || c.throttle.release(c))
 }

@@ -38,11 +38,12 @@ func (w *writes) age() {
 	}
 }
 
-// noteWrite records a mutation or repair that has ended, whatever its outcome.
-func (c *Core) noteWrite(r window) {
-	s := &c.writes.newer
+// note records a mutation or repair that has ended, whatever its outcome, in a volume of some size.
+// A volume with one replica has no use for the set.
+func (w *writes) note(r window, size int64, replicas int) {
+	s := &w.newer
 	first, last := r.off/wordSize, (r.end-1)/wordSize
-	if s.unknown || len(c.replicas) < 2 || int64(len(s.words)+len(c.writes.older.words))+last-first >= max(minWords, c.info.Size/bytesPerWord) {
+	if s.unknown || replicas < 2 || int64(len(s.words)+len(w.older.words))+last-first >= max(minWords, size/bytesPerWord) {
 		*s = writeSet{unknown: true}
 		return
 	}
@@ -55,14 +56,10 @@ func (c *Core) noteWrite(r window) {
 	}
 }
 
-// usesWriteSet reports whether a resync can do without dirty bits. A snapshot's disk may set those on
-// its own.
-func (c *Core) usesWriteSet() bool { return c.writes.known() && !c.info.Snapshot }
-
 // writtenRegions lists, in order, the regions with recent writes and those of the given runs.
-func (c *Core) writtenRegions(whole []block.RunIndex) (list []block.ExtentMarks) {
-	g, regions := c.geometry, map[block.ExtentIndex]uint64{}
-	for _, words := range []map[int64]uint64{c.writes.older.words, c.writes.newer.words} {
+func (w *writes) writtenRegions(g block.Geometry, whole []block.RunIndex) (list []block.ExtentMarks) {
+	regions := map[block.ExtentIndex]uint64{}
+	for _, words := range []map[int64]uint64{w.older.words, w.newer.words} {
 		for n := range words { // the order does not matter
 			x := g.Extent(n * wordSize)
 			regions[x] |= g.Regions(x, n*wordSize, wordSize)
