@@ -116,7 +116,7 @@ func (l *missLab) start(w *block.IO, wait bool) {
 	if w.Op == block.OpWrite {
 		testkit.Check(l.t, l.Reserve(w))
 	}
-	if !l.Post(w, l.done) {
+	if !l.post(w, l.done) {
 		l.t.Fatalf("the %s at %d needs the blocking path", w.Op, w.Offset)
 	}
 	l.Submit(wait)

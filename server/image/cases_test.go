@@ -162,14 +162,14 @@ func TestB016OffsetArithmeticWraps(t *testing.T) {
 		}
 		want(t, do(i, put(1, off, fill(2, 1024))), block.ErrInvalid)
 		want(t, i.ReadAt(make([]byte, 1024), off), block.ErrInvalid)
-		if done, _ := i.TryReadAt(make([]byte, 1024), off); done {
+		if done, _ := i.readCached(make([]byte, 1024), off); done {
 			t.Fatal("read beyond the end")
 		}
-		if done, _ := i.TryWrite(put(1, off, fill(2, 1024))); done {
+		if done, _ := i.cached(put(1, off, fill(2, 1024))); done {
 			t.Fatal("wrote beyond the end")
 		}
 	}
-	want(t, i.Write(&block.IO{Op: block.OpRead, Length: 512}), block.ErrInvalid)
+	want(t, i.Write(&block.IO{Op: block.OpFlush, Length: 512}), block.ErrInvalid)
 	want(t, do(i, &block.IO{Op: block.OpWrite, Length: 512}), block.ErrInvalid)
 	isAll(t, get(t, i, 0, extent), 1)
 	if held := i.disk.device.Space.Held(); held != 0 {

@@ -49,14 +49,11 @@ func TestCutsOnXFS(t *testing.T) {
 					err := i.Reserve(w)
 					done := false
 					if err == nil {
-						done, err = i.TryWrite(w)
-					}
-					if !done && err == nil {
-						done, err = i.WriteCached(w)
+						done, err = i.cached(w)
 					}
 					if !done && err == nil {
 						c := make(told, 1)
-						if i.Post(w, c) {
+						if i.post(w, c) {
 							i.Submit(rng.IntN(2) == 0)
 							err, done = <-c, true
 						}

@@ -52,7 +52,7 @@ func (l *commitLab) image(id block.VolumeID) *Image {
 
 func (l *commitLab) commit(i *Image, letters string) awaited {
 	w, done := put(2, 0, aligned(blocksOf(letters))), make(awaited, 1)
-	if testkit.Check(l.t, i.Reserve(w)); !i.PostCommit(w, done) {
+	if testkit.Check(l.t, i.Reserve(w)); !i.postCommit(w, done) {
 		l.t.Fatal("the write was not posted")
 	}
 	i.Submit(false)
@@ -175,7 +175,7 @@ func TestCommitThatIsDeclinedNeedsASync(t *testing.T) {
 	l.queue.DeclineOneIn = 2
 	for range 1000 {
 		w, done := put(2, 0, aligned(blocksOf("bb"))), make(awaited, 1)
-		if testkit.Check(t, i.Reserve(w)); !i.PostCommit(w, done) {
+		if testkit.Check(t, i.Reserve(w)); !i.postCommit(w, done) {
 			testkit.Check(t, i.Write(w))
 			testkit.Check(t, i.Sync())
 			continue

@@ -107,7 +107,7 @@ func TestBehindOutlivesUnflushed(t *testing.T) {
 		check(getImage(t, openDisk(t, m.Crash(seed)), volA), fmt.Sprint("after power cut ", seed))
 	}
 	// A write to a region that is only "behind" durably sets "unflushed" before it changes data.
-	if done, err := i.TryWrite(put(4, 0, fill(2, 512))); done || err != nil {
+	if done, err := i.cached(put(4, 0, fill(2, 512))); done || err != nil {
 		t.Fatalf("written without a mark: %v, %v", done, err)
 	}
 	testkit.Check(t, do(i, put(4, 0, fill(2, 512))))

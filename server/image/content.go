@@ -7,7 +7,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
-	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
 // content is how an image stores its blocks: in its own files, or as a layer of a chain. openImage
@@ -27,11 +26,9 @@ type content interface {
 	Close()
 }
 
-// requests is the I/O of clients. Write and Post are complete operations.
+// requests is the I/O of clients. Execute is a complete operation.
 type requests interface {
-	TryRead(p []byte, off int64) bool
-	Write(w *block.IO, mode volume.Wait) (done bool, err error)
-	Post(w *block.IO, c block.Completion, commit bool) bool
+	Execute(t block.Transfer) (accepted bool, err error)
 	Submit(wait bool)
 	Sync() error
 }

@@ -231,26 +231,18 @@ func (d *driver) start(r *request) {
 // post posts a request, and some writes as commits.
 func (d *driver) post(r *request) bool {
 	if r.changes() && d.oneIn(2) {
-		return d.image.PostCommit(r.io, r)
+		return d.image.postCommit(r.io, r)
 	}
-	return d.image.Post(r.io, r)
+	return d.image.post(r.io, r)
 }
 
 // inline tries to execute a request in the page cache.
-func (d *driver) inline(r *request) (done bool) {
-	var err error
-	switch i, w := d.image, r.io; {
-	case w.Op == block.OpRead:
-		done, err = i.TryReadAt(w.Data, w.Offset)
-	case d.oneIn(2):
-		done, err = i.TryWrite(w)
-	default:
-		done, err = i.WriteCached(w)
-	}
-	if done = done || err != nil; done {
+func (d *driver) inline(r *request) bool {
+	accepted, err := d.image.cached(r.io)
+	if accepted {
 		r.end(err)
 	}
-	return done
+	return accepted
 }
 
 // read returns a request that passes the content of a range to check.

@@ -61,7 +61,7 @@ func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) *paths {
 
 func (r *familyRun) open() {
 	var mu sync.Mutex // a revert writes in parallel
-	changing := []string{"mkdir", "rename", "unlink", "rmdir", "syncdir", "write", "trywrite", "datasync", "sync", "punch", "zero", "truncate", "clone"}
+	changing := []string{"mkdir", "rename", "unlink", "rmdir", "syncdir", "write", "datasync", "sync", "punch", "zero", "truncate", "clone"}
 	hook := func(op vfstest.Op) error {
 		switch {
 		case op.Kind == "clone" && !r.reflinks:

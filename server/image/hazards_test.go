@@ -75,7 +75,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 				want(t, i.Sync(), block.ErrIO)
 				want(t, do(i, put(2, 0, fill(9, 4096))), block.ErrIO)
 				want(t, i.ReadAt(make([]byte, 512), 0), block.ErrIO)
-				_, err := i.TryWrite(put(2, 0, fill(9, 4096)))
+				_, err := i.cached(put(2, 0, fill(9, 4096)))
 				want(t, err, block.ErrIO)
 			}
 			if n := d.Counters().Syncs - syncs; n != 1 {
@@ -424,7 +424,7 @@ func TestH27RecordBeforeData(t *testing.T) {
 	checked := 0
 	var lab *Image
 	fs := vfstest.Inject(m, func(op vfstest.Op) error {
-		changes := op.Kind == "write" || op.Kind == "trywrite" || op.Kind == "punch" || op.Kind == "zero"
+		changes := op.Kind == "write" || op.Kind == "punch" || op.Kind == "zero"
 		if op.Name != datafile.FileName || !changes {
 			return nil
 		}
@@ -448,7 +448,7 @@ func TestH27RecordBeforeData(t *testing.T) {
 		erase(block.OpZero, true, 3*extent+region*9, region),
 		erase(block.OpZero, false, 3*extent, 512),
 	} {
-		if done, err := lab.TryWrite(w); done || err != nil {
+		if done, err := lab.cached(w); done || err != nil {
 			t.Fatalf("%d: an unmarked region was written in line: %v", n, err)
 		}
 		testkit.Check(t, do(lab, w))

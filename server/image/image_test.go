@@ -251,15 +251,15 @@ func TestHotPathDoesNotAllocate(t *testing.T) {
 	p := fill('a', 4096)
 	w := put(1, 0, p)
 	testkit.Check(t, do(i, w))
-	records := d.Counters().RecordSyncs
+	records, read := d.Counters().RecordSyncs, &block.IO{Op: block.OpRead, Length: 4096, Data: p}
 	if n := testing.AllocsPerRun(200, func() {
 		if i.Reserve(w) != nil {
 			t.Error("no credit")
 		}
-		if done, err := i.TryWrite(w); !done && (err != nil || i.Write(w) != nil) {
+		if done, err := i.cached(w); !done && (err != nil || i.Write(w) != nil) {
 			t.Error("not written")
 		}
-		if done, err := i.TryReadAt(p, 0); !done && (err != nil || i.ReadAt(p, 0) != nil) {
+		if done, err := i.cached(read); !done && (err != nil || i.ReadAt(p, 0) != nil) {
 			t.Error("not read")
 		}
 	}); n != 0 {
@@ -412,43 +412,39 @@ func TestHeldOffReadsAreHandedOff(t *testing.T) {
 		rules.Clear()
 		testkit.Check(t, do(i, put(1, 0, p))) // sets the region's dirty bits
 		testkit.Check(t, rules.Add("tryread * * "+text))
-		testkit.Check(t, rules.Add("trywrite * * "+text))
-		if done, err := i.TryReadAt(p, 0); done || err != nil {
-			t.Fatalf("%s: %v %v", text, done, err)
-		}
-		if done, err := i.TryWrite(put(2, 0, p)); done || err != nil {
+		if done, err := i.readCached(p, 0); done || err != nil {
 			t.Fatalf("%s: %v %v", text, done, err)
 		}
 	}
 	tries("again")
 	rules.Clear()
-	if done, err := i.TryWrite(put(2, 0, p)); !done || err != nil {
+	if done, err := i.readCached(p, 0); !done || err != nil {
 		t.Fatalf("%v %v", done, err)
 	}
 	tries("enospc")
 	tries("unsupported")
 }
 
-// WriteCached accepts only writes that can block on nothing but the page cache.
+// WaitForMemory accepts only writes that can block on nothing but the page cache.
 func TestWriteCached(t *testing.T) {
 	fs := labFS(t)
 	d := openDisk(t, fs)
 	i := newImage(t, d, block.VolumeID{UUID: block.NewUUID()}, 4*block.MinExtentSize)
 	w := put(1, 0, fill(1, 4096))
 	testkit.Check(t, i.Reserve(w))
-	if done, err := i.WriteCached(w); done || err != nil {
+	if done, err := i.cached(w); done || err != nil {
 		t.Fatalf("into an unmarked region: done %v, %v", done, err)
 	}
 	testkit.Check(t, i.Write(w))
 	w = put(2, 0, fill(2, 4096))
 	testkit.Check(t, i.Reserve(w))
-	if done, err := i.WriteCached(w); !done || err != nil {
+	if done, err := i.cached(w); !done || err != nil {
 		t.Fatalf("into a marked region: done %v, %v", done, err)
 	}
 	isAll(t, get(t, i, 0, 4096), 2)
 	testkit.Check(t, i.Sync())
 	z := erase(block.OpTrim, false, 0, 4096)
-	if done, err := i.WriteCached(z); done || err != nil {
+	if done, err := i.cached(z); done || err != nil {
 		t.Fatalf("a trim: done %v, %v", done, err)
 	}
 	testkit.Check(t, d.Close())
@@ -456,7 +452,7 @@ func TestWriteCached(t *testing.T) {
 	i = getImage(t, d, i.ID())
 	w = put(3, 0, fill(3, 4096))
 	testkit.Check(t, i.Reserve(w))
-	if done, err := i.WriteCached(w); done || err != nil {
+	if done, err := i.cached(w); done || err != nil {
 		t.Fatalf("on a direct disk: done %v, %v", done, err)
 	}
 	i.Release(w)
@@ -471,9 +467,9 @@ func TestTriesOnAClosedImageGiveTheirCreditBack(t *testing.T) {
 	testkit.Check(t, i.Reserve(w))
 	testkit.Check(t, i.Reserve(w))
 	testkit.Check(t, d.Close())
-	for name, try := range map[string]func(*block.IO) (bool, error){"TryWrite": i.TryWrite, "WriteCached": i.WriteCached} {
-		if done, err := try(w); !done || err == nil {
-			t.Errorf("%s: done %v, %v", name, done, err)
+	for _, wait := range []block.Wait{block.WaitForAll, block.WaitForMemory} {
+		if done, err := i.Execute(block.Transfer{IO: w, Wait: wait}); !done || err == nil {
+			t.Errorf("wait mode %d: done %v, %v", wait, done, err)
 		}
 	}
 	if held := d.device.Space.Held(); held != 0 {
@@ -500,7 +496,7 @@ func TestNothingWaitsForClose(t *testing.T) {
 	f := &later{File: i.source().Data.Raw}
 	i.source().Data.Raw = f
 	read, outcome := &block.IO{Op: block.OpRead, Length: grain, Data: vfs.AlignedBuffer(grain)}, make(told, 1)
-	if !i.Post(read, outcome) {
+	if !i.post(read, outcome) {
 		t.Fatal("a read was not posted")
 	}
 	closed := make(chan error)
@@ -511,7 +507,7 @@ func TestNothingWaitsForClose(t *testing.T) {
 	}
 	begun := make(chan error, 1)
 	go func() {
-		_, err := i.TryReadAt(read.Data, 0)
+		_, err := i.readCached(read.Data, 0)
 		begun <- err
 	}()
 	select {

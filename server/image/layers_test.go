@@ -83,3 +83,23 @@ func (d *Disk) checkInvariants() error {
 	}
 	return nil
 }
+
+// These name the wait modes of Execute.
+
+func (i *Image) readCached(p []byte, off int64) (bool, error) {
+	return i.cached(&block.IO{Op: block.OpRead, Offset: off, Length: int64(len(p)), Data: p})
+}
+
+func (i *Image) cached(w *block.IO) (bool, error) {
+	return i.Execute(block.Transfer{IO: w, Wait: block.WaitForMemory})
+}
+
+func (i *Image) post(w *block.IO, c block.Completion) bool {
+	accepted, _ := i.Execute(block.Transfer{IO: w, Wait: block.WaitForNothing, Done: c})
+	return accepted
+}
+
+func (i *Image) postCommit(w *block.IO, c block.Completion) bool {
+	accepted, _ := i.Execute(block.Transfer{IO: w, Wait: block.WaitForNothing, Done: c, Commit: true})
+	return accepted
+}

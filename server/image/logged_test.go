@@ -314,7 +314,7 @@ func TestSnapshotsUnderWrites(t *testing.T) {
 			random, done := rand.New(rand.NewPCG(uint64(round), uint64(writer))), make(awaited, 1)
 			run(30, func(int) error {
 				w := put(1, int64(random.IntN(32)*writers+writer)*grain, aligned(fill(byte(random.IntN(3)), grain)))
-				if err := source.Reserve(w); err != nil || writer == 0 || !source.Post(w, done) {
+				if err := source.Reserve(w); err != nil || writer == 0 || !source.post(w, done) {
 					return errors.Join(err, source.Write(w))
 				}
 				source.Submit(writer%2 == 0)

@@ -125,10 +125,10 @@ func realData(t *testing.T, d *Disk) {
 		t.Fatalf("%+v", s)
 	}
 	if d.Mode() == Buffered {
-		if done, err := i.TryReadAt(make([]byte, 4096), 41*extent); !done || err != nil {
+		if done, err := i.readCached(make([]byte, 4096), 41*extent); !done || err != nil {
 			t.Fatalf("what was just written is not read in line: %v %v", done, err)
 		}
-	} else if done, _ := i.TryReadAt(make([]byte, 4096), 0); done {
+	} else if done, _ := i.readCached(make([]byte, 4096), 0); done {
 		t.Fatal("direct I/O claims not to wait for the device")
 	}
 	testkit.Check(t, d.Check())
@@ -152,7 +152,7 @@ func realPosted(t *testing.T, d *Disk) {
 			if w.Op != block.OpRead {
 				testkit.Check(t, i.Reserve(w))
 			}
-			if c := make(told, 1); i.Post(w, c) {
+			if c := make(told, 1); i.post(w, c) {
 				outcomes[n], posted = c, posted+1
 			}
 		}
@@ -171,7 +171,7 @@ func realPosted(t *testing.T, d *Disk) {
 		return posted
 	}
 	testkit.Check(t, do(i, put(10, at, fill(1, blocks*grain)))) // sets its regions' dirty bits
-	if w := put(11, at+512, aligned(fill(1, grain))); i.Post(w, make(told, 1)) {
+	if w := put(11, at+512, aligned(fill(1, grain))); i.post(w, make(told, 1)) {
 		t.Error("a write was posted that is not of whole blocks")
 	}
 	for round := range byte(3) {
@@ -199,9 +199,9 @@ func realHeldUp(t *testing.T, m *mounted, d *Disk) {
 	post := func(w *block.IO) told {
 		t.Helper()
 		c := make(told, 1)
-		posted := i.Post(w, c)
+		posted := i.post(w, c)
 		if !posted { // a write alone is left to a thread
-			posted = i.Post(w, c)
+			posted = i.post(w, c)
 		}
 		if !posted {
 			t.Fatalf("a %v was not posted", w.Op)
@@ -236,7 +236,7 @@ func realFrozen(t *testing.T, m *mounted, d *Disk) {
 	testkit.Check(t, thaw.Start())
 	began, written := time.Now(), make(chan error, 1)
 	go func() {
-		if done, err := i.TryWrite(w); done || err != nil {
+		if done, err := i.cached(w); done || err != nil {
 			written <- err
 			return
 		}

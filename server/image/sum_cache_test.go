@@ -75,7 +75,7 @@ func TestCacheStaysWithinItsBudget(t *testing.T) {
 			content, p := map[int64]byte{}, make([]byte, grain)
 			for range 1000 {
 				at := rng.Int64N(5*pages)*extent + w*grain
-				if done, _ := i.TryReadAt(p, at); !done {
+				if done, _ := i.readCached(p, at); !done {
 					if err := i.ReadAt(p, at); err != nil {
 						return err
 					}
@@ -117,7 +117,7 @@ func writeQuickly(i *Image, w *block.IO) error {
 	if err := i.Reserve(w); err != nil {
 		return err
 	}
-	if done, err := i.TryWrite(w); done {
+	if done, err := i.cached(w); done {
 		return err
 	}
 	return i.Write(w)

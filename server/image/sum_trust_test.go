@@ -237,8 +237,8 @@ func TestVolumeWithoutChecksumsIgnoresThoseOfItsSnapshots(t *testing.T) {
 	testkit.Check(t, do(l.Image, erase(block.OpZero, false, 0, grain)))
 	quick := put(1, grain, blocksOf("q"))
 	testkit.Check(t, l.Reserve(quick))
-	if done, err := l.WriteCached(quick); !done || err != nil {
-		t.Fatalf("WriteCached: %v, %v", done, err)
+	if done, err := l.cached(quick); !done || err != nil {
+		t.Fatalf("cached write: %v, %v", done, err)
 	}
 	age(t, l.Image)
 	l.crash(0)

@@ -98,8 +98,8 @@ func hasCondition(t *testing.T, i *Image, off int64, expected block.Condition) {
 	}
 	want(t, i.ReadAt(p, off), block.ErrCorrupt)
 	want(t, i.ReadAt(p[:512], off+1024), block.ErrCorrupt)
-	if done, err := i.TryReadAt(p, off); done || err != nil {
-		t.Fatalf("TryReadAt of the block at %d: %v, %v", off, done, err)
+	if done, err := i.readCached(p, off); done || err != nil {
+		t.Fatalf("cached read of the block at %d: %v, %v", off, done, err)
 	}
 }
 

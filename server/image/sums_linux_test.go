@@ -43,8 +43,8 @@ func newPoster(t *testing.T, i *Image) *poster {
 }
 
 func (p *poster) post(w *block.IO) error {
-	accompanied := p.i.Post(p.company, p.companions)
-	posted := p.i.Post(w, p.done)
+	accompanied := p.i.post(p.company, p.companions)
+	posted := p.i.post(w, p.done)
 	p.i.Submit(false)
 	if accompanied {
 		testkit.Check(p.t, <-p.companions)
@@ -97,11 +97,10 @@ func TestChecksumsDoNotAllocate(t *testing.T) {
 				paths["Post"] = func() error { return errors.Join(i.Reserve(w), posts.post(w), posts.post(read)) }
 			} else {
 				paths["partial Write"] = func() error { return do(i, part) }
-				paths["TryWrite"] = func() error { return writeQuickly(i, w) }
-				paths["TryReadAt"] = func() error { _, err := i.TryReadAt(p, w.Offset); return err }
-				paths["WriteCached"] = func() error {
+				paths["cached read"] = func() error { _, err := i.cached(read); return err }
+				paths["cached write"] = func() error {
 					testkit.Check(t, i.Reserve(w))
-					_, err := i.WriteCached(w)
+					_, err := i.cached(w)
 					return err
 				}
 			}

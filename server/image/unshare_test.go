@@ -93,10 +93,10 @@ func writeFastest(i *Image, w *block.IO) error {
 	if err := i.Reserve(w); err != nil {
 		return err
 	}
-	if done, err := i.WriteCached(w); done {
+	if done, err := i.cached(w); done {
 		return err
 	}
-	if c := make(told, 1); i.Post(w, c) {
+	if c := make(told, 1); i.post(w, c) {
 		i.Submit(true)
 		return <-c
 	}

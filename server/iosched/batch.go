@@ -191,7 +191,7 @@ func (b *Batch) execute(t *task, began latency.Instant) (done bool) {
 	if t.durable {
 		done, err = true, t.transfer()
 	} else {
-		done, err = t.transferCached()
+		done, err = t.queue.replica.Execute(block.Transfer{IO: t.IO, Wait: block.WaitForMemory})
 	}
 	if b.waited(kind, began, t.IO.Length); !done {
 		return false

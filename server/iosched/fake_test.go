@@ -166,20 +166,25 @@ func (f *fake) Reserve(*block.IO) error {
 
 func (f *fake) Release(*block.IO) { f.rig.note("Release") }
 
-func (f *fake) TryPost(_ *block.IO, c block.Completion) bool {
-	if f.direct {
-		f.rig.note("TryPost")
-		f.posted = append(f.posted, c)
+func (f *fake) Execute(t block.Transfer) (bool, error) {
+	name := "Write"
+	if t.IO.Op == block.OpRead {
+		name = "Read"
 	}
-	return f.direct
-}
-
-func (f *fake) TryCommit(_ *block.IO, c block.Completion) bool {
-	if f.direct {
-		f.rig.note("TryCommit")
-		f.posted = append(f.posted, c)
+	switch {
+	case t.Wait == block.WaitForAll:
+		return true, f.move(name)
+	case t.Wait == block.WaitForMemory && !f.direct && !f.uncached:
+		return true, f.move(name + "Cached")
+	case t.Wait == block.WaitForMemory || !f.direct:
+		return false, nil
+	case t.Commit:
+		f.rig.note("Commit")
+	default:
+		f.rig.note("Post")
 	}
-	return f.direct
+	f.posted = append(f.posted, t.Done)
+	return true, nil
 }
 
 func (f *fake) TrySync(g block.Generation) bool { return f.clean && g == 7 }
@@ -201,19 +206,6 @@ func (f *fake) Submit(wait bool) {
 		time.AfterFunc(time.Nanosecond, complete)
 	}
 }
-
-func (f *fake) cached(call string) (bool, error) {
-	if f.direct || f.uncached {
-		return false, nil
-	}
-	err := f.move(call)
-	return err == nil, err
-}
-
-func (f *fake) TryRead(block.Generation, []byte, int64) (bool, error) { return f.cached("TryRead") }
-func (f *fake) WriteCached(*block.IO) (bool, error)                   { return f.cached("WriteCached") }
-func (f *fake) Read(block.Generation, []byte, int64) error            { return f.move("Read") }
-func (f *fake) Write(*block.IO) error                                 { return f.move("Write") }
 
 func (f *fake) Sync(_ context.Context, g block.Generation) error {
 	f.rig.note("Sync %d", g)

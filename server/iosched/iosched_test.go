@@ -40,19 +40,19 @@ func TestRoutes(t *testing.T) {
 		waiting string // in a batch that may wait
 		alone   string // without a batch
 	}{
-		{"cached read", fake{}, read, "ask, TryRead, read done, settle read", "worker, Read, read done, settle read"},
+		{"cached read", fake{}, read, "ask, ReadCached, read done, settle read", "worker, Read, read done, settle read"},
 		{"cached write", fake{}, write, "ask, WriteCached, " + written, "worker, Write, " + written},
 		{"longest inline write", fake{}, sized(inlineSize), "ask, WriteCached, " + written, ""},
 		{"long write", fake{}, sized(inlineSize + 1), "worker, Write, " + written, ""},
 		{"uncached write", fake{uncached: true}, write, "ask, worker, Write, " + written, ""},
-		{"posted read", fake{direct: true}, read, "TryPost, ask, Submit true, read done, settle read", ""},
-		{"posted write", fake{direct: true}, write, "TryPost, ask, Submit true, " + written, "TryPost, Submit false, " + written},
+		{"posted read", fake{direct: true}, read, "Post, ask, Submit true, read done, settle read", ""},
+		{"posted write", fake{direct: true}, write, "Post, ask, Submit true, " + written, "Post, Submit false, " + written},
 		{"trim", fake{direct: true}, of(block.OpTrim), "worker, Write, trim done, settle trim", ""},
 		{"sync", fake{}, of(block.OpFlush), "worker, Sync 7, flush done, settle flush", ""},
 		{"durable write", fake{}, durable, "ask, Write, " + written + ", " + synced, "worker, Write, " + written + ", " + synced},
 		{"direct durable write", fake{direct: true, flush: time.Microsecond}, durable, "ask, Write, " + written + ", " + synced, ""},
 		{"failed cached write", fake{err: errBroken}, write, "ask, WriteCached, write: broken, settle write", ""},
-		{"failed posted write", fake{direct: true, err: errBroken}, write, "TryPost, ask, Submit true, write: broken, settle write", ""},
+		{"failed posted write", fake{direct: true, err: errBroken}, write, "Post, ask, Submit true, write: broken, settle write", ""},
 		{
 			"failed durable write", fake{err: errBroken}, durable,
 			"ask, Write, write: broken, settle write, " + synced, "worker, Write, write: broken, settle write, " + synced,
@@ -88,7 +88,7 @@ func TestPostedDurableWriteSyncsAfterItsWrite(t *testing.T) {
 	run(t, func(r *rig) {
 		f := r.replica(&fake{direct: true, transfer: time.Second, flush: time.Second, err: errBroken})
 		f.queue.Start(r.durable(), nil)
-		r.expect("TryCommit, Submit false")
+		r.expect("Commit, Submit false")
 		time.Sleep(1500 * time.Millisecond)
 		if got := r.take(); got[0] != "write: broken" || !slices.Contains(got, "Sync 7") || !slices.Contains(got, "settle write") {
 			t.Errorf("after the write: %q", got)
@@ -110,7 +110,7 @@ func TestCommitsOfARoundAreSingleOperations(t *testing.T) {
 		in.End()
 		time.Sleep(2 * time.Second)
 		const results = "write done, sync done, settle write, settle sync"
-		r.expect("TryCommit, TryCommit, Submit false, Submit false, " + results + ", " + results)
+		r.expect("Commit, Commit, Submit false, Submit false, " + results + ", " + results)
 	})
 }
 
@@ -118,7 +118,7 @@ func TestBatchSharesSubmitsAndSettles(t *testing.T) {
 	run(t, func(r *rig) {
 		read, write := r.request(block.OpRead), r.request(block.OpWrite)
 		r.waiting(r.replica(&fake{direct: true}), read, write)
-		r.expect("TryPost, TryPost, ask, Submit true, read done, settle read, write done, settle write")
+		r.expect("Post, Post, ask, Submit true, read done, settle read, write done, settle write")
 
 		var b Batch
 		one, other := r.replica(&fake{}), r.replica(&fake{})
@@ -129,7 +129,7 @@ func TestBatchSharesSubmitsAndSettles(t *testing.T) {
 		other.queue.Start(r.durable(), &b)
 		r.expect("")
 		b.End()
-		r.expect("ask, WriteCached, write done, TryRead, read done, settle read, WriteCached, write done, settle write, " +
+		r.expect("ask, WriteCached, write done, ReadCached, read done, settle read, WriteCached, write done, settle write, " +
 			"Write, write done, settle write, Sync 7, sync done, settle sync")
 
 		one.queue.Start(write, &b) // the permission has ended
@@ -150,7 +150,7 @@ func TestBatchWaitsOnlyForItsLastReplica(t *testing.T) {
 		r.replica(&fake{direct: true}).queue.Start(r.request(block.OpWrite), &b)
 		b.End()
 		time.Sleep(time.Second)
-		r.expect("TryPost, TryPost, Submit false, ask, Submit true, write done, settle write, read done, settle read")
+		r.expect("Post, Post, Submit false, ask, Submit true, write done, settle write, read done, settle read")
 	})
 }
 
@@ -164,7 +164,7 @@ func TestRoundSubmitsAndNeverWaits(t *testing.T) {
 		}
 		r.replica(&fake{direct: true}).queue.Start(r.request(block.OpWrite), &b)
 		b.End()
-		r.expect("TryPost")
+		r.expect("Post")
 		in.End()
 		b.End()
 		time.Sleep(time.Second)
@@ -179,7 +179,7 @@ func TestRefusedBatchDoesNotWait(t *testing.T) {
 		r.expect("ask, worker, Write, write done, settle write")
 		r.waiting(r.replica(&fake{direct: true}), r.request(block.OpWrite))
 		time.Sleep(time.Second)
-		r.expect("TryPost, ask, Submit false, write done, settle write")
+		r.expect("Post, ask, Submit false, write done, settle write")
 	})
 }
 
@@ -287,7 +287,7 @@ func TestHandOffSettlesWhatTheBatchHasCompleted(t *testing.T) {
 		f := r.replica(&fake{gate: make(chan struct{})})
 		go r.waiting(f, r.request(block.OpRead), r.request(block.OpWrite))
 		f.gate <- struct{}{}
-		r.expect("ask, TryRead, read done, WriteCached")
+		r.expect("ask, ReadCached, read done, WriteCached")
 		r.handOff()
 		r.expect("settle read")
 		close(f.gate)
@@ -376,15 +376,13 @@ type instant struct {
 	posted block.Completion
 }
 
-func (*instant) Blocking(func()) bool                { return true }
-func (*instant) Complete(error)                      {}
-func (*instant) Settle()                             {}
-func (*instant) Write(*block.IO) error               { return nil }
-func (*instant) WriteCached(*block.IO) (bool, error) { return true, nil }
+func (*instant) Blocking(func()) bool { return true }
+func (*instant) Complete(error)       {}
+func (*instant) Settle()              {}
 
-func (i *instant) TryPost(_ *block.IO, c block.Completion) bool {
-	i.posted = c
-	return i.direct
+func (i *instant) Execute(t block.Transfer) (bool, error) {
+	i.posted = t.Done
+	return i.direct || t.Wait != block.WaitForNothing, nil
 }
 
 func (i *instant) Submit(bool) {
@@ -495,6 +493,6 @@ func TestDurableWriteIsPostedIfSyncsAreSlow(t *testing.T) {
 	run(t, func(r *rig) {
 		r.disk.syncs.set(true)
 		r.waiting(r.replica(&fake{direct: true}), r.durable())
-		r.expectCounts(map[string]int{"TryPost": 1, "Write": 0, "sync done": 1})
+		r.expectCounts(map[string]int{"Post": 1, "Write": 0, "sync done": 1})
 	})
 }

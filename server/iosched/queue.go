@@ -20,27 +20,18 @@ type Request struct {
 	Synced block.Completion
 }
 
-// Replica has the ways to execute an operation, among which a Queue chooses. Most methods are those
-// of member.Base.
+// Replica executes the operations of a Queue. Package replica documents the methods.
 type Replica interface {
 	// TryReserve is a Reserve that does not wait. If it returns false, it had no effect.
 	TryReserve(io *block.IO) bool
 	Reserve(io *block.IO) error
 	Release(io *block.IO)
 
-	TryPost(io *block.IO, c block.Completion) bool
+	Execute(t block.Transfer) (accepted bool, err error)
 	Submit(wait bool)
 
-	// TryCommit is a TryPost that may also make the write durable, before it completes c.
-	TryCommit(io *block.IO, c block.Completion) bool
 	// TrySync reports, without waiting, whether Sync would succeed with nothing to do.
 	TrySync(g block.Generation) bool
-
-	TryRead(g block.Generation, p []byte, off int64) (done bool, err error)
-	WriteCached(io *block.IO) (done bool, err error)
-
-	Read(g block.Generation, p []byte, off int64) error
-	Write(io *block.IO) error
 	Sync(ctx context.Context, g block.Generation) error
 }
 
@@ -77,14 +68,13 @@ func (q *Queue) post(t *task, in *Batch) bool {
 	if t.IO.Op != block.OpRead && t.IO.Op != block.OpWrite {
 		return false
 	}
-	post := Replica.TryCommit
-	if !t.durable || in.hasCaller() { // a client that has a reader to itself gets its write answered first
+	commit := t.durable && !in.hasCaller() // a client that has a reader to itself gets its write answered first
+	if !commit {
 		t.beginTiming()
-		post = Replica.TryPost
 	}
-	if !post(q.replica, t.IO, t) {
-		return false
+	posted, _ := q.replica.Execute(block.Transfer{IO: t.IO, Wait: block.WaitForNothing, Done: t, Commit: commit})
+	if posted {
+		in.add(q, kind, length)
 	}
-	in.add(q, kind, length)
-	return true
+	return posted
 }

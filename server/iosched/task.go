@@ -111,25 +111,13 @@ func (t *task) transfer() error {
 			replica.Release(io)
 		}
 		return fmt.Errorf("%w: the %s was cancelled before it began", block.ErrUnavailable, io.Op)
-	case io.Op == block.OpRead:
-		return replica.Read(io.Generation, io.Data, io.Offset)
-	case !t.Reserved:
+	case io.Op != block.OpRead && !t.Reserved:
 		if err := replica.Reserve(io); err != nil {
 			return err
 		}
 	}
-	return replica.Write(io)
-}
-
-// transferCached executes the transfer if it needs only the page cache. If done is false, it had no
-// effect.
-func (t *task) transferCached() (done bool, err error) {
-	if replica, io := t.queue.replica, t.IO; io.Op == block.OpRead {
-		done, err = replica.TryRead(io.Generation, io.Data, io.Offset)
-	} else {
-		done, err = replica.WriteCached(io)
-	}
-	return done || err != nil, err
+	_, err := replica.Execute(block.Transfer{IO: io})
+	return err
 }
 
 // sync executes the sync, and updates the disk's verdict.

@@ -28,6 +28,13 @@ func (n *node) admitted(s *Store, c *Copy, g, admitted block.Generation, runs ..
 	return other, sealed
 }
 
+// fromCache executes a transfer that may wait only for memory.
+func fromCache(c *Copy, g block.Generation, op block.Op) error {
+	io := &block.IO{Generation: g, Op: op, Length: 512, Data: make([]byte, 512)}
+	_, err := c.Execute(block.Transfer{IO: io, Wait: block.WaitForMemory})
+	return err
+}
+
 // H29: every operation under an older seal is rejected. The error is retryable within the same
 // generation, whose primary continues, and final for an older one.
 func TestH29OnlyTheLastSealCounts(t *testing.T) {
@@ -39,13 +46,11 @@ func TestH29OnlyTheLastSealCounts(t *testing.T) {
 	ctx := t.Context()
 	refused := func(c *Copy, g block.Generation, want error) {
 		t.Helper()
-		_, tried := c.TryWrite(&block.IO{Generation: g, Op: block.OpWrite, Length: 512, Data: make([]byte, 512)})
-		_, cached := c.WriteCached(&block.IO{Generation: g, Op: block.OpWrite, Length: 512, Data: make([]byte, 512)})
-		_, readInLine := c.TryRead(g, make([]byte, 512), 0)
+		cached, readInLine := fromCache(c, g, block.OpWrite), fromCache(c, g, block.OpRead)
 		_, marks := c.Marks(ctx, g)
 		for name, err := range map[string]error{
-			"write": write(c, g, 2, 'z'), "try write": tried, "cached write": cached, "read": c.Read(g, make([]byte, 512), 0),
-			"try read": readInLine, "sync": c.Sync(ctx, g), "marks": marks, "clear marks": c.ClearMarks(ctx, g, 9, true),
+			"write": write(c, g, 2, 'z'), "cached write": cached, "read": c.Read(g, make([]byte, 512), 0),
+			"cached read": readInLine, "sync": c.Sync(ctx, g), "marks": marks, "clear marks": c.ClearMarks(ctx, g, 9, true),
 			"digest": c.Digest(ctx, g, 1, 0, 4096, make([]uint64, 1)), "birth": c.Birth(ctx, g, []block.RunIndex{0}),
 			"restore": c.Restore(ctx, g, []block.RunIndex{0}), "grow": c.Grow(ctx, g, 0),
 			"arrive": c.Arrive(ctx, g, []block.RunIndex{1}), "settle": c.Settle(ctx, g, nil, []block.RunIndex{0}),

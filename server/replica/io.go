@@ -44,34 +44,35 @@ func (c *Copy) TryReserve(io *block.IO) bool {
 // Reserve, which guarantees that the image exists.
 func (c *Copy) Release(io *block.IO) { c.ticket.Load().img.Release(io) }
 
-// TryWrite is a non-blocking Write. If done is false and there is no error, it had no effect and
-// the credit is still held. An error releases the credit.
-func (c *Copy) TryWrite(io *block.IO) (done bool, err error) {
-	img, err := c.enter(io.Generation)
+// Execute passes a transfer through the fence to the image; see block.Transfer. A read returns the
+// errors of Read, and a mutation those of image.Image.Write.
+func (c *Copy) Execute(t block.Transfer) (accepted bool, err error) {
+	if t.Wait == block.WaitForNothing {
+		return c.post(t), nil
+	}
+	read := t.IO.Op == block.OpRead
+	img, err := c.enter(t.IO.Generation)
 	if err != nil {
-		c.Release(io)
+		if !read {
+			c.Release(t.IO)
+		}
 		return true, err
 	}
-	began := c.slot.timing.beginWrite(io)
-	done, err = img.TryWrite(io)
-	c.slot.timing.endWrite(began, done && err == nil)
-	c.seat.exit()
-	return done, err
+	if read {
+		c.slot.neighbours.use(c.seat)
+	}
+	began := c.slot.timing.beginWrite(t.IO)
+	accepted, err = img.Execute(t)
+	c.slot.timing.endWrite(began, accepted && err == nil)
+	return accepted, c.endTransfer(read, err)
 }
 
-// WriteCached executes a Write that waits only for the page cache. If done is false and there is no
-// error, it had no effect and the credit is still held.
-func (c *Copy) WriteCached(io *block.IO) (done bool, err error) {
-	img, err := c.enter(io.Generation)
-	if err != nil {
-		c.Release(io)
-		return true, err
+// endTransfer leaves the fence, and returns the result of the transfer.
+func (c *Copy) endTransfer(read bool, err error) error {
+	if c.seat.exit(); read {
+		return c.rangeError(err)
 	}
-	began := c.slot.timing.beginWrite(io)
-	done, err = img.WriteCached(io)
-	c.slot.timing.endWrite(began, done && err == nil)
-	c.seat.exit()
-	return done, c.noteSpace(err)
+	return c.noteSpace(err)
 }
 
 // Write executes io and always releases its credit; see image.Image.Write.
@@ -88,32 +89,24 @@ func (c *Copy) Write(io *block.IO) error {
 	return c.noteSpace(err)
 }
 
-// Submit starts the operations that TryPost queued; see image.Image.
+// Submit starts the operations that Execute has posted; see image.Image.Submit.
 func (c *Copy) Submit(wait bool) { c.ticket.Load().img.Submit(wait) }
 
-// TryPost queues a read or write for the next Submit, if the disk can execute it asynchronously. If
-// it returns false it had no effect, and a write's credit is still held. Otherwise done is
-// completed and settled once, from another goroutine or in Submit.
-func (c *Copy) TryPost(io *block.IO, done block.Completion) bool { return c.post(io, done, false) }
-
-// TryCommit is TryPost for a write that a sync is going to follow; see image.Image.PostCommit.
-func (c *Copy) TryCommit(io *block.IO, done block.Completion) bool { return c.post(io, done, true) }
-
-func (c *Copy) post(io *block.IO, done block.Completion, commit bool) bool {
-	img, err := c.enter(io.Generation)
+// post reports whether the image has accepted the transfer.
+func (c *Copy) post(t block.Transfer) bool {
+	img, err := c.enter(t.IO.Generation)
 	if err != nil {
-		return false // Read or Write will report the error
+		return false // the repetition with WaitForAll reports the error
 	}
 	c.slot.neighbours.use(c.seat)
 	p := postings.Get().(*posted)
-	p.copy, p.read, p.done = c, io.Op == block.OpRead, done
-	post := (*image.Image).Post
-	if commit {
-		p.commitTo, p.began, post = img, c.slot.timing.flush.Begin(latency.Now()), (*image.Image).PostCommit
+	p.copy, p.read, p.done = c, t.IO.Op == block.OpRead, t.Done
+	if t.Done = p; t.Commit {
+		p.commitTo, p.began = img, c.slot.timing.flush.Begin(latency.Now())
 	} else {
-		p.began = c.slot.timing.beginWrite(io)
+		p.began = c.slot.timing.beginWrite(t.IO)
 	}
-	if post(img, io, p) {
+	if accepted, _ := img.Execute(t); accepted {
 		return true
 	}
 	p.endTiming(false)
@@ -135,12 +128,8 @@ var postings = sync.Pool{New: func() any { return new(posted) }}
 
 // Complete implements block.Completion.
 func (p *posted) Complete(err error) {
-	if p.copy.seat.exit(); p.read {
-		err = p.copy.rangeError(err)
-	} else {
-		p.endTiming(err == nil)
-		err = p.copy.noteSpace(err)
-	}
+	err = p.copy.endTransfer(p.read, err)
+	p.endTiming(err == nil)
 	p.done.Complete(err)
 }
 
@@ -164,18 +153,6 @@ func (p *posted) free() {
 	postings.Put(p)
 }
 
-// TryRead is a non-blocking Read. If done is false, p is undefined.
-func (c *Copy) TryRead(g block.Generation, p []byte, off int64) (done bool, err error) {
-	img, err := c.enter(g)
-	if err != nil {
-		return false, err
-	}
-	c.slot.neighbours.use(c.seat)
-	done, err = img.TryReadAt(p, off)
-	c.seat.exit()
-	return done, c.rangeError(err)
-}
-
 // Read fills p from off. ErrIO and ErrCorrupt concern this range only;
 // ErrUnavailable: the instance has ended.
 func (c *Copy) Read(g block.Generation, p []byte, off int64) error {
@@ -184,9 +161,7 @@ func (c *Copy) Read(g block.Generation, p []byte, off int64) error {
 		return err
 	}
 	c.slot.neighbours.use(c.seat)
-	err = img.ReadAt(p, off)
-	c.seat.exit()
-	return c.rangeError(err)
+	return c.endTransfer(true, img.ReadAt(p, off))
 }
 
 // rangeError separates an error in the range from a failure of the whole disk, which says nothing

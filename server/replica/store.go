@@ -44,8 +44,8 @@ type Config struct {
 	Log      *slog.Logger
 	Fault    *fault.Set
 	Clock    Clock // nil: the system clock
-	// Go starts a cleanup that its caller does not wait for, or a step of an operation that Start or
-	// TryPost has begun. If it is nil, a new goroutine runs the task.
+	// Go starts a cleanup that its caller does not wait for, or a step of an operation that Start has
+	// begun. If it is nil, a new goroutine runs the task.
 	Go func(task func())
 	// ChecksumCache is the memory for checksums of all disks together, in bytes. 0 selects
 	// image.DefaultChecksumCache.

@@ -307,7 +307,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 			}
 			// Not ErrIO: that would be a bad range, and the client's error.
 			err := c.Read(1, make([]byte, 512), 0)
-			if _, try := c.TryRead(1, make([]byte, 512), 0); !isUnavailable(err) || !isUnavailable(try) {
+			if try := fromCache(c, 1, block.OpRead); !isUnavailable(err) || !isUnavailable(try) {
 				t.Errorf("copy %d of the ended instance: read: %v, in line: %v", i, err, try)
 			}
 		}

@@ -258,15 +258,6 @@ func testTry(t *testing.T, d vfs.Dir) {
 	case err != nil || !bytes.Equal(got[:n], data[:n]):
 		t.Fatalf("tried to read: %d %v", n, err)
 	}
-	n, err = f.TryWriteAt(data[1:4001], 0)
-	if err != nil && !errors.Is(err, vfs.ErrWouldBlock) && !errors.Is(err, block.ErrUnsupported) {
-		t.Fatal(err)
-	}
-	_, err = f.ReadAt(got, 0)
-	testkit.Check(t, err)
-	if !bytes.Equal(got[:n], data[1:1+n]) || !bytes.Equal(got[n:], data[n:]) {
-		t.Fatalf("tried to write: %d bytes said, content differs", n)
-	}
 }
 
 func testReplace(t *testing.T, d vfs.Dir) {
@@ -331,10 +322,9 @@ func TestNoAllocation(t *testing.T) {
 	if n := testing.AllocsPerRun(100, func() {
 		_, _ = f.WriteAt(p, 0)
 		_, _ = f.ReadAt(p, 0)
-		_, _ = f.TryWriteAt(p, 0)
 		_, _ = f.TryReadAt(p, 0)
 	}); n != 0 {
-		t.Fatalf("%v allocations in four operations", n)
+		t.Fatalf("%v allocations in three operations", n)
 	}
 }
 

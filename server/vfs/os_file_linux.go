@@ -25,7 +25,7 @@ type osFile struct {
 	reads, writes *queue
 	durable       durableFD
 	// The kernel refused RWF_NOWAIT on this file once, so it always will.
-	noTryRead, noTryWrite atomic.Bool
+	noTry atomic.Bool
 }
 
 func (f *osFile) ReadAt(p []byte, off int64) (int, error) {
@@ -79,14 +79,6 @@ func (f *osFile) writeAll(p []byte, off int64) (int, error) {
 	return done, nil
 }
 
-func (f *osFile) TryReadAt(p []byte, off int64) (int, error) {
-	return f.try(unix.SYS_PREADV2, &f.noTryRead, p, off)
-}
-
-func (f *osFile) TryWriteAt(p []byte, off int64) (int, error) {
-	return f.try(unix.SYS_PWRITEV2, &f.noTryWrite, p, off)
-}
-
 func (f *osFile) PostRead(p []byte, off int64, c block.Completion) bool {
 	return f.direct && f.reads.post(operation{opcode: iocbRead, fd: f.fd, data: p, off: off, done: c})
 }
@@ -102,11 +94,11 @@ func (f *osFile) Submit(wait bool) {
 	}
 }
 
-// try must notify Go's scheduler of the call, because RWF_NOWAIT does not always hold. A frozen file
-// system blocks a write, and from Linux 6.12 a read waits for room in the device's queue to start
-// read-ahead. A blocked raw system call would stall the whole process.
-func (f *osFile) try(call uintptr, refused *atomic.Bool, p []byte, off int64) (int, error) {
-	if f.direct || refused.Load() {
+// TryReadAt must notify Go's scheduler of the call, because RWF_NOWAIT does not always hold: from
+// Linux 6.12, a read waits for room in the device's queue to start read-ahead. A blocked raw system
+// call would stall the whole process.
+func (f *osFile) TryReadAt(p []byte, off int64) (int, error) {
+	if f.direct || f.noTry.Load() {
 		return 0, block.ErrUnsupported
 	}
 	if len(p) == 0 {
@@ -114,7 +106,7 @@ func (f *osFile) try(call uintptr, refused *atomic.Bool, p []byte, off int64) (i
 	}
 	iov := unix.Iovec{Base: &p[0]}
 	iov.SetLen(len(p))
-	n, _, errno := unix.Syscall6(call, uintptr(f.fd), uintptr(unsafe.Pointer(&iov)), 1, uintptr(off), 0, unix.RWF_NOWAIT)
+	n, _, errno := unix.Syscall6(unix.SYS_PREADV2, uintptr(f.fd), uintptr(unsafe.Pointer(&iov)), 1, uintptr(off), 0, unix.RWF_NOWAIT)
 	runtime.KeepAlive(p)
 	switch errno {
 	case 0:
@@ -122,13 +114,10 @@ func (f *osFile) try(call uintptr, refused *atomic.Bool, p []byte, off int64) (i
 	case unix.EAGAIN, unix.EINTR:
 		return 0, ErrWouldBlock
 	case unix.EOPNOTSUPP, unix.ENOSYS, unix.EINVAL:
-		refused.Store(true)
+		f.noTry.Store(true)
 		return 0, block.ErrUnsupported
 	}
-	if call == unix.SYS_PREADV2 {
-		return 0, wrap("read", f.name, errno)
-	}
-	return 0, wrap("write", f.name, errno)
+	return 0, wrap("read", f.name, errno)
 }
 
 func (f *osFile) Datasync() error {

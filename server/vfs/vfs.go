@@ -21,8 +21,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// ErrWouldBlock is returned unwrapped by TryReadAt and TryWriteAt, and passed to the completions of
-// posted operations.
+// ErrWouldBlock is returned unwrapped by TryReadAt, and passed to the completions of posted
+// operations.
 var ErrWouldBlock = errors.New("operation would block")
 
 // DirectAlign is the alignment of offset, length and memory for direct I/O, in bytes.
@@ -74,11 +74,10 @@ type File interface {
 	// WriteAt writes p. On an error the first n bytes are written and, after ErrNoSpace, nothing
 	// beyond them.
 	WriteAt(p []byte, off int64) (n int, err error)
-	// TryReadAt and TryWriteAt do not wait for a transfer, but a frozen file system or a full device
-	// queue blocks them. They may transfer only part of p. If they transfer nothing, they return
-	// ErrWouldBlock (temporary) or ErrUnsupported (permanent for this file), both unwrapped.
+	// TryReadAt does not wait for a transfer, but a full device queue blocks it. It may fill only part
+	// of p. If it reads nothing, it returns ErrWouldBlock (temporary) or ErrUnsupported (permanent for
+	// this file), both unwrapped.
 	TryReadAt(p []byte, off int64) (int, error)
-	TryWriteAt(p []byte, off int64) (int, error)
 	// PostRead and PostWrite queue an asynchronous ReadAt or WriteAt for the next Submit, on a file
 	// opened Direct. If they return false, they had no effect. Otherwise p is in use until c is
 	// completed and settled, once, from another goroutine or in Submit. The result is nil if all of

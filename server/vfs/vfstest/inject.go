@@ -19,7 +19,7 @@ type Op struct {
 // Kinds are the operations a Hook sees.
 var Kinds = []string{
 	"opendir", "open", "mkdir", "rename", "unlink", "rmdir", "readdir", "stat", "syncdir", "lock", "space", "identity",
-	"read", "write", "tryread", "trywrite", "datasync", "sync", "punch", "zero", "truncate", "seek", "map", "clone", "statfile", "evict",
+	"read", "write", "tryread", "datasync", "sync", "punch", "zero", "truncate", "seek", "map", "clone", "statfile", "evict",
 	"unshare", "hint", "deduplicate", "allocate",
 }
 
@@ -169,10 +169,6 @@ func (f *hookFile) ReadAt(p []byte, off int64) (int, error) {
 	return f.File.ReadAt(p, off)
 }
 
-func (f *hookFile) WriteAt(p []byte, off int64) (int, error) {
-	return f.write("write", p, off, f.File.WriteAt)
-}
-
 func (f *hookFile) TryReadAt(p []byte, off int64) (int, error) {
 	if err := f.at("tryread", off, int64(len(p))); err != nil {
 		return 0, err
@@ -194,17 +190,13 @@ func (f *hookFile) PostDurable(p []byte, off int64, c block.Completion) bool {
 
 func (f *hookFile) Submit(wait bool) { f.posts.submit(wait) }
 
-func (f *hookFile) TryWriteAt(p []byte, off int64) (int, error) {
-	return f.write("trywrite", p, off, f.File.TryWriteAt)
-}
-
-func (f *hookFile) write(kind string, p []byte, off int64, do func([]byte, int64) (int, error)) (int, error) {
-	err := f.at(kind, off, int64(len(p)))
+func (f *hookFile) WriteAt(p []byte, off int64) (int, error) {
+	err := f.at("write", off, int64(len(p)))
 	if err == nil {
-		return do(p, off)
+		return f.File.WriteAt(p, off)
 	}
 	if short := shortOf(err); short > 0 {
-		n, e := do(p[:min(short, len(p))], off)
+		n, e := f.File.WriteAt(p[:min(short, len(p))], off)
 		if e != nil {
 			return n, e
 		}
@@ -291,7 +283,7 @@ func (f *hookFile) Stat() (vfs.Info, error) {
 
 // injected returns a rule's error: the sentinel, with the operation and file name.
 func injected(op Op, kind error) error {
-	if errors.Is(kind, vfs.ErrWouldBlock) || errors.Is(kind, block.ErrUnsupported) && (op.Kind == "tryread" || op.Kind == "trywrite") {
+	if errors.Is(kind, vfs.ErrWouldBlock) || errors.Is(kind, block.ErrUnsupported) && op.Kind == "tryread" {
 		return kind
 	}
 	return &vfs.OpError{Op: op.Kind, Name: op.Name, Kind: kind, Cause: errInjected}

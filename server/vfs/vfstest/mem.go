@@ -29,9 +29,7 @@ type Mem struct {
 	shared map[*[memBlock]byte]int
 	// Changes to directories that no sync has made durable, oldest first.
 	changes []*change
-	// noTry disables TryReadAt and TryWriteAt, as on a file system without RWF_NOWAIT.
-	noTry  bool
-	memory map[string]*memShared // by name
+	memory  map[string]*memShared // by name
 }
 
 // MemCapacity is the default capacity of a Mem, in bytes; see SetCapacity.
@@ -96,13 +94,6 @@ func (m *Mem) SetCapacity(n int64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.capacity = n
-}
-
-// SetTry enables or disables TryReadAt and TryWriteAt. They are enabled by default.
-func (m *Mem) SetTry(on bool) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.noTry = !on
 }
 
 // Remount gives the file system another mount identity, as if it had been

@@ -32,7 +32,7 @@ func (m *Mem) Crash(seed uint64) *Mem {
 	defer m.mu.Unlock()
 	c := &crash{seed: seed, rand: rand.New(rand.NewPCG(seed, 0)), nodes: map[*memNode]*memNode{}}
 	entries := c.directories(m)
-	after := &Mem{inodes: m.inodes, mount: m.mount + 1, capacity: m.capacity, noTry: m.noTry}
+	after := &Mem{inodes: m.inodes, mount: m.mount + 1, capacity: m.capacity}
 	after.root = c.node(m.root, entries)
 	after.count()
 	return after

@@ -118,7 +118,7 @@ func (f *memFile) resize(size int64) {
 }
 
 func (f *memFile) TryReadAt(p []byte, off int64) (int, error) {
-	if f.tryRefused() {
+	if f.flag&vfs.Direct != 0 {
 		return 0, block.ErrUnsupported
 	}
 	n, err := f.ReadAt(p, off)
@@ -141,19 +141,6 @@ func (f *memFile) PostDurable(p []byte, off int64, c block.Completion) bool {
 }
 
 func (f *memFile) Submit(wait bool) { f.posts.submit(wait) }
-
-func (f *memFile) TryWriteAt(p []byte, off int64) (int, error) {
-	if f.tryRefused() {
-		return 0, block.ErrUnsupported
-	}
-	return f.WriteAt(p, off)
-}
-
-func (f *memFile) tryRefused() bool {
-	f.m.mu.Lock()
-	defer f.m.mu.Unlock()
-	return f.m.noTry || f.flag&vfs.Direct != 0
-}
 
 func (f *memFile) Datasync() error {
 	if err := f.enter("datasync"); err != nil {

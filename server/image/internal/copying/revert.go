@@ -247,7 +247,7 @@ func (r *revert) punch(zeros grid.Range) error {
 	short := zeros.Len() < plain.MinPunch
 	if !short || r.base.MustSave(zeros.Off, zeros.Len()) {
 		trim := &block.IO{Op: block.OpTrim, Offset: zeros.Off, Length: zeros.Len()}
-		if _, err := r.base.Write(trim, volume.WaitForAll); err != nil || !short {
+		if _, err := r.base.Execute(block.Transfer{IO: trim}); err != nil || !short {
 			return err
 		}
 	}

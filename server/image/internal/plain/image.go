@@ -25,8 +25,7 @@ type Image struct {
 	snapshots SnapshotHooks // set by Register, like upkeep
 	Upkeep    WriteUpkeep
 
-	mode  device.Turn // held to turn checksums on or off, and while a snapshot vouches for blocks
-	noTry atomic.Bool // head.img cannot be written without blocking
+	mode device.Turn // held to turn checksums on or off, and while a snapshot vouches for blocks
 
 	// The posted operations that wait.
 	saves   saveQueue
@@ -134,6 +133,20 @@ func (i *Image) Resume() error {
 func (i *Image) Close() {
 	i.Sums.Close()
 	_ = i.Data.Raw.Close()
+}
+
+// Execute implements Image.Execute.
+func (i *Image) Execute(t block.Transfer) (accepted bool, err error) {
+	switch w := t.IO; {
+	case t.Wait == block.WaitForNothing:
+		return i.post(t), nil
+	case w.Op != block.OpRead:
+		return i.write(w, t.Wait)
+	case t.Wait == block.WaitForMemory:
+		return i.readCached(w.Data, w.Offset)
+	default:
+		return true, i.ReadWith(w.Data, w.Offset, i.Read)
+	}
 }
 
 // Maintain runs a task on the image's files.

@@ -42,13 +42,14 @@ func (i *Image) Submit(wait bool) {
 	i.Data.Raw.Submit(wait)
 }
 
-// Post queues an asynchronous read or write; see Image.Post and Image.PostCommit.
-func (i *Image) Post(w *block.IO, c block.Completion, commit bool) bool {
+// post queues an asynchronous read or write. If it returns false, it had no effect.
+func (i *Image) post(t block.Transfer) bool {
+	w := t.IO
 	if !i.Disk.Direct || w.Offset%grid.Grain != 0 || w.Length%grid.Grain != 0 || !i.Sums.CanHold(w.Offset, w.Length) || i.Enter() != nil {
 		return false
 	}
 	p := postings.Get().(*posted)
-	p.op.image, p.op.io, p.op.wait, p.done, p.commit = i, w, volume.WaitForNothing, c, commit
+	p.op.image, p.op.io, p.op.wait, p.done, p.commit = i, w, t.Wait, t.Done, t.Commit
 	if w.Op == block.OpRead && p.read() || w.Op != block.OpRead && p.write() {
 		return true
 	}
@@ -182,12 +183,8 @@ func (p *posted) finish() {
 // repeat executes a posted operation on the blocking path.
 func (i *Image) repeat(w *block.IO, c block.Completion) {
 	i.Disk.Spawn(func() {
-		if w.Op == block.OpRead {
-			c.Complete(i.ReadWith(w.Data, w.Offset, i.Read))
-		} else {
-			_, err := i.Write(w, volume.WaitForAll)
-			c.Complete(err)
-		}
+		_, err := i.Execute(block.Transfer{IO: w})
+		c.Complete(err)
 		c.Settle()
 	})
 }

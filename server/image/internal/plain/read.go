@@ -68,18 +68,22 @@ func (i *Image) readBlocks(p []byte, off int64) error {
 	return nil
 }
 
-// TryRead is a read that never blocks, and reports whether it has succeeded. It checks the range
-// itself.
-func (i *Image) TryRead(p []byte, off int64) bool {
+// readCached is a read from the page cache. It fails only if the image is closed or its disk has
+// failed, and declines after any other error, which the blocking read then reports.
+func (i *Image) readCached(p []byte, off int64) (accepted bool, err error) {
+	if err := i.Enter(); err != nil {
+		return true, err
+	}
+	defer i.Leave()
 	length := int64(len(p))
 	if length == 0 || i.Disk.Fault.Armed(faultpoint.DiskRead, i.Name) || i.CheckRange("read", off, length) != nil {
-		return false
+		return false, nil
 	}
 	var pages sums.Held
 	if _, ok := i.Index.Absent(off, length); !ok || i.Disk.Direct || !i.Sums.Hold(&pages, off, length) {
-		return false
+		return false, nil
 	}
 	defer pages.Release()
 	n, err := i.Data.Raw.TryReadAt(p, off)
-	return err == nil && n == len(p) && pages.Readable(p, off)
+	return err == nil && n == len(p) && pages.Readable(p, off), nil
 }

@@ -1,9 +1,7 @@
 package plain
 
 import (
-	"cmp"
 	"errors"
-	"io"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
@@ -11,7 +9,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
-	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // This file has the steps of every change to the data: admit, which includes the save for snapshots
@@ -22,7 +19,7 @@ import (
 type writeOp struct {
 	image  *Image
 	io     *block.IO // nil if the caller brings its own transfer
-	wait   volume.Wait
+	wait   block.Wait
 	access index.Access
 
 	pages     sums.Held // pinned in advance, if the write must not wait for them
@@ -34,12 +31,12 @@ type writeOp struct {
 	healsLater bool
 }
 
-// Write executes a write, a trim or a zeroing, and settles its credit if it is done. It is always
+// write executes a write, a trim or a zeroing, and settles its credit if it is done. It is always
 // done with WaitForAll. If it is not, the caller must repeat it with WaitForAll.
-func (i *Image) Write(w *block.IO, mode volume.Wait) (done bool, err error) {
+func (i *Image) write(w *block.IO, mode block.Wait) (done bool, err error) {
 	return i.WriteWith(w, func() error {
 		op := writeOp{image: i, io: w, wait: mode, access: index.WriteOf(w)}
-		if mode == volume.WaitForAll {
+		if mode == block.WaitForAll {
 			if err := i.CheckWrite(w); err != nil {
 				return err
 			}
@@ -52,7 +49,7 @@ func (i *Image) Write(w *block.IO, mode volume.Wait) (done bool, err error) {
 	})
 }
 
-// ErasePart executes a part of a trim, within Write. The released blocks become holes.
+// ErasePart executes a part of a trim, within Execute. The released blocks become holes.
 func (i *Image) ErasePart(w *block.IO, released grid.Ranges) error {
 	op := writeOp{image: i, io: w, access: index.WriteOf(w), sparse: true}
 	op.access.Released = released
@@ -88,11 +85,9 @@ func (op *writeOp) run(transfer func() error, describe func(*sums.Page)) error {
 // success, finish must follow.
 func (op *writeOp) admit() error {
 	switch i := op.image; {
-	case op.wait == volume.WaitForAll:
+	case op.wait == block.WaitForAll:
 		return i.Index.Admit(&op.access)
-	case op.wait == volume.WaitForNothing && i.noTry.Load(), op.wait == volume.WaitForMemory && i.Disk.Direct:
-		return volume.ErrMustWait // the file does not offer that transfer
-	case op.begin() != index.Ready:
+	case i.Disk.Direct, op.begin() != index.Ready: // a direct disk has no page cache
 		return volume.ErrMustWait
 	case !op.pin() || op.condemned():
 		return op.finish(volume.ErrMustWait)
@@ -130,10 +125,7 @@ func (op *writeOp) condemned() bool {
 // transfer changes the data of a request.
 func (op *writeOp) transfer() error {
 	i, w := op.image, op.io
-	switch op.wait {
-	case volume.WaitForNothing:
-		return op.classify(op.tryTransfer())
-	case volume.WaitForMemory:
+	if op.wait == block.WaitForMemory {
 		return op.classify(i.Data.WriteData(w.Data, w.Offset))
 	}
 	i.Upkeep.BeforeTransfer(w)
@@ -145,20 +137,6 @@ func (op *writeOp) transfer() error {
 		return err
 	}
 	return op.apply()
-}
-
-// tryTransfer writes without blocking. A partial write is harmless: the caller repeats all of it
-// under the same range lock.
-func (op *writeOp) tryTransfer() error {
-	i, w := op.image, op.io
-	n, err := i.Data.Raw.TryWriteAt(w.Data, w.Offset)
-	if err == nil && n == len(w.Data) {
-		return nil
-	}
-	unsupported := errors.Is(err, block.ErrUnsupported)
-	op.untouched = n == 0 && (unsupported || errors.Is(err, vfs.ErrWouldBlock))
-	i.noTry.Store(unsupported)
-	return cmp.Or(err, io.ErrShortWrite)
 }
 
 // apply is the blocking transfer.
@@ -192,11 +170,8 @@ func (i *Image) execute(w *block.IO, released grid.Ranges) error {
 // block does not end the instance, because it says nothing about the rest of the disk.
 func (op *writeOp) classify(err error) error {
 	i, w := op.image, op.io
-	switch {
-	case err == nil:
+	if err == nil {
 		return nil
-	case op.wait == volume.WaitForNothing: // the repetition finds the cause
-		return volume.ErrMustWait
 	}
 	if errors.Is(err, block.ErrIO) { // the kernel's own read-modify-write may have failed to read
 		if unread := i.Data.ReadEdges(w.Offset, w.Offset+w.Length); errors.Is(unread, block.ErrCorrupt) {

@@ -31,7 +31,7 @@ func (op *writeOp) checksum(failure error, describe func(*sums.Page)) error {
 			condemned = p.CondemnedIn(off, end)
 		}
 		if len(condemned) > 0 {
-			if op.wait == volume.WaitForAll {
+			if op.wait == block.WaitForAll {
 				return op.heal(p, condemned, describe)
 			}
 			failure = volume.ErrMustWait
@@ -54,7 +54,7 @@ func (op *writeOp) record(p *sums.Page, failure error, describe func(*sums.Page)
 		op.eachChanged(p.MarkAbsent)
 	default:
 		// The other writes cover whole blocks, for which Page.Record has the same effect.
-		if describe(p); op.wait == volume.WaitForAll && !op.sparse {
+		if describe(p); op.wait == block.WaitForAll && !op.sparse {
 			p.NoteData()
 		}
 	}

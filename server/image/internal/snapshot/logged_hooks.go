@@ -53,12 +53,6 @@ func (l *Logged) NoteReserved(*block.IO) {}
 // OverwritesInPlace is always false, because a log only grows.
 func (l *Logged) OverwritesInPlace(*block.IO) bool { return false }
 
-// TryRead always declines.
-func (l *Logged) TryRead([]byte, int64) bool { return false }
-
-// Post always declines.
-func (l *Logged) Post(*block.IO, block.Completion, bool) bool { return false }
-
 // Submit has nothing to start.
 func (l *Logged) Submit(bool) {}
 

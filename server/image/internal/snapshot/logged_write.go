@@ -26,21 +26,24 @@ func (l *Logged) asWrite(a index.Access, change func() error) error {
 	return change()
 }
 
-// Write executes a write and settles its credit, but only if it may wait for all.
-func (l *Logged) Write(w *block.IO, mode volume.Wait) (done bool, err error) {
-	return l.WriteWith(w, func() error {
-		if mode != volume.WaitForAll {
-			return volume.ErrMustWait
-		}
-		if err := l.CheckWrite(w); err != nil {
-			return err
-		}
-		return l.repair(w)
-	})
+// Execute implements Image.Execute. It accepts only WaitForAll, because any lookup in the chain may
+// wait.
+func (l *Logged) Execute(t block.Transfer) (accepted bool, err error) {
+	switch w := t.IO; {
+	case t.Wait != block.WaitForAll:
+		return false, nil
+	case w.Op == block.OpRead:
+		return true, l.ReadWith(w.Data, w.Offset, l.Read)
+	default:
+		return l.WriteWith(w, func() error { return l.repair(w) })
+	}
 }
 
 // repair commits at once, because a completed write must outlive the process.
 func (l *Logged) repair(w *block.IO) error {
+	if err := l.CheckWrite(w); err != nil {
+		return err
+	}
 	return l.asWrite(index.WriteOf(w), func() error {
 		for r := range grid.WholeBlocks(w.Offset, w.Length).Split(block.MaxFill) {
 			if err := l.writePart(w, r); err != nil {

@@ -9,16 +9,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// Wait says what a write may wait for.
-type Wait uint8
-
-// The limits of a write.
-const (
-	WaitForAll    Wait = iota
-	WaitForMemory      // and for write-back, but not for a sync
-	WaitForNothing
-)
-
 // ErrMustWait means that a write must be repeated with WaitForAll, and still holds its credit. No
 // caller of the image sees it.
 var ErrMustWait = errors.New("the write needs the blocking path")
