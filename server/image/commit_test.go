@@ -134,11 +134,14 @@ func TestCommitThatIsRepeatedNeedsASync(t *testing.T) {
 	}
 }
 
-// narrowFS opens files that have only the methods of vfs.File, and so no durable writes.
+// narrowFS opens files without durable writes.
 type (
-	narrowFS  struct{ vfs.FS }
-	narrowDir struct{ vfs.Dir }
+	narrowFS   struct{ vfs.FS }
+	narrowDir  struct{ vfs.Dir }
+	narrowFile struct{ vfs.File }
 )
+
+func (narrowFile) PostDurable([]byte, int64, block.Completion) bool { return false }
 
 func (f narrowFS) OpenDir(path string) (vfs.Dir, error) {
 	d, err := f.FS.OpenDir(path)
@@ -159,7 +162,7 @@ func (d narrowDir) Rename(name string, to vfs.Dir, newName string) error {
 
 func (d narrowDir) Open(name string, flag vfs.Flag) (vfs.File, error) {
 	f, err := d.Dir.Open(name, flag)
-	return struct{ vfs.File }{f}, err
+	return narrowFile{f}, err
 }
 
 func TestCommitToAFileWithoutDurableWritesNeedsASync(t *testing.T) {

@@ -37,7 +37,7 @@ func TestQuestionsAboutTheContentAreFound(t *testing.T) {
 		"_ = i.logged != nil":                         true,
 		"_ = nil == i.logged":                         true,
 		"_ = i.IsLogged()":                            true,
-		"_, _ = f.(vfs.Unsharer)":                     false,
+		"_, _ = f.(io.Reader)":                        false,
 		"_ = cut.Logged && c.layer == nil":            false,
 	} {
 		file := testkit.Must(parser.ParseFile(token.NewFileSet(), "", "package p; func f() {"+statement+"}", 0))

@@ -78,7 +78,7 @@ func (l *agedLab) age() {
 	defer f.Close()
 	testkit.Check(l.t, device.WriteAll(f, l.content))
 	for off := int64(0); off < l.image.Size(); off += 4 * grain {
-		testkit.Check(l.t, l.image.source().Data.Raw.CloneRange(f, off, 2*grain))
+		testkit.Check(l.t, l.image.source().Data.Raw.CloneRange(f, off, off, 2*grain))
 	}
 	testkit.Check(l.t, errors.Join(f.Truncate(0), f.Sync()))
 }
@@ -199,7 +199,7 @@ func TestDefragmentingContinuesWhereACloneStoppedIt(t *testing.T) {
 		l.age()
 		l.disk.Defragment(func() bool {
 			if l.disk.Counters().Defragmented == pieces*upkeep.PieceSize {
-				testkit.Check(t, clone.CloneRange(l.image.source().Data.Raw, 0, l.image.Size()))
+				testkit.Check(t, clone.CloneRange(l.image.source().Data.Raw, 0, 0, l.image.Size()))
 			}
 			return true
 		})
@@ -360,15 +360,12 @@ func TestDefragmentingNeedsContiguousFreeSpace(t *testing.T) {
 	}
 
 	testkit.Check(t, stuffing.Truncate(0))
-	m := upkeep.StretchMove{Image: l.image.source().Image, Scratch: scatteredFile{l.image.source().Data.Raw, l.image.source().Data.Raw.(vfs.FragmentLister)}}
+	m := upkeep.StretchMove{Image: l.image.source().Image, Scratch: scatteredFile{l.image.source().Data.Raw}}
 	want(t, m.Allocate(upkeep.Stretch{End: upkeep.PieceSize, Fragments: 256}), upkeep.ErrNoRoomToMove)
 }
 
 // scatteredFile keeps its blocks when asked for new ones.
-type scatteredFile struct {
-	vfs.File
-	vfs.FragmentLister
-}
+type scatteredFile struct{ vfs.File }
 
 func (scatteredFile) ZeroRange(_, _ int64) error { return nil }
 

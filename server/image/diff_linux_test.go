@@ -92,7 +92,7 @@ func diffAssumesDamage(t *testing.T, d *Disk) {
 	testkit.Check(t, verdict(now, block.CondemnBlind, 0, 0))
 	testkit.Check(t, now.source().Data.Raw.PunchHole(grain, grain)) // data has turned into a hole
 	testkit.Check(t, do(now, put(2, 2*grain, aligned(fill(2, grain)))))
-	testkit.Check(t, now.source().Data.Raw.CloneRange(base.source().Data.Raw, 2*grain, grain)) // and that write is lost
+	testkit.Check(t, now.source().Data.Raw.CloneRange(base.source().Data.Raw, 2*grain, 2*grain, grain)) // and that write is lost
 	testkit.Check(t, now.Settle(1, nil, []block.RunIndex{1}))
 	for n, c := range changes(t, base, now) {
 		if damaged := n < 3 || n >= 16*extent/grain; damaged != (c == block.AssumeChanged) {

@@ -313,7 +313,7 @@ func (d *Disk) probe() error {
 	}
 	d.maxFile = maxFileSize(clone)
 	if err = clone.Truncate(0); err == nil { // a partial block can only be cloned to a file's end
-		err = clone.CloneRange(f, 0, int64(len(d.raw)))
+		err = clone.CloneRange(f, 0, 0, int64(len(d.raw)))
 	}
 	d.device.Reflink = err == nil || errors.Is(err, block.ErrNoSpace)
 	_ = clone.Close()

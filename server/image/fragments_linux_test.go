@@ -65,7 +65,7 @@ func writeFragments(t *testing.T, i *Image, count, each int) []byte {
 
 func fragmentsIn(t *testing.T, i *Image, off, end int64) int {
 	t.Helper()
-	n, err := i.source().Data.Raw.(vfs.FragmentLister).Fragments(make([]vfs.Fragment, 4096), off, end)
+	n, err := i.source().Data.Raw.Fragments(make([]vfs.Fragment, 4096), off, end)
 	testkit.Check(t, err)
 	return n
 }

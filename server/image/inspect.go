@@ -20,7 +20,7 @@ func (d *Disk) StatImage(id block.VolumeID) (info vfs.Info, err error) {
 // ImageWritten returns the bytes written to a volume's image since the disk was opened.
 func (d *Disk) ImageWritten(id block.VolumeID) int64 { return d.place(id).Written.Load() }
 
-// ImageExtents reads the extent map of an image's data file; see vfs.ExtentMapper. It holds no lock
+// ImageExtents reads the extent map of an image's data file; see vfs.BlockMap. It holds no lock
 // meanwhile, because the file system may first load the whole map.
 func (d *Disk) ImageExtents(id block.VolumeID, dst []vfs.Extent, off int64) (n int, err error) {
 	f, err := datafile.OpenForInspection(d.device, id.String())
@@ -28,7 +28,7 @@ func (d *Disk) ImageExtents(id block.VolumeID, dst []vfs.Extent, off int64) (n i
 		return 0, err
 	}
 	defer f.Close()
-	return datafile.ReadExtents(f, dst, off)
+	return f.Extents(dst, off)
 }
 
 // OpenScratch returns an empty file on the disk that has no name. The caller must close it.

@@ -305,16 +305,17 @@ func TestPreallocationEndsSharingWithClones(t *testing.T) {
 	}
 }
 
-// oldKernel has large pages, or is older than Linux 5.15.
-type oldKernel struct{ vfs.Unsharer }
-
-func (oldKernel) Unshare(_, _ int64) error { return block.ErrUnsupported }
-
 func TestPreallocationEndsSharingOnAKernelThatCannotUnshare(t *testing.T) {
 	for _, mode := range []Mode{Direct, Buffered} {
 		t.Run(mode.String(), func(t *testing.T) {
 			l := newThickLab(t, "xfs", mode, 8<<20)
-			l.image.source().Data.Unsharer = oldKernel{l.image.source().Data.Unsharer}
+			count := *l.hook.Load()
+			l.hook.Store(new(vfstest.Hook(func(op vfstest.Op) error {
+				if op.Kind == "unshare" { // as with large pages, or before Linux 5.15
+					return block.ErrUnsupported
+				}
+				return count(op)
+			})))
 			testkit.Check(t, l.change(0))
 			l.finish()
 			clone := snapshotOf(t, l.image)

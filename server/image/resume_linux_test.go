@@ -38,7 +38,7 @@ func TestFilesRestoredAfterAKillIgnoreTheShadow(t *testing.T) {
 			testkit.Check(t, os.Mkdir(c.Path, 0o700))
 			testkit.Must(Init(vfs.OS{}, c.Path, labCluster, c.Geometry))
 			d := open()
-			if strings.HasPrefix(d.where.Mount, "mount/") {
+			if d.where.Reusable {
 				t.Skip("this file system gets no shadow")
 			}
 			i := summedImage(t, d, volA, block.ExtentsPerRun*extent)

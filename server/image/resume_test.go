@@ -182,7 +182,7 @@ func (k reusingKernel) OpenDir(path string) (vfs.Dir, error) {
 
 func (d reusedMount) Identity() (vfs.Identity, error) {
 	id, err := d.Dir.Identity()
-	id.Mount = "mount/31"
+	id.Mount, id.Reusable = "mount/31", true
 	return id, err
 }
 

@@ -76,7 +76,7 @@ func TestDenseWritesOnXFSLeaveFewFragments(t *testing.T) {
 			const blocks = xfsVolume / grain
 			overwrite(t, i, rand.New(rand.NewPCG(1, 1)).Perm(blocks)[:blocks/2])
 			extents := make([]vfs.Extent, blocks)
-			n, err := i.source().Data.Raw.(vfs.ExtentMapper).Extents(extents, 0)
+			n, err := i.source().Data.Raw.Extents(extents, 0)
 			testkit.Check(t, err)
 			t.Logf("%d fragments", n)
 			if plain := blocks / 2; n > plain/4 {
@@ -111,7 +111,7 @@ func TestAgedPieceOnXFSIsNotCopied(t *testing.T) {
 	testkit.Check(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
 	scatter(2, 2*upkeep.WritesPerCopy)
 	var m upkeep.PieceMap
-	_, err := i.source().Data.Unsharer.BlockStates(m[:], 0)
+	_, err := i.source().Data.Raw.BlockStates(m[:], 0)
 	if shared := m.Shared(); err != nil || shared != upkeep.PieceSize/grain-2*upkeep.WritesPerCopy {
 		t.Errorf("%d blocks are still shared: %v", shared, err)
 	}
@@ -154,7 +154,7 @@ func TestWriteBackFailsDuringAnUnshare(t *testing.T) {
 	testkit.Check(t, do(i, put(2, 0, fill(2, grain))))
 
 	_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none")
-	err := i.source().Data.Unsharer.Unshare(0, upkeep.PieceSize)
+	err := i.source().Data.Raw.Unshare(0, upkeep.PieceSize)
 	testkit.Check(t, os.Remove(stuffing))
 	if errors.Is(err, block.ErrUnsupported) {
 		testkit.Unavailable(t, errors.Join(err, d.Close()).Error())

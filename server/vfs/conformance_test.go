@@ -215,13 +215,13 @@ func testClone(t *testing.T, d vfs.Dir) {
 	testkit.Check(t, f.Truncate(300*K))
 	_, err = f.WriteAt(bytes.Repeat([]byte{2}, 300*K), 0)
 	testkit.Check(t, err)
-	if err := f.CloneRange(src, 64*K, 64*K); errors.Is(err, block.ErrUnsupported) {
+	if err := f.CloneRange(src, 64*K, 64*K, 64*K); errors.Is(err, block.ErrUnsupported) {
 		t.Skip("no reflink here")
 	} else if err != nil {
 		t.Fatal(err)
 	}
-	want(t, f.CloneRange(src, 64*K, 0), block.ErrInvalid)
-	want(t, f.CloneRange(src, 100*K, 101*K), block.ErrInvalid)
+	want(t, f.CloneRange(src, 64*K, 64*K, 0), block.ErrInvalid)
+	want(t, f.CloneRange(src, 100*K, 100*K, 101*K), block.ErrInvalid)
 	for _, of := range []vfs.File{src, f} {
 		if mapped, err := of.Mapped(64*K, 4*K); err != nil || mapped {
 			t.Fatalf("a shared range is said to need no space: %v %v", mapped, err)

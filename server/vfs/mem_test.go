@@ -244,7 +244,7 @@ func TestCloneAndPowerCut(t *testing.T) {
 		return s.Available
 	}
 	before := free()
-	testkit.Check(t, f.CloneRange(src, 0, 8192))
+	testkit.Check(t, f.CloneRange(src, 0, 0, 8192))
 	if free() != before {
 		t.Errorf("a clone takes %d bytes", before-free())
 	}

@@ -6,9 +6,6 @@ const (
 	fiemapExtentPlain = fiemapExtentLast | fiemapExtentUnwritten | fiemapExtentShared
 )
 
-var _ Addresser = (*osFile)(nil)
-
-// Addresses implements Addresser.
 func (f *osFile) Addresses(dst []Address, off int64) error {
 	for n := range dst {
 		dst[n] = AddressZeros

@@ -24,11 +24,8 @@ type durableFD struct {
 	fd     int
 }
 
-// PostDurable is a PostWrite with O_DSYNC: success means that p is durable, but says nothing about
-// other writes. A result other than ErrWouldBlock counts as a failed Datasync.
-//
-// Opening the second description may block, so PostDurable declines until the Datasync that follows
-// its first call has done that. It always declines on a file system other than durableType.
+// PostDurable declines until the Datasync that follows its first call has opened the second
+// description, because that may block. It always declines on a file system other than durableType.
 func (f *osFile) PostDurable(p []byte, off int64, c block.Completion) bool {
 	if !f.durable.ready.Load() {
 		f.durable.wanted.Store(f.direct)

@@ -10,8 +10,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-var _ ExtentMapper = (*osFile)(nil)
-
 // The kernel's struct fiemap with room for some extents (linux/fiemap.h).
 type fiemap struct {
 	start, length           uint64
@@ -68,7 +66,6 @@ func (f *osFile) Mapped(off, length int64) (bool, error) {
 	return true, nil
 }
 
-// Extents implements ExtentMapper.
 func (f *osFile) Extents(dst []Extent, off int64) (n int, err error) {
 	for n < len(dst) {
 		var m fiemap

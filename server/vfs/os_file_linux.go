@@ -145,6 +145,29 @@ func (f *osFile) Truncate(size int64) error {
 	return wrap("truncate", f.name, f.exclusively(func() error { return unix.Ftruncate(f.fd, size) }))
 }
 
+func (f *osFile) Allocate(off, length int64) error {
+	return wrap("allocate", f.name, f.fallocate(unix.FALLOC_FL_KEEP_SIZE, off, length))
+}
+
+func (f *osFile) WriteOut(off, length int64) error {
+	if err := f.writeBack(off, length); err != nil {
+		return wrap("write out", f.name, err)
+	}
+	_ = unix.Fadvise(f.fd, off, length, unix.FADV_DONTNEED) // the pages only take memory
+	return nil
+}
+
+func (f *osFile) StartRead(off, length int64) {
+	_ = unix.Fadvise(f.fd, off, length, unix.FADV_WILLNEED) // the later read reports errors
+}
+
+// StartWriteBack passes no WAIT flag, so the call does not consume the file's write-back error.
+func (f *osFile) StartWriteBack(off, length int64) {
+	if !f.direct {
+		_ = unix.SyncFileRange(f.fd, off, length, unix.SYNC_FILE_RANGE_WRITE)
+	}
+}
+
 func (f *osFile) Evict() error {
 	return wrap("evict", f.name, retry(func() error { return unix.Fadvise(f.fd, 0, 0, unix.FADV_DONTNEED) }))
 }
@@ -160,13 +183,9 @@ func (f *osFile) seek(off int64, whence int) (int64, error) {
 	return n, wrap("seek", f.name, err)
 }
 
-func (f *osFile) CloneRange(src File, off, length int64) error {
-	return f.CloneFrom(src, off, off, length)
-}
-
-// CloneFrom writes back dirty pages before the reflink. Otherwise the kernel would do so while
+// CloneRange writes back dirty pages before the reflink. Otherwise the kernel would do so while
 // blocking all I/O on both files.
-func (f *osFile) CloneFrom(src File, srcOff, off, length int64) error {
+func (f *osFile) CloneRange(src File, srcOff, off, length int64) error {
 	s, ok := src.(*osFile)
 	if !ok {
 		return &OpError{Op: "clone", Name: f.name, Kind: block.ErrUnsupported}

@@ -6,12 +6,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-var (
-	_ FragmentLister = (*osFile)(nil)
-	_ Deduplicator   = (*osFile)(nil)
-)
-
-// Fragments implements FragmentLister.
 func (f *osFile) Fragments(dst []Fragment, off, end int64) (n int, err error) {
 	var m fiemap
 	for n < len(dst) && off < end {
@@ -31,20 +25,14 @@ func (f *osFile) Fragments(dst []Fragment, off, end int64) (n int, err error) {
 	return n, nil
 }
 
-// Deduplicate implements Deduplicator.
-func (f *osFile) Deduplicate(src File, off, length int64) error {
-	return f.DeduplicateFrom(src, off, off, length)
-}
-
-// DeduplicateFrom is Deduplicate for a range that starts at srcOff in src. The kernel compares in
-// the page cache, even for a direct file. Without the read-ahead, it would wait for the device once
-// per page.
-func (f *osFile) DeduplicateFrom(src File, srcOff, off, length int64) error {
+// Deduplicate reads ahead, because the kernel compares in the page cache even for a direct file, and
+// would wait for the device once per page.
+func (f *osFile) Deduplicate(src File, srcOff, off, length int64) error {
 	s, ok := src.(*osFile)
 	if !ok {
 		return &OpError{Op: "deduplicate", Name: f.name, Kind: block.ErrUnsupported}
 	}
-	StartRead(f, off, length)
+	f.StartRead(off, length)
 	r := unix.FileDedupeRange{
 		Src_offset: uint64(srcOff), Src_length: uint64(length),
 		Info: []unix.FileDedupeRangeInfo{{Dest_fd: int64(f.fd), Dest_offset: uint64(off)}},

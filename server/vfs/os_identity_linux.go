@@ -49,9 +49,9 @@ func (d *osDir) Identity() (Identity, error) {
 		return Identity{}, wrap("stat", d.name, err)
 	}
 	if id.Mount == "" {
-		kind := "mount"
-		if stx.Mask&statxMntIDUnique != 0 {
-			kind = "unique-mount"
+		kind := "unique-mount"
+		if id.Reusable = stx.Mask&statxMntIDUnique == 0; id.Reusable {
+			kind = "mount"
 		}
 		id.Mount = fmt.Sprintf("%s/%d", kind, stx.Mnt_id)
 	}

@@ -63,7 +63,7 @@ var targets = []target{
 	{name: "written", synced: writeOld},
 	{name: "hole"},
 	{name: "preallocated", synced: func(f, _ *osFile) error { return f.Allocate(0, targetSize) }},
-	{name: "reflinked", synced: func(f, source *osFile) error { return f.CloneRange(source, 0, targetSize) }},
+	{name: "reflinked", synced: func(f, source *osFile) error { return f.CloneRange(source, 0, 0, targetSize) }},
 	// The commits overwrite blocks whose allocation is not durable yet.
 	{name: "unsynced", unsynced: writeOld},
 	{name: "lone", lone: true},

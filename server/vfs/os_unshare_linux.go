@@ -12,8 +12,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-var _ Unsharer = (*osFile)(nil)
-
 // unshareSupport says how well a kernel implements FALLOC_FL_UNSHARE_RANGE.
 type unshareSupport uint8
 
@@ -44,7 +42,6 @@ func unshareSupportOf(release string, pageSize int) unshareSupport {
 	return unshareEfficient
 }
 
-// BlockStates implements Unsharer.
 func (f *osFile) BlockStates(dst []BlockState, off int64) (fragments int, err error) {
 	var addresses [256]Address
 	next := AddressUnknown // that would continue the current fragment
@@ -73,13 +70,13 @@ func (a Address) state() BlockState {
 	return Private
 }
 
-// Unshare implements Unsharer. The kernel copies through the page cache, even for a direct file.
+// Unshare makes the kernel copy through the page cache, even for a direct file.
 func (f *osFile) Unshare(off, length int64) error {
 	switch kernelUnshare() {
 	case unshareUnsafe:
 		return block.ErrUnsupported
 	case unshareByPage:
-		StartRead(f, off, length)
+		f.StartRead(off, length)
 	case unshareEfficient: // reading ahead would fill the cache with small pages, and halve the speed
 	}
 	err := f.fallocate(unix.FALLOC_FL_UNSHARE_RANGE|unix.FALLOC_FL_KEEP_SIZE, off, length)
@@ -103,7 +100,7 @@ const (
 	fsXflagCowExtSize = 0x10000
 )
 
-// SetCopySize implements Unsharer with XFS's CoW extent size hint.
+// SetCopySize sets XFS's CoW extent size hint.
 func (f *osFile) SetCopySize(size uint32) error {
 	var attr fsxattr
 	if err := f.xattr(fsIocGetXattr, &attr); err != nil || attr.cowExtSize == size {

@@ -69,6 +69,9 @@ type Dir interface {
 // File is an open regular file. Safe for concurrent use, except Close, which
 // must come after every other call has returned.
 type File interface {
+	BlockMap
+	Allocator
+
 	// ReadAt fills p. At the end of the file it returns the remaining bytes and io.EOF.
 	ReadAt(p []byte, off int64) (int, error)
 	// WriteAt writes p. On an error the first n bytes are written and, after ErrNoSpace, nothing
@@ -85,9 +88,22 @@ type File interface {
 	// WriteAt, which reports the cause.
 	PostRead(p []byte, off int64, c block.Completion) bool
 	PostWrite(p []byte, off int64, c block.Completion) bool
+	// PostDurable is a PostWrite with O_DSYNC: success means that p is durable, but says nothing about
+	// other writes. A result other than ErrWouldBlock counts as a failed Datasync. It may decline
+	// where PostWrite would not.
+	PostDurable(p []byte, off int64, c block.Completion) bool
 	// Submit starts the posted operations; call it after the last Post of a batch. Only if wait is
 	// set may it block on the device, which it does for a lone operation.
 	Submit(wait bool)
+	// StartRead asks the kernel to read a range into the page cache, so that a later read waits less.
+	// It does not wait for the transfer, but a full device queue blocks it.
+	StartRead(off, length int64)
+	// StartWriteBack asks the kernel to write a range's dirty pages to the device, so that a later
+	// sync has less to do. It does not wait and makes nothing durable. That sync reports any error.
+	StartWriteBack(off, length int64)
+	// WriteOut writes a range's dirty pages to the device, waits for them, and drops the range from
+	// the page cache. It makes nothing durable. The next sync reports its errors too.
+	WriteOut(off, length int64) error
 	// Datasync makes written data durable, and the size as far as that data needs it. After an
 	// error the data may be gone although a later call succeeds: never retry.
 	Datasync() error
@@ -107,33 +123,8 @@ type File interface {
 	// returns the first in a hole; the end of the file counts as a hole.
 	SeekData(off int64) (int64, error)
 	SeekHole(off int64) (int64, error)
-	// Mapped reports whether the whole range is allocated and not shared with another file:
-	// overwriting takes no space.
-	Mapped(off, length int64) (bool, error)
-	// CloneRange reflinks a range of src into this file at the same offset; later changes to one
-	// file do not affect the other. Dirty pages of src are written back first. The range must
-	// consist of whole 4 KiB blocks, or end at the end of src. A Sync of this file makes it
-	// durable, independently of src. The call blocks all I/O on both files. ErrUnsupported: the
-	// file system has no reflink.
-	CloneRange(src File, off, length int64) error
 	Stat() (Info, error)
 	Close() error
-}
-
-// ExtentMapper is a File that can tell where its data is stored.
-type ExtentMapper interface {
-	// Extents fills dst with the file's extents from off on, in order, and returns their number. It
-	// returns fewer than len(dst) only at the end of the file. It writes nothing back, so a shared
-	// block that was overwritten in the page cache may still appear as shared. ErrUnsupported: the
-	// file system has no extent map.
-	Extents(dst []Extent, off int64) (int, error)
-}
-
-// Extent is a range of a file that takes space, written back or not. Its unit is the byte.
-type Extent struct {
-	Offset, Length int64
-	Shared         bool  // another file has the same blocks
-	Physical       int64 // the address in the file system; set only if Shared
 }
 
 // Info describes a file or directory.
@@ -161,10 +152,11 @@ type Identity struct {
 	Device uint64
 	Inode  uint64
 	// Mount changes each time the superblock is mounted, so an equal value proves that no unmount
-	// dropped cached writes in between. A value that starts with "mount/" is the exception: the
-	// kernel reuses it. See os_identity_linux.go.
+	// dropped cached writes in between, unless Reusable is set.
 	Mount string
-	Type  string // "xfs", "ext4", …
+	// Reusable means that the kernel may give a later mount the same value of Mount.
+	Reusable bool
+	Type     string // "xfs", "ext4", …
 }
 
 // ReadFile returns the whole of a small file; ErrTooLarge beyond limit bytes.
@@ -228,26 +220,6 @@ func CheckName(op, name string) error {
 	return nil
 }
 
-// AddressedBlock is the size of the blocks that an Addresser locates, in bytes.
-const AddressedBlock = 4096
-
-// Address says where a block of a file is stored. A value of 0 or more is the position in the file
-// system of a block that several files share.
-type Address int64
-
-const (
-	AddressUnknown Address = -1 - iota // nothing is known of the block
-	AddressZeros                       // it is a hole, or allocated but unwritten
-	AddressPrivate                     // no other file has it
-)
-
-// Addresser is a File that can locate each of its blocks.
-type Addresser interface {
-	// Addresses fills dst with the addresses of the blocks from off on, which must be aligned. The
-	// result ignores writes since the last sync. ErrUnsupported: the file system has no extent map.
-	Addresses(dst []Address, off int64) error
-}
-
 // AlignedBuffer returns size zero bytes whose address direct I/O accepts.
 func AlignedBuffer(size int) []byte {
 	p := make([]byte, size+DirectAlign)
@@ -261,29 +233,4 @@ func AlignedBuffer(size int) []byte {
 // Aligned reports whether direct I/O can use p as it is.
 func Aligned(p []byte) bool {
 	return len(p)%DirectAlign == 0 && (len(p) == 0 || uintptr(unsafe.Pointer(&p[0]))%DirectAlign == 0)
-}
-
-// BlockState says whether a block of a file takes space, and whether another file uses that space.
-type BlockState uint8
-
-const (
-	Empty   BlockState = iota // a hole, or allocated but unwritten
-	Private                   // data that is not known to be shared
-	Shared                    // data that another file has too
-)
-
-// Unsharer is a File that can copy its shared blocks ahead of the writes to them. Each method
-// returns ErrUnsupported if the file system or the kernel cannot do it.
-type Unsharer interface {
-	// BlockStates fills dst with the states of the blocks of AddressedBlock bytes from off on, which
-	// must be aligned. A block that was overwritten in the page cache may still appear as shared.
-	// It returns the number of contiguous fragments in which the shared blocks are stored.
-	BlockStates(dst []BlockState, off int64) (fragments int, err error)
-	// Unshare gives the file its own copy of the shared blocks in a range, and may allocate the holes
-	// in it. The content never changes, not even after an error or a power cut. The call blocks all
-	// I/O on the file. If it fails to write data back, the next sync reports that too.
-	Unshare(off, length int64) error
-	// SetCopySize sets the space, in bytes, that the file system reserves around a write to a shared
-	// block. The setting stays with the file.
-	SetCopySize(size uint32) error
 }

@@ -152,7 +152,7 @@ func (d *movedDatabase) fragments(t *testing.T) (all []vfs.Fragment) {
 	f := testkit.Must(dir.Open("head.img", vfs.ReadOnly))
 	defer f.Close()
 	for list, off := make([]vfs.Fragment, 64), int64(0); off < d.size; off = all[len(all)-1].End {
-		n := testkit.Must(f.(vfs.FragmentLister).Fragments(list, off, d.size))
+		n := testkit.Must(f.Fragments(list, off, d.size))
 		if n == 0 {
 			break
 		}

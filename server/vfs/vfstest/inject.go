@@ -253,26 +253,6 @@ func (f *hookFile) Mapped(off, length int64) (bool, error) {
 	return f.File.Mapped(off, length)
 }
 
-func (f *hookFile) CloneRange(src vfs.File, off, length int64) error {
-	if err := f.at("clone", off, length); err != nil {
-		return err
-	}
-	if s, ok := src.(*hookFile); ok {
-		src = s.File
-	}
-	return f.File.CloneRange(src, off, length)
-}
-
-func (f *hookFile) CloneFrom(src vfs.File, srcOff, off, length int64) error {
-	if err := f.at("clone", off, length); err != nil {
-		return err
-	}
-	if s, ok := src.(*hookFile); ok {
-		src = s.File
-	}
-	return vfs.CloneFrom(f.File, src, srcOff, off, length)
-}
-
 func (f *hookFile) Evict() error {
 	return hooked0(f.hook, Op{Kind: "evict", Name: f.name}, f.File.Evict)
 }

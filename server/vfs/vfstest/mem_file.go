@@ -301,13 +301,9 @@ func (f *memFile) Mapped(off, length int64) (bool, error) {
 	return true, nil
 }
 
-func (f *memFile) CloneRange(src vfs.File, off, length int64) error {
-	return f.CloneFrom(src, off, off, length)
-}
-
-// CloneFrom shares the current blocks. src can still lose its unsynced data, because write-back
+// CloneRange shares the current blocks. src can still lose its unsynced data, because write-back
 // does not make it durable.
-func (f *memFile) CloneFrom(src vfs.File, srcOff, off, length int64) error {
+func (f *memFile) CloneRange(src vfs.File, srcOff, off, length int64) error {
 	return f.share(src, srcOff, off, length, func(_, _ *[memBlock]byte) bool { return true })
 }
 

@@ -71,7 +71,7 @@ func isZeros(p []byte) bool { return bytes.Equal(p, zeros()[:len(p)]) }
 func ReadFile(d Device, f vfs.File, parts []Blocks) error {
 	reads, posted := inParallel(f, vfs.File.PostRead, parts)
 	for n := 1; !posted && n < len(parts); n++ {
-		vfs.StartRead(f, parts[n].Off, int64(len(parts[n].Data)))
+		f.StartRead(parts[n].Off, int64(len(parts[n].Data)))
 	}
 	for n, part := range parts {
 		var err error

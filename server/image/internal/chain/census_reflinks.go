@@ -17,9 +17,7 @@ func (s *Census) Reflinks(at int) (found usage.Reflinks, err error) {
 			return err
 		}
 		defer f.Close()
-		if mapper, ok := f.(vfs.ExtentMapper); ok {
-			found, err = findReflinks(mapper)
-		}
+		found, err = findReflinks(f)
 		return err
 	})
 	if errors.Is(err, block.ErrNotFound) || errors.Is(err, block.ErrUnsupported) {
@@ -28,7 +26,7 @@ func (s *Census) Reflinks(at int) (found usage.Reflinks, err error) {
 	return found, err
 }
 
-func findReflinks(f vfs.ExtentMapper) (found usage.Reflinks, err error) {
+func findReflinks(f vfs.File) (found usage.Reflinks, err error) {
 	extents := make([]vfs.Extent, censusStep)
 	for n, off := len(extents), int64(0); err == nil && n == len(extents); found.Cost += n {
 		n, err = f.Extents(extents, off)

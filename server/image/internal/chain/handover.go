@@ -128,7 +128,7 @@ func (g *log) appendShared(src vfs.File, r Range) (off int64, err error) {
 		}
 	}
 	g.unsynced = true
-	if err := vfs.CloneFrom(g.file.File, src, r.Off, g.end, r.Len()); err != nil {
+	if err := g.file.File.CloneRange(src, r.Off, g.end, r.Len()); err != nil {
 		return 0, err
 	}
 	off, g.end = g.end, g.end+r.Len()

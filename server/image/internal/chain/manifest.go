@@ -170,7 +170,7 @@ func (d *directory) writeCopies(dir vfs.Dir, p []byte) error {
 		if err := f.Truncate(int64(len(p))); err != nil {
 			return err
 		}
-		vfs.StartWriteBack(f, 0, int64(len(p)))
+		f.StartWriteBack(0, int64(len(p)))
 		files = append(files, f)
 	}
 	for _, f := range files {

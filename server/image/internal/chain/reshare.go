@@ -121,18 +121,9 @@ func (r *Resharing) Share(image vfs.File, off int64) (next int64, err error) {
 	return next, l.log.use(func(f vfs.File) error { return c.dir.Device.Sync(f.Datasync) })
 }
 
-// deduplicator is a vfs.Deduplicator for a range that starts at srcOff in src.
-type deduplicator interface {
-	DeduplicateFrom(src vfs.File, srcOff, off, length int64) error
-}
-
 func (s Stretch) deduplicate(image vfs.File) error {
 	return s.log.use(func(f vfs.File) error {
-		file, ok := f.(deduplicator)
-		if !ok {
-			return block.ErrUnsupported
-		}
-		vfs.StartRead(image, s.Off, s.Len())
-		return file.DeduplicateFrom(image, s.Off, s.Slot, s.Len())
+		image.StartRead(s.Off, s.Len())
+		return f.Deduplicate(image, s.Off, s.Slot, s.Len())
 	})
 }

@@ -201,7 +201,7 @@ func (w *segmentWriter) finish(err error) error {
 		err = w.write(len(w.pending))
 	}
 	for _, f := range w.copies { // so that both share a commit of the file system's journal
-		vfs.StartWriteBack(f.File, 0, int64(w.pages)*pageSize)
+		f.File.StartWriteBack(0, int64(w.pages)*pageSize)
 	}
 	for _, f := range w.copies {
 		if err == nil {

@@ -38,7 +38,7 @@ func (s Stretch) precedes(p Piece) bool {
 
 // Reflink shares the blocks with a file that has the volume's offsets, during their View.
 func (s Stretch) Reflink(dst vfs.File) error {
-	return s.log.use(func(f vfs.File) error { return vfs.CloneFrom(dst, f, s.Slot, s.Off, s.Len()) })
+	return s.log.use(func(f vfs.File) error { return dst.CloneRange(f, s.Slot, s.Off, s.Len()) })
 }
 
 // area returns the stretch's place in its log.
@@ -76,10 +76,7 @@ func sharedOf(list []Stretch) (set Ranges, err error) {
 // SharedIn returns the parts of a file's range that are known to be shared with another file.
 func SharedIn(f vfs.File, r Range) (set Ranges, err error) {
 	states := make([]vfs.BlockState, r.Len()/BlockSize)
-	if file, ok := f.(vfs.Unsharer); ok {
-		_, err = file.BlockStates(states, r.Off)
-	}
-	if errors.Is(err, block.ErrUnsupported) {
+	if _, err = f.BlockStates(states, r.Off); errors.Is(err, block.ErrUnsupported) {
 		return nil, nil
 	}
 	for n, state := range states {

@@ -13,7 +13,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
-	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // assembly gives a clone at most block.MaxFill bytes that no single reflink can; see COPIES.md.
@@ -137,7 +136,7 @@ func (a *assembly) write(set grid.Ranges) (err error) {
 			return err
 		}
 	}
-	vfs.StartWriteBack(a.clone.img, a.blocks.Off, int64(len(a.blocks.Data)))
+	a.clone.img.StartWriteBack(a.blocks.Off, int64(len(a.blocks.Data)))
 	return nil
 }
 

@@ -27,7 +27,7 @@ func (d donor) ReadAt(p []byte, off int64) (int, error) { return d.File.ReadAt(p
 
 func (d donor) reflink(dst vfs.File, off, end int64) error {
 	if d.shift != 0 {
-		return vfs.CloneFrom(dst, d.File, off+d.shift, off, end-off)
+		return dst.CloneRange(d.File, off+d.shift, off, end-off)
 	}
 	_, _, err := reflinkBlocks(dst, d.File, off, end)
 	return err

@@ -16,7 +16,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
-	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // fillRequest is a fill or an offer. Positions are relative to the start of its range.
@@ -227,7 +226,7 @@ func (s *filling) writeMissing() error {
 			s.noteSum(at, s.Data[at:])
 		}
 	}
-	vfs.StartWriteBack(i.Data.Raw, s.Offset, s.Length)
+	i.Data.Raw.StartWriteBack(s.Offset, s.Length)
 	return nil
 }
 

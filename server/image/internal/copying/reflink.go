@@ -18,7 +18,7 @@ func reflinkBlocks(dst, src vfs.File, off, end int64) (from, to int64, err error
 		if from, to = (off+size-1)/size*size, end/size*size; from >= to {
 			return end, end, nil
 		}
-		if err = dst.CloneRange(src, from, to-from); !errors.Is(err, block.ErrInvalid) {
+		if err = dst.CloneRange(src, from, from, to-from); !errors.Is(err, block.ErrInvalid) {
 			break
 		}
 	}

@@ -36,13 +36,11 @@ func (c *clone) reflinkOrRelocate(dst, src vfs.File, off, end int64) error {
 	if err := d.Queue.RunData(dst.Datasync); err != nil {
 		return d.FailOnIOError(err)
 	}
-	if source, ok := src.(vfs.Deduplicator); ok {
-		for _, f := range refused {
-			if err := source.Deduplicate(dst, f.Offset, f.End-f.Offset); err != nil {
-				c.noteUnshared(err)
-			} else {
-				d.Queue.Advanced(began)
-			}
+	for _, f := range refused {
+		if err := src.Deduplicate(dst, f.Offset, f.Offset, f.End-f.Offset); err != nil {
+			c.noteUnshared(err)
+		} else {
+			d.Queue.Advanced(began)
 		}
 	}
 	return dst.Evict()
@@ -70,7 +68,7 @@ func reflinkFragments(dst, src vfs.File, off, end int64) (refused []vfs.Fragment
 			return refused, err
 		}
 		for _, f := range fragments {
-			switch err := dst.CloneRange(src, f.Offset, f.End-f.Offset); {
+			switch err := dst.CloneRange(src, f.Offset, f.Offset, f.End-f.Offset); {
 			case err == nil:
 			case !errors.Is(err, block.ErrNoSpace):
 				return nil, err

@@ -19,8 +19,6 @@ const FileName = "head.img"
 type File struct {
 	dev *device.Device
 	Raw vfs.File
-	// Unsharer is the same file, or nil if it cannot have shared blocks.
-	Unsharer vfs.Unsharer
 
 	edges *[64]sync.Mutex // block locks (modulo 64) for read-modify-write; only on a direct disk
 	batch device.Turn     // held for batchSteps steps of a long trim or zeroing; taken before steps
@@ -52,9 +50,8 @@ func Open(d *device.Device, dir vfs.Dir) (_ *File, size int64, err error) {
 
 // PrepareSharing prepares the file for writes to shared blocks, before its first use.
 func (f *File) PrepareSharing() {
-	if file, ok := f.Raw.(vfs.Unsharer); ok && f.dev.Reflink {
-		f.Unsharer = file
-		_ = file.SetCopySize(grid.Grain) // without the hint, XFS only reserves more space for a while
+	if f.dev.Reflink {
+		_ = f.Raw.SetCopySize(grid.Grain) // without the hint, XFS only reserves more space for a while
 	}
 }
 

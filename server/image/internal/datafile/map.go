@@ -2,7 +2,6 @@ package datafile
 
 import (
 	"errors"
-	"fmt"
 	"io"
 	"math"
 
@@ -126,16 +125,7 @@ func IsHole(f vfs.File, off, length int64) (bool, error) {
 	return err == nil && at >= off+length, err
 }
 
-// ReadExtents reads a part of a file's extent map; see vfs.ExtentMapper.
-func ReadExtents(f vfs.File, dst []vfs.Extent, off int64) (int, error) {
-	mapper, ok := f.(vfs.ExtentMapper)
-	if !ok {
-		return 0, fmt.Errorf("map %s: %w", FileName, block.ErrUnsupported)
-	}
-	return mapper.Extents(dst, off)
-}
-
-// SeekExtents is ReadExtents for a file system without extent maps.
+// SeekExtents is Extents for a file system without extent maps.
 func SeekExtents(f vfs.File, dst []vfs.Extent, off int64) (n int, err error) {
 	for ; n < len(dst); n++ {
 		start, err := f.SeekData(off)

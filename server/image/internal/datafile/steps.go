@@ -24,19 +24,15 @@ const (
 // largest discard of a kernel device.
 const BatchSteps = 512
 
-// FirstFragments returns up to listFragments fragments of [off, end); see vfs.FragmentLister.
+// FirstFragments returns up to listFragments fragments of [off, end); see vfs.BlockMap.
 func FirstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
 	return FragmentsUpTo(listFragments, f, off, end)
 }
 
 // FragmentsUpTo is FirstFragments with another limit.
 func FragmentsUpTo(limit int, f vfs.File, off, end int64) ([]vfs.Fragment, error) {
-	file, ok := f.(vfs.FragmentLister)
-	if !ok {
-		return nil, block.ErrUnsupported
-	}
 	list := make([]vfs.Fragment, limit)
-	n, err := file.Fragments(list, off, end)
+	n, err := f.Fragments(list, off, end)
 	return list[:n], err
 }
 

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"unsafe"
@@ -63,7 +62,7 @@ func (d *Device) OpenShadow(process block.UUID, where vfs.Identity) error {
 	s, i := &d.shadow, d.instance
 	s.remains = map[string]*Remains{}
 	var err error
-	if strings.HasPrefix(where.Mount, "mount/") { // the instance can outlast a remount, which may have lost writes
+	if where.Reusable { // the instance can outlast a remount, which may have lost writes
 		err = errors.New("the kernel cannot tell mounts of this file system apart; use XFS, ext4, or Linux 6.8 or later")
 	} else if i.dir != nil { // otherwise no process can continue the instance
 		s.memory, err = shm.Open(i.fs, d.Name, i.path)

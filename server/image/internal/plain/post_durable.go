@@ -3,29 +3,21 @@ package plain
 import (
 	"errors"
 
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // This file lets a posted write carry its own sync. "Commits" in IO.md has the rules.
 
-// durablePoster is a vfs.File with asynchronous O_DSYNC writes. A result other than ErrWouldBlock
-// counts as a failed sync.
-type durablePoster interface {
-	PostDurable(p []byte, off int64, c block.Completion) bool
-}
-
 // postDurable queues the write with its sync, if that leaves the image nothing else to sync. If it
 // returns false, it had no effect.
 func (p *posted) postDurable() bool {
 	i, w := p.op.image, p.op.io
-	file, ok := i.Data.Raw.(durablePoster)
-	if !ok || i.Index.Unsynced() || i.Disk.Fault.Armed(faultpoint.DiskSync, i.Name) || !i.Disk.Queue.BeginDurable() {
+	if i.Index.Unsynced() || i.Disk.Fault.Armed(faultpoint.DiskSync, i.Name) || !i.Disk.Queue.BeginDurable() {
 		return false
 	}
 	p.durable = true // first, because the write may complete at once
-	if file.PostDurable(w.Data, w.Offset, p) {
+	if i.Data.Raw.PostDurable(w.Data, w.Offset, p) {
 		return true
 	}
 	p.durable = false

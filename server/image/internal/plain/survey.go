@@ -1,8 +1,6 @@
 package plain
 
 import (
-	"fmt"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
@@ -44,12 +42,8 @@ func (b StoredBlock) ChangeFrom(old StoredBlock) block.Change {
 // Survey describes the blocks of a range.
 func (i *Image) Survey(off, length int64) ([]StoredBlock, error) {
 	blocks := make([]StoredBlock, length/grid.Grain)
-	file, ok := i.Data.Raw.(vfs.Addresser)
-	if !ok {
-		return nil, fmt.Errorf("%w: disk %s has no extent maps", block.ErrUnsupported, i.Disk.Name)
-	}
 	addresses := make([]vfs.Address, len(blocks))
-	if err := file.Addresses(addresses, off); err != nil {
+	if err := i.Data.Raw.Addresses(addresses, off); err != nil {
 		return nil, err
 	}
 	for _, r := range i.BlankIn(grid.WholeBlocks(off, length)) {

@@ -98,7 +98,7 @@ func (s *Sums) Prefetch(off, length int64) {
 		if start, _ := s.Layout.Span(n); off <= start && s.isCached(n-1) {
 			pages = streamPages - n%streamPages // StartRead bypasses the kernel's own read-ahead
 		}
-		vfs.StartRead(*f, n*index.PageSize, pages*index.PageSize)
+		(*f).StartRead(n*index.PageSize, pages*index.PageSize)
 	}
 }
 
@@ -382,7 +382,7 @@ func (s *Sums) CreateForReserve() (vfs.File, error) {
 	s.creating.Lock()
 	defer s.creating.Unlock()
 	f, err := s.create()
-	if _, ok := f.(vfs.Preallocator); ok {
+	if err == nil {
 		s.reserved.Store(true)
 	}
 	return f, err

@@ -150,7 +150,7 @@ func (m *StretchMove) copyParts(parts []Stretch) error {
 // readIntoCache is a ReadAt after which the kernel does not read ahead.
 func readIntoCache(f vfs.File, p []byte, off int64) error {
 	for at, end := off, off+int64(len(p)); at < end; at += readAheadSize {
-		vfs.StartRead(f, at, min(readAheadSize, end-at))
+		f.StartRead(at, min(readAheadSize, end-at))
 	}
 	_, err := f.ReadAt(p, off)
 	return err
@@ -159,16 +159,12 @@ func readIntoCache(f vfs.File, p []byte, off int64) error {
 // adopt gives one step of the copy to the image. Called with steps held, which excludes trims.
 func (m *StretchMove) adopt(off, length int64) error {
 	img := m.Image.Data.Raw
-	file, ok := img.(vfs.Deduplicator)
-	if !ok {
-		return block.ErrUnsupported
-	}
 	list, err := datafile.FirstFragments(img, off, off+length)
 	now := stretchesOf(list)
 	if err != nil || len(now) != 1 || now[0].length() != length {
 		return err // nil if the step was trimmed or reflinked meanwhile
 	}
-	if err := file.Deduplicate(m.Scratch, off, length); err != nil {
+	if err := img.Deduplicate(m.Scratch, off, off, length); err != nil {
 		return m.noteError(now[0], err)
 	}
 	if differs, err := m.Scratch.Mapped(off, length); differs || err != nil {

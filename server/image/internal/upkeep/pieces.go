@@ -56,7 +56,7 @@ type pieceCounter struct {
 
 // with calls use, under mu, with the counter of w's piece. It does nothing if w does not count.
 func (t *Pieces) with(w *block.IO, use func(*pieceCounter)) {
-	if t.image.Data.Unsharer == nil || t.reflinks.Load() == 0 || w.Length > smallWrite || !volume.HasData(w) {
+	if !t.image.Disk.Reflink || t.reflinks.Load() == 0 || w.Length > smallWrite || !volume.HasData(w) {
 		return
 	}
 	t.mu.Lock()

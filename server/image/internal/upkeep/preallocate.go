@@ -116,11 +116,10 @@ func (pa *Preallocator) reserveExtent(e block.ExtentIndex, extent grid.Range) er
 		return err
 	}
 	pa.backlog.schedule(extent)
-	file, ok := pa.Data.Raw.(vfs.Preallocator)
-	if !ok || len(m.Holes) == 0 {
+	if len(m.Holes) == 0 {
 		return nil
 	}
-	err = pa.usingSpace(m.Holes.Size(), func() error { return pa.Data.InSteps(extent.Off, extent.Len(), file.Allocate) })
+	err = pa.usingSpace(m.Holes.Size(), func() error { return pa.Data.InSteps(extent.Off, extent.Len(), pa.Data.Raw.Allocate) })
 	if err != nil && !errors.Is(err, block.ErrUnsupported) { // the zeros then take the space
 		return pa.Disk.FailOnIOError(err)
 	}
@@ -132,15 +131,14 @@ func (pa *Preallocator) reserveExtent(e block.ExtentIndex, extent grid.Range) er
 func (pa *Preallocator) reserveSums(extent grid.Range) error {
 	s := pa.Sums
 	f, err := s.CreateForReserve()
-	file, ok := f.(vfs.Preallocator)
-	if err != nil || !ok {
+	if err != nil {
 		return pa.Disk.FailOnIOError(err)
 	}
 	pages := grid.Range{Off: s.Layout.Page(extent.Off) * index.PageSize, End: (s.Layout.Page(extent.End-1) + 1) * index.PageSize}
 	if mapped, err := f.Mapped(pages.Off, pages.Len()); err != nil || mapped {
 		return err
 	}
-	err = pa.usingSpace(pages.Len(), func() error { return file.Allocate(pages.Off, pages.Len()) })
+	err = pa.usingSpace(pages.Len(), func() error { return f.Allocate(pages.Off, pages.Len()) })
 	if errors.Is(err, block.ErrUnsupported) {
 		return nil
 	}
@@ -207,9 +205,9 @@ func (pa *Preallocator) writeNextPiece(e block.ExtentIndex, extent grid.Range, o
 }
 
 func (pa *Preallocator) writePiece(m datafile.SpaceMap) error {
-	if file := pa.Data.Unsharer; file != nil {
+	if pa.Disk.Reflink {
 		for _, r := range m.Shared {
-			err := file.Unshare(r.Off, r.Len())
+			err := pa.Data.Raw.Unshare(r.Off, r.Len())
 			if errors.Is(err, block.ErrUnsupported) {
 				err = pa.Index.WithoutWrites(m.Range, func() error { return pa.rewriteShared(r) })
 			}
@@ -226,8 +224,8 @@ func (pa *Preallocator) writePiece(m datafile.SpaceMap) error {
 		}
 	}
 	// A client's next flush must not pay for the piece, and the pacing must see the device's speed.
-	if file, ok := pa.Data.Raw.(vfs.Preallocator); ok && (!pa.Disk.Direct || len(m.Shared) > 0) {
-		return pa.Disk.FailOnIOError(file.WriteOut(m.Off, m.Len()))
+	if !pa.Disk.Direct || len(m.Shared) > 0 {
+		return pa.Disk.FailOnIOError(pa.Data.Raw.WriteOut(m.Off, m.Len()))
 	}
 	return nil
 }

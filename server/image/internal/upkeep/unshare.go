@@ -38,7 +38,7 @@ func (t *Pieces) BeforeTransfer(w *block.IO) {
 
 // UnsharePiece surveys the piece at start, and unshares it if that pays and the disk has room.
 func (t *Pieces) UnsharePiece(start int64) error {
-	i, file := t.image, t.image.Data.Unsharer
+	i, file := t.image, t.image.Data.Raw
 	m := pieceMaps.Get().(*PieceMap)
 	defer pieceMaps.Put(m)
 	fragments, err := file.BlockStates(m[:], start)

@@ -54,7 +54,7 @@ func (s *chainSurvey) readBase(off int64) (baseMap, error) {
 	}
 	defer f.Close()
 	found := make([]vfs.Extent, surveyExtents)
-	n, err := datafile.ReadExtents(f, found, off)
+	n, err := f.Extents(found, off)
 	if errors.Is(err, block.ErrUnsupported) {
 		n, err = datafile.SeekExtents(f, found, off)
 	}

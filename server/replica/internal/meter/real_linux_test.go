@@ -67,12 +67,12 @@ func TestRealXFS(t *testing.T) {
 	if got, _ := measure("before write-back"); !got.Equal(want) {
 		t.Errorf("want %+v", want)
 	}
-	testkit.Check(t, snapshot.CloneRange(source, 0, 128*mib))
+	testkit.Check(t, snapshot.CloneRange(source, 0, 0, 128*mib))
 	want = &Space{Charged: 24 * mib, Runs: []RunSpace{{0, 8 * mib}, {1, 16 * mib}}}
 	if a, b := measure("cloned"); !a.Equal(want) || !b.Equal(want) {
 		t.Errorf("want %+v", want)
 	}
-	testkit.Check(t, source.(vfs.Unsharer).SetCopySize(128<<10)) // as under a heavy writer
+	testkit.Check(t, source.SetCopySize(128<<10)) // as under a heavy writer
 	const overwritten = 4 * batchExtents
 	for i := range int64(overwritten) {
 		write(48*mib+i*8*page, page)
