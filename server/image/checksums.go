@@ -8,7 +8,7 @@ import (
 )
 
 // SetChecksums turns verification and maintenance of checksums on or off. No other operation may be
-// running. Turning them on durably upgrades the index to version 2.
+// running. Turning them on is durable.
 func (i *Image) SetChecksums(on bool) error {
 	if err := i.handle.Enter(); err != nil {
 		return err

@@ -158,26 +158,6 @@ func TestDamageDoesNotUndoAMarkOut(t *testing.T) {
 	}
 }
 
-// An older server's seal writes a header whose extension area is zeros.
-func TestOlderServerEndsCurrency(t *testing.T) {
-	m := labFS(t)
-	d := openDisk(t, m)
-	i := newImage(t, d, volA, 16*extent)
-	testkit.Check(t, i.StoreLayout(layoutOn(d, 1, 1, true)))
-	testkit.Check(t, i.Seal(2, 1))
-	if currentSerial(t, m) != 1 {
-		t.Error("this server's seal ended the record's currency")
-	}
-	h := i.handle.Index.Header()
-	h.Counter, h.Generation = h.Counter+1, 3
-	page := h.Encode()
-	clear(page[index.HeaderPayload+4:])
-	_, err := i.indexFile(t).WriteAt(page, h.Offset())
-	if testkit.Check(t, err); currentSerial(t, m) != 0 {
-		t.Error("the record is still current")
-	}
-}
-
 func TestWholeImagesAndClones(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)

@@ -269,40 +269,6 @@ func TestSaveKeepsTheMinority(t *testing.T) {
 	testkit.Check(t, l.disk.Purge(volA))
 }
 
-func TestFormat1StaysUntilChecksumsAreOn(t *testing.T) {
-	m := labFS(t)
-	l := &sumsLab{t: t, mem: m, config: labConfig()}
-	versions := func(a, b uint32) {
-		t.Helper()
-		p, err := vfs.ReadFile(l.dir(), index.FileName, 1<<20)
-		testkit.Check(t, err)
-		if binary.LittleEndian.Uint32(p[8:]) != a || binary.LittleEndian.Uint32(p[index.PageSize+8:]) != b {
-			t.Fatalf("versions %d and %d", binary.LittleEndian.Uint32(p[8:]), binary.LittleEndian.Uint32(p[index.PageSize+8:]))
-		}
-		for at := index.HeaderSize; at < len(p) && a == 1; at += index.SlotSize {
-			if index.SlotFlags(binary.LittleEndian.Uint32(p[at+12:]))&^(index.Present|index.Written) != 0 || bytes.Count(p[at+40:at+60], []byte{0}) != 20 {
-				t.Fatalf("an older server cannot read the slot %x", p[at:at+index.SlotSize])
-			}
-		}
-	}
-	i := newImage(t, l.open(), volA, 2*extent)
-	testkit.Check(t, i.SetChecksums(false))
-	testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
-	testkit.Check(t, i.Checkpoint())
-	testkit.Check(t, i.disk.Close())
-	versions(1, 1)
-	_, err := l.dir().Stat(sums.FileName)
-	want(t, err, block.ErrNotFound)
-
-	l.crash(0)
-	versions(2, 2)
-	hasCondition(t, l.Image, 0, block.Unchecked)
-	hasCondition(t, l.Image, extent, block.Good)
-	testkit.Check(t, do(l.Image, put(2, grain, blocksOf("b"))))
-	hasCondition(t, l.Image, grain, block.Good)
-	hasBlocks(t, l.Image, "ab")
-}
-
 func TestRecordDamagedWhileOpenLeavesDataUnchecked(t *testing.T) {
 	i := newImage(t, openDisk(t, labFS(t)), volA, extent)
 	testkit.Check(t, i.ClearMarks(0, Behind|Unflushed)) // drops the records from memory

@@ -146,7 +146,7 @@ func (a *assembly) recordDamage() error {
 	if worst == block.Unreadable && !c.checked {
 		c.lose(a.extent)
 	}
-	if !worst.Bad() || !c.format2 {
+	if !worst.Bad() || !c.mayHaveSums {
 		return nil
 	}
 	pages, err := c.loadPages(a.extent)

@@ -21,13 +21,13 @@ import (
 type clone struct {
 	block.Cut
 	*index.Capture
-	from    *Copier
-	disk    *device.Device
-	dir     string   // in volumes/
-	img     vfs.File // its head.img
-	sums    vfs.File // its head.sum, or nil; guarded by turn
-	format2 bool     // the source may have checksums
-	checked bool     // the source verifies its checksums
+	from        *Copier
+	disk        *device.Device
+	dir         string   // in volumes/
+	img         vfs.File // its head.img
+	sums        vfs.File // its head.sum, or nil; guarded by turn
+	mayHaveSums bool     // the source may have checksums
+	checked     bool     // the source verifies its checksums
 	// perExtent means that the source composes each extent for the clone, even one without pending
 	// regions. The clone then always has checksums.
 	perExtent bool
@@ -143,7 +143,7 @@ func (cp *Copier) takeMoment(c *clone) error {
 	cp.clonesMu.Lock()
 	defer cp.clonesMu.Unlock()
 	return c.Start(c.Cut, index.CaptureScope{Regions: !c.Logged, Extents: c.perExtent}, func() {
-		c.format2, c.layout = (c.HadSums || c.perExtent) && !c.Logged, cp.CurrentLayout()
+		c.mayHaveSums, c.layout = (c.HadSums || c.perExtent) && !c.Logged, cp.CurrentLayout()
 		if c.checked = cp.content.checksumsOn(); c.Logged && c.layer == nil {
 			c.appendLayer(cp.Index)
 		}

@@ -66,7 +66,7 @@ func (c *clone) describe(d *device.Device, dir vfs.Dir) (hasLayout bool, err err
 func (c *clone) header(g block.Geometry, hasLayout bool) index.Header {
 	return index.Header{
 		ExtentSize: g.ExtentSize, Volume: c.Volume, Generation: c.Generation, Content: c.Generation, Size: c.Size,
-		Format2: c.format2, LayoutCurrent: hasLayout, Link: c.link(),
+		MayHaveSums: c.mayHaveSums, LayoutCurrent: hasLayout, Link: c.link(),
 	}
 }
 
@@ -98,7 +98,7 @@ func (c *clone) newRecord(e block.ExtentIndex, g block.Geometry, data *datafile.
 	if behind != 0 || at < (int64(e)+1)*g.ExtentSize {
 		s.Flags |= index.Written
 	}
-	if !c.format2 {
+	if !c.mayHaveSums {
 		return s, nil
 	}
 	if s.Paged = c.extent(e).stored; !c.extent(e).legacy {

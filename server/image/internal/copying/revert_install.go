@@ -82,7 +82,7 @@ func (r *revert) replaceFiles(dir vfs.Dir) error {
 func (r *revert) renewIndex(f, old vfs.File, hasLayout bool) error {
 	x := r.base.Index
 	h, before := r.header(x.Geometry, hasLayout), x.Header()
-	h.Format2, h.Link = before.Format2, index.Link{Chain: r.history.ID}
+	h.MayHaveSums, h.Link = before.MayHaveSums, index.Link{Chain: r.history.ID}
 	h.Pairing = snapshot.PairedWith(before.Pairing, r.history.Chain)
 	if err := index.WriteNewHeader(f, h); err != nil {
 		return err

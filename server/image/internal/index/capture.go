@@ -72,7 +72,7 @@ func (c *Capture) Start(cut block.Cut, scope CaptureScope, fixed func()) error {
 	x := c.index
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if c.Limit, c.HadSums = x.Size(), x.format2; cut.Size < c.Limit {
+	if c.Limit, c.HadSums = x.Size(), x.mayHaveSums; cut.Size < c.Limit {
 		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, cut.Size, c.Limit)
 	}
 	for _, run := range cut.Runs {

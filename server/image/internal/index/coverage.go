@@ -40,7 +40,7 @@ func (x *Index) coverageOf(e block.ExtentIndex) (legacy bool, stored uint32) {
 func (x *Index) MayHaveSums() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	return x.format2
+	return x.mayHaveSums
 }
 
 // setCoverage is called with mu held, or before the index is in use.

@@ -87,7 +87,7 @@ func (x *Index) Begin(a *Access) (Readiness, block.ExtentIndex) {
 			return captured, e
 		case r == nil:
 			return unloaded, e
-		case x.format2 && !x.summing.Load() && x.covered(r):
+		case x.mayHaveSums && !x.summing.Load() && x.covered(r):
 			return covered, e
 		case regions&^r.dirty()|x.missingStale(a, r) != 0:
 			return unmarked, e
@@ -274,7 +274,7 @@ func (x *Index) marked(r *record) Slot {
 	s.Unflushed |= r.wanted
 	legacy, stored := x.coverageOf(r.Extent)
 	if !x.summing.Load() {
-		if !x.format2 { // otherwise uncover does it, after a pending clone has its checksums
+		if !x.mayHaveSums { // otherwise uncover does it, after a pending clone has its checksums
 			x.setCoverage(r.Extent, true, stored)
 		}
 		return s

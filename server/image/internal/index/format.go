@@ -10,17 +10,18 @@ import (
 
 // The layout of head.idx; DESIGN.md has the table.
 const (
-	idxVersion    = 3 // the newest; an image has the lowest version that describes it
+	idxVersion    = 3 // format_old.go reads the earlier ones
 	PageSize      = 4096
 	SlotSize      = 64
 	slotsPerPage  = PageSize / SlotSize // extents per index group
 	GroupSize     = 2 * PageSize
 	HeaderSize    = 2 * PageSize
 	HeaderPayload = 68  // bytes before the CRC
-	headerSector  = 508 // bytes before the second CRC of version 2
+	headerSector  = 508 // bytes before the second CRC
 	headerLayout  = 72  // in the extension area: repeats the counter while the layout record is current
 	headerStamp   = 80  // in the extension area: the stamp and its CRC, or zeros
-	headerLink    = 96  // the fields of version 3
+	headerSums    = 96  // 1 if the records may describe checksums
+	headerLink    = 100
 	headerPairing = 128
 )
 
@@ -31,13 +32,13 @@ var (
 
 // Header holds the fields of head.idx that apply to the whole image.
 type Header struct {
-	ExtentSize int64
-	Volume     block.VolumeID
-	Generation block.Generation // only grows
-	Content    block.Generation // of the data and dirty bits; below generation after a rollback
-	Size       int64            // of the volume, bytes; only grows
-	Counter    uint64           // odd: in page 0, even: in page 1
-	Format2    bool             // version 2: the records may describe checksums
+	ExtentSize  int64
+	Volume      block.VolumeID
+	Generation  block.Generation // only grows
+	Content     block.Generation // of the data and dirty bits; below generation after a rollback
+	Size        int64            // of the volume, bytes; only grows
+	Counter     uint64           // odd: in page 0, even: in page 1
+	MayHaveSums bool             // the records may describe checksums
 	// LayoutCurrent means that everything that used the image since its layout record was stored
 	// has maintained that record. A server that does not know the field writes zeros over it.
 	LayoutCurrent bool
@@ -52,21 +53,11 @@ func (h Header) Offset() int64 { return int64((h.Counter+1)%2) * PageSize }
 // Sealed reports whether the header has changed since the image was created.
 func (h Header) Sealed() bool { return h.Counter > newCounter }
 
-func (h *Header) version() uint32 {
-	switch {
-	case h.Link != Link{}:
-		return 3
-	case h.Format2:
-		return 2
-	}
-	return 1
-}
-
 // Encode returns the header's page.
 func (h *Header) Encode() []byte {
 	p := make([]byte, PageSize)
 	copy(p, idxMagic[:])
-	le.PutUint32(p[8:], h.version())
+	le.PutUint32(p[8:], idxVersion)
 	le.PutUint64(p[12:], uint64(h.ExtentSize))
 	copy(p[20:36], h.Volume.UUID[:])
 	le.PutUint64(p[36:], uint64(h.Generation))
@@ -81,20 +72,23 @@ func (h *Header) Encode() []byte {
 		le.PutUint64(p[headerStamp:], uint64(h.Stamp))
 		le.PutUint32(p[headerStamp+8:], crc32c.Checksum(p[:headerStamp+8]))
 	}
-	if h.version() == 3 && h.Format2 {
-		le.PutUint32(p[headerLink:], 1)
+	if h.MayHaveSums {
+		le.PutUint32(p[headerSums:], 1)
 	}
-	le.PutUint32(p[headerLink+4:], h.Link.Chain.N)
-	le.PutUint32(p[headerLink+8:], h.Link.Layer)
-	copy(p[headerLink+12:], h.Link.Chain.Source.UUID[:])
+	le.PutUint32(p[headerLink:], h.Link.Chain.N)
+	le.PutUint32(p[headerLink+4:], h.Link.Layer)
+	copy(p[headerLink+8:], h.Link.Chain.Source.UUID[:])
 	le.PutUint64(p[headerPairing:], h.Pairing.Progress)
 	le.PutUint64(p[headerPairing+8:], h.Pairing.Revision)
 	le.PutUint32(p[headerPairing+16:], h.Pairing.Trusted)
-	if h.version() > 1 {
-		le.PutUint32(p[headerSector:], crc32c.Checksum(p[HeaderPayload+4:headerSector]))
-	}
+	le.PutUint32(p[headerSector:], extensionCRC(p))
 	return p
 }
+
+// extensionCRC returns the CRC of the extension area of a header's page.
+func extensionCRC(p []byte) uint32 { return crc32c.Checksum(p[HeaderPayload+4 : headerSector]) }
+
+var errNoHeader = fmt.Errorf("%w: no valid header", block.ErrCorrupt)
 
 // newCounter is the counter of a header that was never changed.
 const newCounter = 2
@@ -113,32 +107,33 @@ func (h Header) pages() []byte {
 func decodeHeader(p []byte) (Header, error) {
 	if len(p) < PageSize || [8]byte(p[:8]) != idxMagic ||
 		le.Uint32(p[HeaderPayload:]) != crc32c.Checksum(p[:HeaderPayload]) {
-		return Header{}, fmt.Errorf("%w: no valid header", block.ErrCorrupt)
+		return Header{}, errNoHeader
 	}
 	v := le.Uint32(p[8:])
 	if v < 1 || v > idxVersion {
 		return Header{}, fmt.Errorf("%w: index version %d, but this server supports %d; use a newer server", block.ErrFormat, v, idxVersion)
 	}
-	if v > 1 && le.Uint32(p[headerSector:]) != crc32c.Checksum(p[HeaderPayload+4:headerSector]) {
-		return Header{}, fmt.Errorf("%w: no valid header", block.ErrCorrupt)
+	if v < idxVersion {
+		p = upgradeHeader(p, v)
+	}
+	if p == nil || le.Uint32(p[headerSector:]) != extensionCRC(p) {
+		return Header{}, errNoHeader
 	}
 	h := Header{
-		ExtentSize: int64(le.Uint64(p[12:])),
-		Generation: block.Generation(le.Uint64(p[36:])),
-		Size:       int64(le.Uint64(p[44:])),
-		Counter:    le.Uint64(p[52:]),
-		Format2:    v == 2 || v == 3 && le.Uint32(p[headerLink:]) == 1,
+		ExtentSize:  int64(le.Uint64(p[12:])),
+		Generation:  block.Generation(le.Uint64(p[36:])),
+		Size:        int64(le.Uint64(p[44:])),
+		Counter:     le.Uint64(p[52:]),
+		MayHaveSums: le.Uint32(p[headerSums:]) == 1,
 	}
-	if v == 3 {
-		source := block.VolumeID{UUID: block.UUID(p[headerLink+12:])}
-		h.Link = Link{ChainID{source, le.Uint32(p[headerLink+4:])}, le.Uint32(p[headerLink+8:])}
-		h.Pairing = Pairing{le.Uint64(p[headerPairing:]), le.Uint64(p[headerPairing+8:]), le.Uint32(p[headerPairing+16:])}
-	}
+	source := block.VolumeID{UUID: block.UUID(p[headerLink+8:])}
+	h.Link = Link{ChainID{source, le.Uint32(p[headerLink:])}, le.Uint32(p[headerLink+4:])}
+	h.Pairing = Pairing{le.Uint64(p[headerPairing:]), le.Uint64(p[headerPairing+8:]), le.Uint32(p[headerPairing+16:])}
 	h.Content = h.Generation - block.Generation(le.Uint64(p[60:]))
 	h.LayoutCurrent = h.Counter != 0 && le.Uint64(p[headerLayout:]) == h.Counter
 	h.Stamp = block.Stamp(le.Uint64(p[headerStamp:]))
 	if h.Stamp != 0 && le.Uint32(p[headerStamp+8:]) != crc32c.Checksum(p[:headerStamp+8]) {
-		return Header{}, fmt.Errorf("%w: no valid header", block.ErrCorrupt)
+		return Header{}, errNoHeader
 	}
 	copy(h.Volume.UUID[:], p[20:36])
 	if err := (block.Geometry{ExtentSize: h.ExtentSize}).Validate(); err != nil {
@@ -165,12 +160,12 @@ func newestHeader(p []byte) (Header, error) {
 	return b, nil
 }
 
-// oldSlots returns the number of header writes after which both pages have version 2.
-func oldSlots(p []byte, newest Header) int {
-	if !newest.Format2 {
+// slotsWithoutSums returns the number of header writes after which both pages have MayHaveSums.
+func slotsWithoutSums(p []byte, newest Header) int {
+	if !newest.MayHaveSums {
 		return 2
 	}
-	if other, err := decodeHeader(p[PageSize-newest.Offset():]); err == nil && !other.Format2 {
+	if other, err := decodeHeader(p[PageSize-newest.Offset():]); err == nil && !other.MayHaveSums {
 		return 1
 	}
 	return 0

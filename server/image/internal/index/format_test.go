@@ -5,12 +5,42 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/internal/crc32c"
 )
+
+// inVersion returns the page that a release with version 1 or 2 wrote for a header.
+func inVersion(version uint32, h Header) []byte {
+	p := h.Encode()
+	le.PutUint32(p[8:], version)
+	le.PutUint32(p[HeaderPayload:], crc32c.Checksum(p[:HeaderPayload]))
+	if clear(p[headerSums:]); h.Stamp != 0 {
+		le.PutUint32(p[headerStamp+8:], crc32c.Checksum(p[:headerStamp+8]))
+	}
+	if version == 2 {
+		le.PutUint32(p[headerSector:], extensionCRC(p))
+	}
+	return p
+}
+
+func TestVersion2HasChecksumsAndASecondCRC(t *testing.T) {
+	h := Header{ExtentSize: block.MinExtentSize, Size: block.MinExtentSize, Counter: 3, MayHaveSums: true, LayoutCurrent: true}
+	p := inVersion(2, h)
+	if read, err := decodeHeader(p); err != nil || read != h {
+		t.Fatalf("%+v became %+v, %v", h, read, err)
+	}
+	p[headerLayout] ^= 1
+	if _, err := decodeHeader(p); !errors.Is(err, block.ErrCorrupt) {
+		t.Fatalf("a damaged extension area: %v", err)
+	}
+}
 
 // The extension area of version 1 has no CRC, so the stamp has its own.
 func TestDamagedStampInvalidatesItsSlot(t *testing.T) {
 	h := Header{ExtentSize: block.MinExtentSize, Volume: block.VolumeID{UUID: block.UUID{0xa}}, Size: block.MinExtentSize, Counter: 3, Stamp: 5}
-	p := h.Encode()
+	p := inVersion(1, h)
+	if read, err := decodeHeader(p); err != nil || read != h {
+		t.Fatalf("%+v became %+v, %v", h, read, err)
+	}
 	p[headerStamp+1] ^= 1
 	_, err := decodeHeader(p)
 	if !errors.Is(err, block.ErrCorrupt) {
@@ -22,9 +52,10 @@ func FuzzDecodeHeader(f *testing.F) {
 	h := Header{ExtentSize: block.MinExtentSize, Volume: block.VolumeID{UUID: block.UUID{0xa}}, Generation: 3, Content: 2, Size: 1 << 40, Counter: 9}
 	f.Add(h.Encode(), []byte{})
 	f.Add([]byte("GABIONIX"), h.Encode())
-	old := h.Encode()
-	h.Format2, h.Counter, h.Stamp = true, 10, 7
+	old := inVersion(1, h)
+	h.MayHaveSums, h.Counter, h.Stamp = true, 10, 7
 	f.Add(old, h.Encode())
+	f.Add(old, inVersion(2, h))
 	f.Add(old, h.Encode()[:headerSector])
 	f.Fuzz(func(t *testing.T, a, b []byte) {
 		pages := make([]byte, HeaderSize)
@@ -41,8 +72,8 @@ func FuzzDecodeHeader(f *testing.F) {
 		if err != nil || again != h {
 			t.Fatalf("%+v became %+v, %v", h, again, err)
 		}
-		if (oldSlots(pages, h) == 2) == h.Format2 {
-			t.Fatalf("%+v needs %d upgrades", h, oldSlots(pages, h))
+		if (slotsWithoutSums(pages, h) == 2) == h.MayHaveSums {
+			t.Fatalf("%+v needs %d upgrades", h, slotsWithoutSums(pages, h))
 		}
 	})
 }

@@ -53,15 +53,15 @@ type Index struct {
 	extents atomic.Int64  // within the volume's size
 
 	// mu guards the fields below. It is held briefly, never across I/O.
-	mu        sync.Mutex
-	queue     []*record // records with dirty bits to commit
-	committed int       // records committed since the last checkpoint
-	isolated  int       // isolated writes since then; see budget.go
-	format2   bool      // the image may have checksums
-	uncertain map[block.ExtentIndex]*uncertainty
-	trace     *device.Trace // constant; valid only in a plain image
-	witnesses Witnesses     // for the pages that were uncertain at the open, or nil
-	dropped   uint64        // dirty pages that the cache could not store
+	mu          sync.Mutex
+	queue       []*record // records with dirty bits to commit
+	committed   int       // records committed since the last checkpoint
+	isolated    int       // isolated writes since then; see budget.go
+	mayHaveSums bool      // the image may have checksums
+	uncertain   map[block.ExtentIndex]*uncertainty
+	trace       *device.Trace // constant; valid only in a plain image
+	witnesses   Witnesses     // for the pages that were uncertain at the open, or nil
+	dropped     uint64        // dirty pages that the cache could not store
 	// running counts the writes in flight by the period in which they began. A checkpoint that
 	// clears aged regions starts the other period.
 	running  [2]int

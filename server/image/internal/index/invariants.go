@@ -109,7 +109,7 @@ func (x *Index) checkCapture() error {
 }
 
 func (x *Index) checkSums() error {
-	if x.summing.Load() && !x.format2 {
+	if x.summing.Load() && !x.mayHaveSums {
 		return errors.New("writes keep checksums that the header does not announce")
 	}
 	for _, e := range slices.Sorted(maps.Keys(x.uncertain)) {

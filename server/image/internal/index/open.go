@@ -34,7 +34,7 @@ func Open(d *device.Device, dir vfs.Dir, id block.VolumeID, name string) (_ *Ind
 		x.Close()
 		return nil, err
 	}
-	x.format2 = x.header.Format2
+	x.mayHaveSums = x.header.MayHaveSums
 	x.resize(x.header.Size)
 	x.size.Store(x.header.Size)
 	x.generation.Store(uint64(x.header.Generation))

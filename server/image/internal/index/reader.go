@@ -40,9 +40,9 @@ var DamagedPage = bytes.Repeat([]byte{0xff}, PageSize)
 
 // headers is what the two header slots say.
 type headers struct {
-	header    Header // the newer one
-	oldSlots  int    // the number that have version 1
-	olderLink Link   // in the other slot
+	header           Header // the newer one
+	slotsWithoutSums int    // the number that lack MayHaveSums
+	olderLink        Link   // in the other slot
 }
 
 // readHeaders loads both header slots, and checks that the index belongs to the volume.
@@ -58,7 +58,7 @@ func readHeaders(f vfs.File, g block.Geometry, id block.VolumeID, noteReadError 
 	if h.Volume != id || h.ExtentSize != g.ExtentSize {
 		return headers{}, fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", FileName, block.ErrCorrupt, h.Volume, h.ExtentSize)
 	}
-	both := headers{header: h, oldSlots: oldSlots(pages, h)}
+	both := headers{header: h, slotsWithoutSums: slotsWithoutSums(pages, h)}
 	if older, err := decodeHeader(pages[PageSize-h.Offset():]); err == nil {
 		both.olderLink = older.Link
 	}

@@ -34,7 +34,7 @@ func (x *Index) widen(r *record, need uint64) uint64 {
 // scattered. Another group's allocation may be uncommitted, and could not be repeated once written.
 // Called with mu held, and with the group's records in memory.
 func (x *Index) wantBlank(run block.RunIndex) {
-	if !x.scattered() || x.format2 && !x.summing.Load() { // uncover would rewrite each record anyway
+	if !x.scattered() || x.mayHaveSums && !x.summing.Load() { // uncover would rewrite each record anyway
 		return
 	}
 	end := min(run.First()+block.ExtentsPerRun, block.ExtentIndex(x.extents.Load()))

@@ -15,17 +15,17 @@ func (x *Index) Summing() bool { return x.summing.Load() }
 func (x *Index) SetSumming(on bool) error {
 	x.turn.Lock()
 	defer x.turn.Unlock()
-	// An older server would use a header slot of version 1, and then write without checksums.
-	for ; on && x.oldSlots > 0; x.oldSlots-- {
+	// After damage to the only slot with the flag, an open would let writes outdate the checksums.
+	for ; on && x.slotsWithoutSums > 0; x.slotsWithoutSums-- {
 		h := x.header
-		h.Format2 = true
+		h.MayHaveSums = true
 		if err := x.writeHeader(h); err != nil {
 			return fmt.Errorf("enable checksums of volume %s: %w", x.name, err)
 		}
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.format2 = x.header.Format2
+	x.mayHaveSums = x.header.MayHaveSums
 	x.summing.Store(on)
 	return nil
 }
