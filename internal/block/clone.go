@@ -8,16 +8,14 @@ type Cut struct {
 	Size       int64      // bytes, at least the source's size
 	Generation Generation // the new volume's first; above that of every earlier attempt
 	Runs       []RunIndex // the source's extent groups committed on this disk, sorted
-	// Snapshot and Description go into the new volume's LayoutLabel.
+	// Snapshot and Description go into the new volume's LayoutLabel. A disk stores a snapshot as a log
+	// of its source's later changes.
 	Snapshot    bool
 	Description string
 	// Identical means that the source's in-sync replicas have the same content, so the new volume
 	// needs no dirty bits.
 	Identical bool
-	// Logged stores a snapshot as a log of its source's later changes. The replica's server decides
-	// that, so the link does not carry it.
-	Logged bool
 	// Relatives lists the volumes that may have the source's blocks, the most likely first. The link does
-	// not carry it either.
+	// not carry it.
 	Relatives []VolumeID
 }

@@ -10,8 +10,7 @@ import (
 // Cut starts a snapshot or clone on this disk, with the current contents of c's extent groups;
 // FinishCut completes it. It waits for no sync. From then on a write clones its region first. It
 // aborts any clone of this image in progress. ErrUnavailable: a write is in progress.
-// ErrUnsupported: the file system has no reflink, and c.Logged is not set. ErrInvalid: c does not
-// fit this volume.
+// ErrInvalid: c does not fit this volume.
 func (i *Image) Cut(c block.Cut) error {
 	what := fmt.Sprintf("clone volume %s into %s", i.handle.Name, c.Volume)
 	return i.handle.Operation(what, func() error { return i.copier.StartClone(c) })

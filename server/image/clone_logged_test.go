@@ -97,7 +97,7 @@ func (k *kin) start(from, to block.VolumeID, change ...func(*block.Cut)) (finish
 	i := k.image(from)
 	k.last += 2
 	c := into(i, to, k.last)
-	c.Logged, c.Identical = true, true
+	c.Identical = true
 	for _, f := range change {
 		f(&c)
 	}

@@ -152,10 +152,6 @@ func TestCutFails(t *testing.T) {
 			isAll(t, get(t, i, 4*extent-4096, 4096), 1)
 		})
 	}
-	fs, rules := inject(t, labFS(t))
-	testkit.Check(t, rules.Add("clone .scratch * unsupported"))
-	i := newImage(t, openDisk(t, fs), volA, extent)
-	want(t, i.Cut(into(i, volB, 1)), block.ErrUnsupported)
 }
 
 // A later attempt replaces what an earlier one left, and not the other way round.

@@ -38,7 +38,7 @@ func TestQuestionsAboutTheContentAreFound(t *testing.T) {
 		"_ = nil == i.logged":                         true,
 		"_ = i.IsLogged()":                            true,
 		"_, _ = f.(io.Reader)":                        false,
-		"_ = cut.Logged && c.layer == nil":            false,
+		"_ = cut.Snapshot && c.layer == nil":          false,
 	} {
 		file := testkit.Must(parser.ParseFile(token.NewFileSet(), "", "package p; func f() {"+statement+"}", 0))
 		if got := len(questionsIn(file)) > 0; got != found {

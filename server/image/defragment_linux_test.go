@@ -273,7 +273,7 @@ func TestDefragmentingABaseUnderWrites(t *testing.T) {
 	for _, mode := range []Mode{Buffered, Direct} {
 		l := newAgedLab(t, mode, pieces*upkeep.PieceSize)
 		cut, snapshot := into(l.image, volB, 1), bytes.Clone(l.content)
-		cut.Snapshot, cut.Logged = true, true
+		cut.Snapshot = true
 		testkit.Check(t, errors.Join(l.image.Cut(cut), l.image.FinishCut(t.Context(), volB)))
 		var wg sync.WaitGroup
 		var done atomic.Bool

@@ -243,7 +243,7 @@ func (f *familyModel) cut(from, to *modelVolume) error {
 		defer i.EndCut(to.id)
 		err := i.Cut(block.Cut{
 			Volume: to.id, Size: familySize, Generation: f.generation, Runs: from.runs(),
-			Snapshot: to.source != nil, Identical: true, Logged: true,
+			Snapshot: to.source != nil, Identical: true,
 		})
 		if err == nil && from.source == nil && f.random.IntN(2) == 0 {
 			err = f.write(from, i, from.runs()[0])

@@ -310,7 +310,7 @@ func cutTasks() []backgroundTask {
 			run: withImage(from, func(l *faultLab, i *Image) error {
 				l.last += 2
 				c := into(i, to, l.last)
-				c.Logged, c.Identical, c.Snapshot = true, true, snapshot
+				c.Identical, c.Snapshot = true, snapshot
 				if err := i.Cut(c); err != nil {
 					return err
 				}

@@ -24,7 +24,7 @@ import (
 // takeLogged takes a logged snapshot, and opens it with checksums.
 func takeLogged(t *testing.T, source *Image, id block.VolumeID) *Image {
 	t.Helper()
-	cut := block.Cut{Volume: id, Size: source.Size(), Generation: 1, Runs: allRuns(source), Snapshot: true, Identical: true, Logged: true}
+	cut := block.Cut{Volume: id, Size: source.Size(), Generation: 1, Runs: allRuns(source), Snapshot: true, Identical: true}
 	testkit.Check(t, source.Cut(cut))
 	testkit.Check(t, source.FinishCut(t.Context(), id))
 	return openVerifying(t, source.disk, id)

@@ -37,7 +37,7 @@ func (l *sumsLab) hasOffline(id block.VolumeID, off int64, expected block.Condit
 
 func (l *sumsLab) beginSnapshot(id block.VolumeID) {
 	l.t.Helper()
-	testkit.Check(l.t, l.Cut(block.Cut{Volume: id, Size: l.Size(), Generation: 1, Runs: allRuns(l.Image), Snapshot: true, Logged: true}))
+	testkit.Check(l.t, l.Cut(block.Cut{Volume: id, Size: l.Size(), Generation: 1, Runs: allRuns(l.Image), Snapshot: true}))
 }
 
 func TestSnapshotDetectsRotWhateverHappensToItsVolume(t *testing.T) {

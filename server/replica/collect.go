@@ -20,13 +20,16 @@ const (
 	Tombstone             // it was permanently deleted
 )
 
-// Registry looks up the Fate of the cluster's volumes, linearizably. It returns ErrPrecondition if
-// it belongs to another cluster.
+// Registry looks up the cluster's volumes, linearizably. Fate returns ErrPrecondition if the registry
+// belongs to another cluster.
 type Registry interface {
 	Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (Fate, error)
 	// Standing returns a live volume's latest granted generation, and whether the disk is one of
 	// its members, in or out.
 	Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error)
+	// RevertedIn returns the generation of a volume's latest revert, or 0 if there was none. Images of
+	// lower generations hold discarded data; see raft/metadata/REVERTS.md.
+	RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error)
 }
 
 func (s *Store) collectLoop(ctx context.Context, sl *slot) {

@@ -29,7 +29,7 @@ func TestWhenTheLayerOfACrashedAttemptIsCollected(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := newNode(t, "/a")
-			if n.cfg.Snapshots = (lineages{}); c.fails {
+			if c.fails {
 				n.cfg.Registry = withoutStanding{n.fates}
 			}
 			s := n.open()

@@ -17,6 +17,7 @@ import (
 // scriptedRegistry answers Fate from a list, whose last entry repeats. One of its calls can fail, and
 // still returns the answer that would permit a removal.
 type scriptedRegistry struct {
+	Registry
 	fates   []Fate
 	granted block.Generation
 	member  bool

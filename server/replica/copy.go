@@ -236,7 +236,7 @@ func (c *Copy) Cut(ctx context.Context, g block.Generation, cut block.Cut) error
 	if err != nil {
 		return err
 	}
-	cut.Logged, cut.Relatives = c.store.logsSnapshots(), c.relatives()
+	cut.Relatives = c.relatives()
 	err = c.noteSpace(img.Cut(cut))
 	c.seat.exit()
 	if errors.Is(err, block.ErrNoSpace) { // the image that a revert replaces may be all that can make room

@@ -9,13 +9,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// RevertRegistry is a Registry that knows of reverts; see raft/metadata/REVERTS.md.
-type RevertRegistry interface {
-	// RevertedIn returns the generation of a volume's latest revert, linearizably, or 0 if there was
-	// none. Images of lower generations hold discarded data.
-	RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error)
-}
-
 // HasLostBlocks opens a snapshot's image, and calls its image.Image.HasLostBlocks.
 func (s *Store) HasLostBlocks(disk block.DiskID, snapshot InSyncImage, off, length int64) (bool, error) {
 	img, err := s.inSyncImage(disk, snapshot)
@@ -69,11 +62,7 @@ func (c *Copy) discardBeforeClone(ctx context.Context, volume block.VolumeID) er
 
 // discarded reports whether an image predates its volume's latest revert.
 func (s *Store) discarded(ctx context.Context, img *image.Image) (bool, error) {
-	registry, ok := s.cfg.Registry.(RevertRegistry)
-	if !ok {
-		return false, nil
-	}
-	g, err := registry.RevertedIn(ctx, img.ID())
+	g, err := s.cfg.Registry.RevertedIn(ctx, img.ID())
 	if err != nil {
 		// A primary would take the lookup's own sentinel for an answer of the replica.
 		return false, fmt.Errorf("%w: cannot look up whether volume %s was reverted: %v", block.ErrUnavailable, img.ID(), err)

@@ -10,10 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// lineages is a SnapshotRegistry that logs snapshots.
 type lineages map[block.VolumeID]block.Lineage
 
-func (lineages) LogsSnapshots() bool                       { return true }
 func (l lineages) Lineage(id block.VolumeID) block.Lineage { return l[id] }
 
 func (n *node) isLogged(id block.VolumeID) bool {
@@ -28,17 +26,16 @@ func (n *node) isLogged(id block.VolumeID) bool {
 func TestFormOfAnArrivingImage(t *testing.T) {
 	v, lineage := volume(), block.Lineage{Source: volume().ID}
 	for name, c := range map[string]struct {
-		registry SnapshotRegistry
+		registry lineages
 		greeting block.Lineage
 		logged   bool
 	}{
 		"a snapshot":        {lineages{v.ID: lineage}, block.Lineage{}, true},
 		"the metadata lags": {lineages{}, lineage, true},
 		"a volume":          {lineages{}, block.Lineage{}, false},
-		"switched off":      {nil, lineage, false},
 	} {
 		n := newNode(t, "/a")
-		n.cfg.Snapshots = c.registry
+		n.cfg.Lineage = c.registry.Lineage
 		s := n.open()
 		cp := n.copy(s, v, 0)
 		cp.SuggestLineage(c.greeting)
@@ -54,7 +51,6 @@ func TestFormOfAnArrivingImage(t *testing.T) {
 func TestCollectorRemovesAChain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a")
-		n.cfg.Snapshots = lineages{}
 		s := n.open()
 		source := n.sealed(s, volume(), 1)
 		var all []image.Description

@@ -76,8 +76,9 @@ type Config struct {
 	Preallocation PreallocationRegistry
 	// UnshareBelow, if set, is the hook of that name in image.Hooks.
 	UnshareBelow func(block.VolumeID) float64
-	// Snapshots, if set, lets the disks store snapshots as logs.
-	Snapshots SnapshotRegistry
+	// Lineage returns zero unless a volume is known to be a snapshot. It may lag behind the metadata
+	// service, and must not block. Open replaces nil with a function that knows of none.
+	Lineage func(block.VolumeID) block.Lineage
 	// Damaged, if set, is called when a source's snapshots on a disk cannot be opened or have bad
 	// blocks, and every ten minutes until their primaries know. After an error it is called again sooner.
 	Damaged func(ctx context.Context, disk block.DiskID, source block.VolumeID) error
@@ -199,6 +200,9 @@ func Open(cfg Config) (*Store, error) {
 	}
 	if cfg.Relatives == nil {
 		cfg.Relatives = func(block.VolumeID) []block.VolumeID { return nil }
+	}
+	if cfg.Lineage == nil {
+		cfg.Lineage = func(block.VolumeID) block.Lineage { return block.Lineage{} }
 	}
 	s := &Store{cfg: cfg, started: cfg.Clock.Now(), seats: map[key]*seat{}, closing: map[block.DiskID]chan struct{}{}}
 	s.cache = image.NewCacheBudget(cfg.ChecksumCache)

@@ -41,6 +41,8 @@ type registry struct {
 	member  bool             // every disk is
 }
 
+func (*registry) RevertedIn(context.Context, block.VolumeID) (block.Generation, error) { return 0, nil }
+
 func (r *registry) Standing(context.Context, block.VolumeID, block.DiskID) (block.Generation, bool, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -629,7 +631,10 @@ func TestH71ProofIsAskedAgain(t *testing.T) {
 	n.must(s.Close())
 }
 
-type flip struct{ answers []Fate }
+type flip struct {
+	Registry
+	answers []Fate
+}
 
 func (f *flip) Fate(context.Context, block.ClusterID, block.VolumeID) (Fate, error) {
 	a := f.answers[0]

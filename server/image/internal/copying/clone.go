@@ -73,13 +73,9 @@ func (c *clone) has(e block.ExtentIndex) bool { return c.Takes(e) && !c.extent(e
 func (cp *Copier) StartClone(spec block.Cut) error {
 	earlier := cp.completed()
 	cp.EndClones(index.ErrAnother)
-	if !cp.Disk.Reflink && !spec.Logged {
-		return fmt.Errorf("%w: the file system of disk %s cannot share blocks between files; use XFS made with reflink=1", block.ErrUnsupported, cp.Disk.Name)
-	}
 	if err := cp.checkClone(spec); err != nil {
 		return err
 	}
-	spec.Logged = spec.Logged && spec.Snapshot
 	c := &clone{
 		Cut: spec, from: cp, disk: cp.Disk, turn: device.NewTurn(), received: make(map[block.RunIndex]*receivedGroup, len(spec.Runs)),
 		dir: fmt.Sprintf("%s%s.%d", device.Unfinished, spec.Volume, cp.shared.attempts.Add(1)),
@@ -88,7 +84,7 @@ func (cp *Copier) StartClone(spec block.Cut) error {
 	for _, run := range spec.Runs {
 		c.received[run] = new(receivedGroup)
 	}
-	if c.Logged {
+	if c.Snapshot {
 		c.entry = cp.Images.EntryFor(c.Volume)
 	}
 	cp.content.plan(c, earlier)
@@ -117,7 +113,7 @@ func (cp *Copier) checkClone(c block.Cut) error {
 
 // create makes the directory and head.img, without a sync.
 func (c *clone) create(volumes vfs.Dir, g block.Geometry) error {
-	if err := volumes.Mkdir(c.dir); err != nil || c.Logged {
+	if err := volumes.Mkdir(c.dir); err != nil || c.Snapshot {
 		return err
 	}
 	dir, err := volumes.OpenDir(c.dir)
@@ -142,9 +138,9 @@ func (c *clone) create(volumes vfs.Dir, g block.Geometry) error {
 func (cp *Copier) takeMoment(c *clone) error {
 	cp.clonesMu.Lock()
 	defer cp.clonesMu.Unlock()
-	return c.Start(c.Cut, index.CaptureScope{Regions: !c.Logged, Extents: c.perExtent}, func() {
-		c.mayHaveSums, c.layout = (c.HadSums || c.perExtent) && !c.Logged, cp.CurrentLayout()
-		if c.checked = cp.content.checksumsOn(); c.Logged && c.layer == nil {
+	return c.Start(c.Cut, index.CaptureScope{Regions: !c.Snapshot, Extents: c.perExtent}, func() {
+		c.mayHaveSums, c.layout = (c.HadSums || c.perExtent) && !c.Snapshot, cp.CurrentLayout()
+		if c.checked = cp.content.checksumsOn(); c.Snapshot && c.layer == nil {
 			c.appendLayer(cp.Index)
 		}
 		cp.clones = append(cp.clones, c)

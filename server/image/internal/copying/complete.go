@@ -21,7 +21,7 @@ func (cp *Copier) complete(c *clone) error {
 	if err := c.fill(cp.Disk); err != nil {
 		return err
 	}
-	if !c.Logged {
+	if !c.Snapshot {
 		cp.content.noteShared()
 	}
 	return c.publish(func() error {
@@ -90,7 +90,7 @@ func (c *clone) newRecord(e block.ExtentIndex, g block.Geometry, data *datafile.
 	behind, wasSuspect := c.Marks(e)
 	s = index.Slot{Extent: e, Flags: index.Present, AllocatedAt: c.Generation, Behind: behind}
 	var at int64 // any extent of a logged snapshot may have data
-	if !c.Logged {
+	if !c.Snapshot {
 		if at, err = data.From(int64(e) * g.ExtentSize); err != nil {
 			return s, err
 		}

@@ -16,7 +16,7 @@ type loggedCopies struct{ *snapshot.Logged }
 
 func (l loggedCopies) plan(c *clone, earlier []block.VolumeID) {
 	c.perExtent, c.donors = true, l.donorsFor(c.Cut, earlier)
-	if c.Logged {
+	if c.Snapshot {
 		l.insertLayer(c)
 	}
 	// Until a revert ends, the disk does not reclaim the retired base, which would fragment it.
@@ -54,7 +54,7 @@ func (l loggedCopies) checksumsOn() bool { return l.Verifies.Load() }
 
 // giveExtent gives a further layer the content of an extent, and any other clone its checksums.
 func (l loggedCopies) giveExtent(c *clone, e block.ExtentIndex) error {
-	if !c.Logged {
+	if !c.Snapshot {
 		return l.composeSums(c, e)
 	}
 	return l.Edit(func(b chain.Base) error {

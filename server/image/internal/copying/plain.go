@@ -15,7 +15,7 @@ type plainCopies struct {
 }
 
 func (i plainCopies) plan(c *clone, _ []block.VolumeID) {
-	if c.Logged {
+	if c.Snapshot {
 		c.history = i.Join(true)
 	}
 }
@@ -65,7 +65,7 @@ func (i plainCopies) commitGiven(c *clone) error {
 	if err := i.Sync(); err != nil { // reports a failed write-back, after which the reflinks share stale blocks
 		return err
 	}
-	if err := i.Sums.Sync(); err != nil || !c.Logged {
+	if err := i.Sums.Sync(); err != nil || !c.Snapshot {
 		return err
 	}
 	if err := i.AsBase().Sync(); err != nil {

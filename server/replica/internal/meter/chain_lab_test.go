@@ -131,7 +131,7 @@ func (l *lab) churn(n byte, run int64, r *rand.Rand) {
 // cut makes a logged snapshot or a reflinked copy.
 func (l *lab) cut(from, n byte, logged bool) {
 	img := l.image(from)
-	c := block.Cut{Volume: id(n), Size: labSize, Generation: 1, Runs: []block.RunIndex{0, 1, 2}, Snapshot: logged, Logged: logged}
+	c := block.Cut{Volume: id(n), Size: labSize, Generation: 1, Runs: []block.RunIndex{0, 1, 2}, Snapshot: logged}
 	testkit.Check(l.t, errors.Join(img.Cut(c), img.FinishCut(l.t.Context(), c.Volume)))
 	l.model[n] = maps.Clone(l.model[from])
 }
