@@ -24,20 +24,20 @@ const CheckpointEvery = 30 * time.Second
 // the recovery budget does not keep. After ErrNoSpace, all bits stay set.
 func (i *Image) Checkpoint() error {
 	return i.handle.Operation("checkpoint of volume "+i.handle.Name, func() error {
-		i.handle.Index.EndPeriod()
+		i.handle.DirtyBits.EndPeriod()
 		if err := i.content.Checkpoint(index.AgedRegions); err != nil {
 			return err
 		}
-		return i.handle.Index.WithdrawUnkept()
+		return i.handle.DirtyBits.WithdrawUnkept()
 	})
 }
 
 // Suspect reports whether a crash has left checksums uncertain, in regions that are marked behind.
-func (i *Image) Suspect() bool { return i.handle.Index.Suspect() }
+func (i *Image) Suspect() bool { return i.handle.DirtyBits.Suspect() }
 
 // Stale lists, in order, the regions whose checksums a crash would make uncertain now.
-func (i *Image) Stale() (list []block.ExtentMarks) { return i.handle.Index.Stale() }
+func (i *Image) Stale() (list []block.ExtentMarks) { return i.handle.DirtyBits.Stale() }
 
 // RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can
 // be the whole volume.
-func (i *Image) RecentlyStale() []block.ExtentMarks { return i.handle.Index.RecentlyStale() }
+func (i *Image) RecentlyStale() []block.ExtentMarks { return i.handle.DirtyBits.RecentlyStale() }

@@ -109,7 +109,7 @@ func (i *Image) noteLostChain(err error) {
 	lost := &i.disk.place(i.handle.ID).lostChain
 	if err == nil {
 		lost.Store(nil)
-	} else if errors.Is(err, block.ErrCorrupt) && i.hasExtents() && lost.Swap(new(i.handle.Index.Header().Link.Chain)) == nil {
+	} else if errors.Is(err, block.ErrCorrupt) && i.hasExtents() && lost.Swap(new(i.handle.Headers.Current().Link.Chain)) == nil {
 		i.disk.foundDamage()
 	}
 }

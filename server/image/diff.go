@@ -51,10 +51,10 @@ func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error
 
 // MarkBehind marks the blocks of m in which the image may differ from the volume's other replicas.
 func (i *Image) MarkBehind(m *block.ChangeMap) {
-	x, g := i.handle.Index, i.handle.Index.Geometry
+	g := i.handle.Index.Geometry
 	off, end := m.Bounds()
 	for e := g.Extent(off); e <= g.Extent(end-1); e++ {
-		behind := x.Differing(e)
+		behind := i.handle.DirtyBits.Differing(e)
 		for region := range int64(block.MarksPerExtent) {
 			if behind>>region&1 != 0 {
 				m.Mark(int64(e)*g.ExtentSize+region*g.RegionSize(), g.RegionSize(), block.AssumeChanged)

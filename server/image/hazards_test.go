@@ -322,7 +322,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	// If the header is torn, the older header is used.
 	testkit.Check(t, i.Seal(2, 0))
 	testkit.Check(t, i.Seal(3, 0))
-	last := i.handle.Index.Header().Offset()
+	last := i.handle.Headers.Current().Offset()
 	testkit.Check(t, d.Close())
 	scribble(t, m, last)
 	d = openDisk(t, m)

@@ -57,17 +57,17 @@ func (i *Image) syncForClose() error {
 	if err := i.content.Checkpoint(index.IdleExtents); err != nil {
 		return err
 	}
-	return i.handle.Index.WithdrawSpare()
+	return i.handle.DirtyBits.WithdrawSpare()
 }
 
 // ID is the volume.
 func (i *Image) ID() block.VolumeID { return i.handle.ID }
 
 // Size is the volume's size as durably known here, in bytes.
-func (i *Image) Size() int64 { return i.handle.Index.Size() }
+func (i *Image) Size() int64 { return i.handle.Headers.Size() }
 
 // Generation is the highest generation durably sealed here.
-func (i *Image) Generation() block.Generation { return i.handle.Index.Generation() }
+func (i *Image) Generation() block.Generation { return i.handle.Headers.Generation() }
 
 // Description is volume.json as last read or written; ok is false if the file
 // is missing or damaged (SetDescription restores it).
@@ -87,10 +87,10 @@ func (i *Image) SetDescription(d Description) error {
 
 // Content returns the generation of the data and dirty bits. It is the sealed generation, or an
 // older one if the disk was rolled back and Restore has not run since.
-func (i *Image) Content() block.Generation { return i.handle.Index.Header().Content }
+func (i *Image) Content() block.Generation { return i.handle.Headers.Current().Content }
 
 // Sealed reports whether the image was ever sealed. If not, it is empty or an unmodified clone.
-func (i *Image) Sealed() bool { return i.handle.Index.Sealed() }
+func (i *Image) Sealed() bool { return i.handle.Headers.Sealed() }
 
 // Seal durably raises the generation. An equal generation is a no-op and a lower one is ErrStale.
 // The caller must have drained writes of older generations. admitted is the generation in which
@@ -132,11 +132,11 @@ func (i *Image) Grow(size int64) error {
 func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex { return i.handle.Index.Lost(runs) }
 
 // Unflushed reports whether any region of the extent groups has its unflushed bit set.
-func (i *Image) Unflushed(runs []block.RunIndex) bool { return i.handle.Index.Unflushed(runs) }
+func (i *Image) Unflushed(runs []block.RunIndex) bool { return i.handle.DirtyBits.Unflushed(runs) }
 
 // Behind lists, in order, the present extents with regions that may differ from other replicas.
 // Concurrent writes may mark more.
-func (i *Image) Behind() []block.ExtentMarks { return i.handle.Index.Behind() }
+func (i *Image) Behind() []block.ExtentMarks { return i.handle.DirtyBits.Behind() }
 
 // Allocated is the space the image takes on the disk, in bytes.
 func (i *Image) Allocated() (int64, error) {
@@ -166,7 +166,7 @@ const (
 // ExpireMarks is ClearMarks for a volume that is being written, and whose replicas have all synced
 // the writes up to a sequence number. Behind no longer reports their regions. It does no I/O, so a
 // crash brings the bits back until a checkpoint has withdrawn them.
-func (i *Image) ExpireMarks(upto block.Sequence) { i.handle.Index.Expire(upto) }
+func (i *Image) ExpireMarks(upto block.Sequence) { i.handle.DirtyBits.Expire(upto) }
 
 // ClearMarks durably clears the given kinds of dirty bits in extents whose newest write is covered
 // by a completed Sync and has a sequence ≤ upto. Sequences refer to the sealed generation; those of
@@ -176,6 +176,6 @@ func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
 		if err := i.content.Checkpoint(index.IdleExtents); err != nil {
 			return err
 		}
-		return i.handle.Index.ClearMarks(upto, kinds&Behind != 0, kinds&Unflushed != 0)
+		return i.handle.DirtyBits.ClearMarks(upto, kinds&Behind != 0, kinds&Unflushed != 0)
 	})
 }

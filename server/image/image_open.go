@@ -86,7 +86,7 @@ func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 		return nil, err
 	}
 	open := i.openPlain
-	if i.handle.Index.Header().Link.Layer != 0 {
+	if i.handle.Headers.Current().Link.Layer != 0 {
 		open = i.openLogged
 	}
 	if err := open(dir); err != nil {

@@ -62,5 +62,5 @@ func (h *holder) peek() (index.Header, error) {
 	if err != nil {
 		return index.Header{}, err
 	}
-	return img.handle.Index.Header(), nil
+	return img.handle.Headers.Current(), nil
 }

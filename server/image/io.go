@@ -39,7 +39,7 @@ func (i *Image) TrySync() bool {
 		return false
 	}
 	defer i.handle.Leave()
-	return !i.handle.Index.Unsynced()
+	return !i.handle.WriteCount.Unsynced()
 }
 
 // Submit starts the operations that Execute has posted. If wait is set it may block on the disk, which is

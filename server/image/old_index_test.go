@@ -95,7 +95,7 @@ func TestOlderServerEndsCurrency(t *testing.T) {
 	if currentSerial(t, m) != 1 {
 		t.Error("this server's seal ended the record's currency")
 	}
-	h := i.handle.Index.Header()
+	h := i.handle.Headers.Current()
 	h.Counter, h.Generation = h.Counter+1, 3
 	page := asOldHeader(h.Encode(), 1)
 	clear(page[index.HeaderPayload+4:])

@@ -33,7 +33,7 @@ func (k *kin) revert(to block.VolumeID, change ...func(*block.Cut)) {
 		k.t.Fatalf("the base was not reused: %q", names(k.t, k.disk))
 	}
 	if a.Sealed() || a.Generation() != k.last || a.Content() != k.last || info.Size != a.Size() || len(a.Behind()) > 0 {
-		k.t.Fatalf("header %+v, file of %d bytes, marks %v", a.handle.Index.Header(), info.Size, a.Behind())
+		k.t.Fatalf("header %+v, file of %d bytes, marks %v", a.handle.Headers.Current(), info.Size, a.Behind())
 	}
 }
 

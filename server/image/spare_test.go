@@ -84,7 +84,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 }
 
 // scatter makes the image mark whole extents until its next checkpoint.
-func scatter(i *Image) { i.handle.Index.Scatter() }
+func scatter(i *Image) { i.handle.DirtyBits.Scatter() }
 
 // spareLab has written the first region of extents 0 and 1, whose other behind bits are spare.
 // Extent 2 is clean, and no longer blank.

@@ -3,7 +3,7 @@ package image
 import "github.com/gabion-storage/gabion/internal/block"
 
 // Stamp returns the highest stamp that was stored; see server/primary/STAMPS.md.
-func (i *Image) Stamp() block.Stamp { return i.handle.Index.Header().Stamp }
+func (i *Image) Stamp() block.Stamp { return i.handle.Headers.Current().Stamp }
 
 // StoreStamp durably raises the stamp. It needs no space, and syncs no data.
 func (i *Image) StoreStamp(s block.Stamp) error { return i.RequireStamp(s, 0) }
@@ -16,5 +16,5 @@ func (i *Image) RequireStamp(s block.Stamp, admitted block.Generation) error {
 		return err
 	}
 	defer i.handle.Leave()
-	return i.handle.Index.RaiseStamp(s, admitted)
+	return i.handle.Headers.RaiseStamp(s, admitted)
 }

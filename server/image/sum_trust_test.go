@@ -218,7 +218,7 @@ func TestPageWrittenDuringASnapshotIsNotTrusted(t *testing.T) {
 		armed = false
 		return errors.Join(l.source().Sums.Touch([]int64{0}), l.source().Sums.Flush([]int64{0}))
 	})), volA)
-	testkit.Check(t, l.source().Sums.Touch(l.handle.Index.SomeUncertainPages(index.MaxUncertainPages)[1:]))
+	testkit.Check(t, l.source().Sums.Touch(l.handle.Coverage.SomeUncertainPages(index.MaxUncertainPages)[1:]))
 	l.flushed(extent, "z")
 	armed = true
 	if takeLogged(t, l.Image, volB); armed {

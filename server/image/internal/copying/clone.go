@@ -80,7 +80,7 @@ func (cp *Copier) StartClone(spec block.Cut) error {
 		Cut: spec, from: cp, disk: cp.Disk, turn: device.NewTurn(), received: make(map[block.RunIndex]*receivedGroup, len(spec.Runs)),
 		dir: fmt.Sprintf("%s%s.%d", device.Unfinished, spec.Volume, cp.shared.attempts.Add(1)),
 	}
-	c.Capture = cp.Index.NewCapture(spec, c)
+	c.Capture = cp.Captures.New(spec, c)
 	for _, run := range spec.Runs {
 		c.received[run] = new(receivedGroup)
 	}

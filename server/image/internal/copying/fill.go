@@ -106,7 +106,7 @@ func (s *filling) change(relatives []block.VolumeID) error {
 	if s.missing.Empty() && zeros.Empty() && !s.Dirty && s.summed() {
 		return nil
 	}
-	if err := i.Index.MarkBacklog(s.Offset, s.Length); err != nil {
+	if err := i.DirtyBits.MarkBacklog(s.Offset, s.Length); err != nil {
 		return err
 	}
 	// For dirty bits, pending clones and syncs, all that follows is one write to the whole range.

@@ -105,7 +105,7 @@ func (p *clonePages) compose(from *snapshot.SourceImage, list []chain.Piece) err
 			p.noteData(piece.Range)
 		case from == nil:
 			p.setAll(piece.Range, sums.Entry{State: sums.CondemnedBlind})
-		case !from.Index.MayHaveSums():
+		case !from.Coverage.MayHaveSums():
 			p.setAll(piece.Range, sums.Entry{State: sums.Absent})
 		default:
 			err := from.Sums.Each(piece.Off, piece.End, true, func(page *sums.Page) error {

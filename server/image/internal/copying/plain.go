@@ -28,7 +28,7 @@ func (i plainCopies) giveExtent(c *clone, e block.ExtentIndex) error {
 	if err == nil {
 		err = i.Sums.FlushExtent(e)
 	}
-	legacy, stored, uncertain := i.Index.PagesOf(e)
+	legacy, stored, uncertain := i.Coverage.PagesOf(e)
 	if err == nil && uncertain { // a page was dropped
 		err = block.ErrNoSpace
 	}

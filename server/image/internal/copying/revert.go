@@ -109,7 +109,7 @@ func (r *revert) step(ctx context.Context, do func() error) error {
 
 // open prepares the base for writes.
 func (r *revert) open() error {
-	on := r.checked || r.base.Index.MayHaveSums()
+	on := r.checked || r.base.Coverage.MayHaveSums()
 	if err := r.base.Operation("prepare the base", func() error { return r.base.SetChecksums(on) }); err != nil {
 		return err
 	}
@@ -123,8 +123,8 @@ func (r *revert) sync() error {
 
 // changeRun ends with a checkpoint, so that a crash leaves the checksums of one group uncertain.
 func (r *revert) changeRun(run block.RunIndex, change func(block.RunIndex) error) error {
-	before := r.base.Index.Writes()
-	if err := change(run); err != nil || r.base.Index.Writes() == before {
+	before := r.base.WriteCount.Total()
+	if err := change(run); err != nil || r.base.WriteCount.Total() == before {
 		return err
 	}
 	if err := r.base.Sync(); err != nil {
@@ -134,7 +134,7 @@ func (r *revert) changeRun(run block.RunIndex, change func(block.RunIndex) error
 		if err := r.base.Checkpoint(index.IdleExtents); err != nil {
 			return err
 		}
-		return r.base.Index.ClearMarks(0, true, true)
+		return r.base.DirtyBits.ClearMarks(0, true, true)
 	})
 }
 

@@ -12,9 +12,9 @@ import (
 func (x *Index) Birth(g block.Generation, runs []block.RunIndex) error {
 	// One allocation or record write at a time, so that a concurrent retry sees the first call's
 	// records.
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	if err := x.sealedAt(g); err != nil {
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
+	if err := x.Headers.sealedAt(g); err != nil {
 		return err
 	}
 	unallocated, err := x.unallocated(g, runs)
@@ -27,7 +27,7 @@ func (x *Index) Birth(g block.Generation, runs []block.RunIndex) error {
 // ExtentsOf lists the groups' extents, also those beyond the volume's size, so that growing within
 // a group needs no allocation.
 func (x *Index) ExtentsOf(runs []block.RunIndex) ([]block.ExtentIndex, error) {
-	limit := x.Geometry.Runs(x.Size())
+	limit := x.Geometry.Runs(x.Headers.Size())
 	list := make([]block.ExtentIndex, 0, len(runs)*block.ExtentsPerRun)
 	for _, r := range runs {
 		if int64(r) >= limit {
@@ -111,7 +111,7 @@ func (x *Index) makePresent(s Slot, extents []block.ExtentIndex) error {
 		slots[n] = s
 	}
 	x.mu.Unlock()
-	if err := x.writeBoth(slots); err != nil {
+	if err := x.file.writeBoth(slots); err != nil {
 		return err
 	}
 	x.mu.Lock()
@@ -129,9 +129,9 @@ func (x *Index) makePresent(s Slot, extents []block.ExtentIndex) error {
 func (x *Index) Restore(g block.Generation, runs []block.RunIndex) error {
 	x.moves.Lock()
 	defer x.moves.Unlock()
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	if err := x.sealedAt(g); err != nil {
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
+	if err := x.Headers.sealedAt(g); err != nil {
 		return err
 	}
 	extents, err := x.ExtentsOf(runs)
@@ -148,7 +148,7 @@ func (x *Index) Restore(g block.Generation, runs []block.RunIndex) error {
 // dirty bits do not cover the missing writes. It writes the bits before the header, so that the
 // step is repeated after a crash between the two. Called with turn held.
 func (x *Index) distrust(extents []block.ExtentIndex) error {
-	h := x.header
+	h := x.Headers.header
 	if h.Content == h.Generation {
 		return nil
 	}
@@ -156,7 +156,7 @@ func (x *Index) distrust(extents []block.ExtentIndex) error {
 		return err
 	}
 	h.Content = h.Generation
-	return x.writeHeader(h)
+	return x.Headers.write(h)
 }
 
 // markAllBehind sets all behind bits of those extents that are present. Called with turn held.
@@ -170,8 +170,8 @@ func (x *Index) markAllBehind(extents []block.ExtentIndex) error {
 
 // MarkBehind durably sets the behind bits of a set. If mismatch is set, its extents become suspect.
 func (x *Index) MarkBehind(set grid.Ranges, mismatch bool) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
 	var extents []block.ExtentIndex
 	regions := map[block.ExtentIndex]uint64{}
 	for _, m := range x.RegionsOf(set) {
@@ -190,7 +190,7 @@ func (x *Index) MarkBehind(set grid.Ranges, mismatch bool) error {
 func (x *Index) Reallocate(g block.Generation, extents []block.ExtentIndex) error {
 	x.moves.Lock()
 	defer x.moves.Unlock()
-	x.turn.Lock()
-	defer x.turn.Unlock()
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
 	return x.allocate(Slot{Flags: Present, AllocatedAt: g}, extents, 1)
 }

@@ -40,10 +40,10 @@ func (a *activity) endPeriod(paid bool) {
 }
 
 // account records that a write of length bytes begins in the regions. Called with mu held.
-func (x *Index) account(r *record, regions uint64, length int64) {
-	if length <= maxIsolatedWrite && x.isIsolated(r, regions) {
-		if x.isolated++; x.isolated > unpaidWrites {
-			g := x.group(r.Extent)
+func (d *DirtyBits) account(r *record, regions uint64, length int64) {
+	if length <= maxIsolatedWrite && d.isIsolated(r, regions) {
+		if d.isolated++; d.isolated > unpaidWrites {
+			g := d.group(r.Extent)
 			g.budget = min(g.budget+regionsPerWrite, MaxPaidPeriods*slotsPerPage*block.MarksPerExtent)
 		}
 	}
@@ -52,20 +52,20 @@ func (x *Index) account(r *record, regions uint64, length int64) {
 
 // isIsolated reports whether a write neither repeats nor continues a recent one. Called with mu
 // held.
-func (x *Index) isIsolated(r *record, regions uint64) bool {
+func (d *DirtyBits) isIsolated(r *record, regions uint64) bool {
 	if (regions|regions>>1)&r.activity.written() != 0 {
 		return false
 	}
 	if regions&1 == 0 || r.Extent == 0 {
 		return true
 	}
-	previous := x.record(r.Extent - 1)
+	previous := d.record(r.Extent - 1)
 	return previous == nil || previous.activity.written()>>63 == 0
 }
 
 // wantAffordable requests all dirty bits of an index group's extents with data, if its budget
 // covers them for a period. Called with mu held, and with the group's records in memory.
-func (x *Index) wantAffordable(g *group) {
+func (d *DirtyBits) wantAffordable(g *group) {
 	var extents uint64
 	for n := range g.live {
 		if g.live[n].Flags&(Written|Arriving) == Written {
@@ -79,8 +79,8 @@ func (x *Index) wantAffordable(g *group) {
 	g.paid = true
 	for ; extents != 0; extents &= extents - 1 {
 		r := &g.live[bits.TrailingZeros64(extents)]
-		if r.dirty() != Everywhere || x.summing.Load() && r.Stale != Everywhere {
-			x.enqueue(r, Everywhere)
+		if r.dirty() != Everywhere || d.coverage.summing.Load() && r.Stale != Everywhere {
+			d.enqueue(r, Everywhere)
 		}
 	}
 }
@@ -96,11 +96,11 @@ func (g *group) pay() {
 }
 
 // EndPeriod chooses the bits that a checkpoint keeps.
-func (x *Index) EndPeriod() {
-	x.mu.Lock()
-	x.committed, x.isolated = 0, 0
-	x.mu.Unlock()
-	x.eachGroup(func(g *group) {
+func (d *DirtyBits) EndPeriod() {
+	d.mu.Lock()
+	d.committed, d.isolated = 0, 0
+	d.mu.Unlock()
+	d.eachGroup(func(g *group) {
 		g.pay()
 		for n := range g.live {
 			g.live[n].activity.endPeriod(g.paid)

@@ -7,17 +7,25 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
+// Captures holds the capture of an index that is in progress.
+type Captures struct {
+	*table
+	headers  *Headers
+	coverage *Coverage
+	current  *Capture // nil: none; guarded by mu
+}
+
 // Capture fixes the content that some extent groups have at one moment. Until its receiver has a
 // region, that is pending, and a write to it first calls the receiver. An index has at most one in
 // progress.
 type Capture struct {
-	index    *Index
+	owner    *Captures
 	receiver Receiver
 	groups   []*capturedGroup // by index group; nil if the capture has no extents there
 	Limit    int64            // the volume's size at the moment
 	HadSums  bool             // the image may have had checksums then
 
-	// Guarded by Index.mu.
+	// Guarded by the table's mu.
 	diverged bool  // regions may have ceased to be pending, so the image may differ from the capture
 	over     error // why it ended, or nil while it is in progress
 
@@ -40,7 +48,7 @@ type capturedGroup struct {
 	suspect uint64               // those with that flag
 	behind  [slotsPerPage]uint64 // their dirty bits
 
-	// Guarded by Index.mu.
+	// Guarded by the table's mu.
 	pending        [slotsPerPage]uint64 // regions
 	pendingExtents uint64               // in which nothing may change, not even a checksum
 }
@@ -54,10 +62,10 @@ type CaptureScope struct {
 // ErrAnother ends a capture when the next one starts.
 var ErrAnother = fmt.Errorf("%w: another clone attempt has started", block.ErrStale)
 
-// NewCapture returns a capture of the extent groups of a cut, which must lie within its size.
-func (x *Index) NewCapture(cut block.Cut, r Receiver) *Capture {
-	c := &Capture{index: x, receiver: r, ended: make(chan struct{})}
-	c.groups = make([]*capturedGroup, x.nodesFor(cut.Size)*groupsPerNode)
+// New returns a capture of the extent groups of a cut, which must lie within its size.
+func (cs *Captures) New(cut block.Cut, r Receiver) *Capture {
+	c := &Capture{owner: cs, receiver: r, ended: make(chan struct{})}
+	c.groups = make([]*capturedGroup, cs.nodesFor(cut.Size)*groupsPerNode)
 	for _, run := range cut.Runs {
 		if k := run.First() / slotsPerPage; c.groups[k] == nil {
 			c.groups[k] = new(capturedGroup)
@@ -69,15 +77,15 @@ func (x *Index) NewCapture(cut block.Cut, r Receiver) *Capture {
 // Start fixes the moment, and calls fixed before any write can begin. fixed must not block, or call
 // a method of the index that locks. ErrUnavailable: a write is in progress.
 func (c *Capture) Start(cut block.Cut, scope CaptureScope, fixed func()) error {
-	x := c.index
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if c.Limit, c.HadSums = x.Size(), x.mayHaveSums; cut.Size < c.Limit {
+	cs := c.owner
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	if c.Limit, c.HadSums = cs.headers.Size(), cs.coverage.mayHaveSums; cut.Size < c.Limit {
 		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, cut.Size, c.Limit)
 	}
 	for _, run := range cut.Runs {
 		for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
-			if !x.Present(e) {
+			if !cs.Present(e) {
 				continue // lost in the source, so absent in the clone
 			}
 			if err := c.take(e, scope, cut.Identical); err != nil {
@@ -85,24 +93,24 @@ func (c *Capture) Start(cut block.Cut, scope CaptureScope, fixed func()) error {
 			}
 		}
 	}
-	if x.capture != nil { // a concurrent attempt has started since this one ended the earlier ones
-		x.capture.endLocked(ErrAnother)
+	if cs.current != nil { // a concurrent attempt has started since this one ended the earlier ones
+		cs.current.endLocked(ErrAnother)
 	}
-	x.capture = c
+	cs.current = c
 	fixed()
 	return nil
 }
 
-// take adds a present extent. Called with Index.mu held.
+// take adds a present extent. Called with the table's mu held.
 func (c *Capture) take(e block.ExtentIndex, scope CaptureScope, identical bool) error {
-	x, g, n := c.index, c.group(e), e%slotsPerPage
+	cs, g, n := c.owner, c.group(e), e%slotsPerPage
 	if g.taken |= 1 << n; scope.Extents || scope.Regions && c.HadSums {
 		g.pendingExtents |= 1 << n
 	}
-	if start := int64(e) * x.Geometry.ExtentSize; start < c.Limit && scope.Regions {
-		g.pending[n] = x.Geometry.Regions(e, start, min(x.Geometry.ExtentSize, c.Limit-start))
+	if start := int64(e) * cs.Geometry.ExtentSize; start < c.Limit && scope.Regions {
+		g.pending[n] = cs.Geometry.Regions(e, start, min(cs.Geometry.ExtentSize, c.Limit-start))
 	}
-	switch r := x.record(e); {
+	switch r := cs.record(e); {
 	case r == nil:
 	case r.busy > 0:
 		return fmt.Errorf("%w: a write is in progress on extent %d", block.ErrUnavailable, e)
@@ -148,7 +156,7 @@ func (c *Capture) Marks(e block.ExtentIndex) (behind uint64, isSuspect bool) {
 	return g.behind[n], g.suspect>>n&1 != 0
 }
 
-// pendingLocked returns what is pending of an extent. Called with Index.mu held; c may be nil.
+// pendingLocked returns what is pending of an extent. Called with the table's mu held; c may be nil.
 func (c *Capture) pendingLocked(e block.ExtentIndex) (regions uint64, whole bool) {
 	g := c.group(e)
 	if g == nil {
@@ -157,7 +165,7 @@ func (c *Capture) pendingLocked(e block.ExtentIndex) (regions uint64, whole bool
 	return g.pending[e%slotsPerPage], g.pendingExtents>>(e%slotsPerPage)&1 != 0
 }
 
-// blocks reports whether a change of regions must wait. Called with Index.mu held; c may be nil.
+// blocks reports whether a change of regions must wait. Called with the table's mu held; c may be nil.
 func (c *Capture) blocks(e block.ExtentIndex, regions uint64) bool {
 	pending, whole := c.pendingLocked(e)
 	return whole || pending&regions != 0
@@ -169,8 +177,8 @@ func (c *Capture) Pending(e block.ExtentIndex) (regions uint64, whole bool) { re
 
 // Claim is Pending for a receiver that is about to take some regions.
 func (c *Capture) Claim(e block.ExtentIndex, wanted uint64) (regions uint64, whole bool) {
-	c.index.mu.Lock()
-	defer c.index.mu.Unlock()
+	c.owner.mu.Lock()
+	defer c.owner.mu.Unlock()
 	if c.over != nil {
 		return 0, false
 	}
@@ -181,8 +189,8 @@ func (c *Capture) Claim(e block.ExtentIndex, wanted uint64) (regions uint64, who
 
 // ClaimRest returns the regions of an extent that the receiver lacks, and is about to take.
 func (c *Capture) ClaimRest(e block.ExtentIndex) uint64 {
-	c.index.mu.Lock()
-	defer c.index.mu.Unlock()
+	c.owner.mu.Lock()
+	defer c.owner.mu.Unlock()
 	c.diverged = true
 	regions, _ := c.pendingLocked(e)
 	return regions
@@ -190,22 +198,22 @@ func (c *Capture) ClaimRest(e block.ExtentIndex) uint64 {
 
 // Release lets writes change regions of an extent.
 func (c *Capture) Release(e block.ExtentIndex, regions uint64) {
-	c.index.mu.Lock()
-	defer c.index.mu.Unlock()
+	c.owner.mu.Lock()
+	defer c.owner.mu.Unlock()
 	c.group(e).pending[e%slotsPerPage] &^= regions
 }
 
 // ReleaseExtent records that an extent is no longer pending as a whole.
 func (c *Capture) ReleaseExtent(e block.ExtentIndex) {
-	c.index.mu.Lock()
-	defer c.index.mu.Unlock()
+	c.owner.mu.Lock()
+	defer c.owner.mu.Unlock()
 	c.group(e).pendingExtents &^= 1 << (e % slotsPerPage)
 }
 
 // End ends the capture unless it is over. Writes then no longer wait for it.
 func (c *Capture) End(why error) {
-	c.index.mu.Lock()
-	defer c.index.mu.Unlock()
+	c.owner.mu.Lock()
+	defer c.owner.mu.Unlock()
 	c.endLocked(why)
 }
 
@@ -214,8 +222,8 @@ func (c *Capture) endLocked(why error) {
 		c.over = why
 		close(c.ended)
 	}
-	if c.index.capture == c {
-		c.index.capture = nil
+	if c.owner.current == c {
+		c.owner.current = nil
 	}
 }
 
@@ -230,36 +238,36 @@ func (c *Capture) Outcome() error {
 
 // State is Outcome, and also reports whether the image may differ from the capture.
 func (c *Capture) State() (diverged bool, over error) {
-	c.index.mu.Lock()
-	defer c.index.mu.Unlock()
+	c.owner.mu.Lock()
+	defer c.owner.mu.Unlock()
 	return c.diverged, c.over
 }
 
-func (x *Index) currentCapture() *Capture {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return x.capture
+func (cs *Captures) inProgress() *Capture {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	return cs.current
 }
 
-func (x *Index) giveCaptured(e block.ExtentIndex, regions uint64) {
-	if c := x.currentCapture(); c != nil {
+func (cs *Captures) give(e block.ExtentIndex, regions uint64) {
+	if c := cs.inProgress(); c != nil {
 		c.receiver.Give(e, regions)
 	}
 }
 
-func (x *Index) giveAllCaptured(extents []block.ExtentIndex) error {
-	if c := x.currentCapture(); c != nil {
+func (cs *Captures) giveAll(extents []block.ExtentIndex) error {
+	if c := cs.inProgress(); c != nil {
 		return c.receiver.GiveAll(extents)
 	}
 	return nil
 }
 
 // Owing reports whether a range has regions pending for a capture, so overwriting it needs space.
-func (x *Index) Owing(off, length int64) bool {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	for e := x.Geometry.Extent(off); e <= x.Geometry.Extent(off+length-1); e++ {
-		if pending, _ := x.capture.pendingLocked(e); pending&x.Geometry.Regions(e, off, length) != 0 {
+func (cs *Captures) Owing(off, length int64) bool {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	for e := cs.Geometry.Extent(off); e <= cs.Geometry.Extent(off+length-1); e++ {
+		if pending, _ := cs.current.pendingLocked(e); pending&cs.Geometry.Regions(e, off, length) != 0 {
 			return true
 		}
 	}

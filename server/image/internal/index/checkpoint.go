@@ -39,7 +39,7 @@ func (x *Index) Checkpoint(which Selection, files CheckpointFiles) error {
 	plan := x.selectStale(which)
 	var uncertain []int64
 	if which != NoRegions {
-		uncertain = x.SomeUncertainPages(MaxUncertainPages)
+		uncertain = x.Coverage.SomeUncertainPages(MaxUncertainPages)
 	}
 	if err := files.WritePages(uncertain); err != nil {
 		return err
@@ -89,9 +89,9 @@ func (x *Index) noteStored(plan []recordChange) (clears bool) {
 	for n := range plan {
 		next := &plan[n]
 		x.mu.Lock()
-		_, next.paged = x.coverageOf(next.record.Extent)
-		for _, page := range x.uncertainPages(next.record.Extent) {
-			next.regions &^= x.layout.PageRegions(page)
+		_, next.paged = x.Coverage.coverageOf(next.record.Extent)
+		for _, page := range x.Coverage.uncertainPages(next.record.Extent) {
+			next.regions &^= x.Coverage.layout.PageRegions(page)
 		}
 		x.mu.Unlock()
 		clears = clears || next.regions != 0
@@ -101,8 +101,8 @@ func (x *Index) noteStored(plan []recordChange) (clears bool) {
 
 // commitCheckpoint commits a checkpoint whose data and pages are durable.
 func (x *Index) commitCheckpoint(plan []recordChange) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
 	var batch []*record
 	var slots []Slot
 	both := false
@@ -111,7 +111,7 @@ func (x *Index) commitCheckpoint(plan []recordChange) error {
 		r := next.record
 		if regions := next.regions &^ r.touched; regions != 0 || r.Paged != next.paged {
 			both = both || r.Paged != next.paged
-			// From here a new writer must set the bits again, and therefore waits for x.turn.
+			// From here a new writer must set the bits again, and therefore waits for the turn.
 			r.Stale, r.Paged = r.Stale&^regions, next.paged
 			r.toPageA()
 			batch, slots = append(batch, r), append(slots, r.Slot)
@@ -121,8 +121,8 @@ func (x *Index) commitCheckpoint(plan []recordChange) error {
 	if len(batch) == 0 {
 		return nil
 	}
-	if err := x.writeSlots(slots); err != nil || !both {
-		return x.mustPersist(err)
+	if err := x.file.writeSlots(slots); err != nil || !both {
+		return x.file.mustPersist(err)
 	}
 	x.mu.Lock()
 	for n, r := range batch {
@@ -130,13 +130,5 @@ func (x *Index) commitCheckpoint(plan []recordChange) error {
 		slots[n].Counter++
 	}
 	x.mu.Unlock()
-	return x.mustPersist(x.writeSlots(slots))
-}
-
-// mustPersist ends the instance after any error, because memory is already ahead of the file.
-func (x *Index) mustPersist(err error) error {
-	if err == nil {
-		return nil
-	}
-	return x.disk.SyncFailed(err)
+	return x.file.mustPersist(x.file.writeSlots(slots))
 }

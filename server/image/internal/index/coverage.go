@@ -3,23 +3,37 @@ package index
 import (
 	"maps"
 	"slices"
+	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// This file has the index's knowledge of which checksums exist, and which a crash has made
-// uncertain.
+// Coverage knows which checksums of an image exist, and which a crash has made uncertain.
+type Coverage struct {
+	*table
+	layout  PageLayout
+	keeper  Keeper
+	summing atomic.Bool // writes keep head.sum up to date; changed under mu
 
-// coverage describes the checksums of an index group. Unlike the records, it stays in memory.
-// Guarded by Index.mu.
-type coverage struct {
+	// Guarded by mu.
+	mayHaveSums bool // as in the header
+	uncertain   map[block.ExtentIndex]*uncertainty
+	trace       *device.Trace // constant; valid only in a plain image
+	witnesses   Witnesses     // for the pages that were uncertain at the open, or nil
+	dropped     uint64        // dirty pages that the cache could not store
+}
+
+// groupCoverage describes the checksums of an index group. Unlike the records, it stays in memory.
+// Guarded by the table's mu.
+type groupCoverage struct {
 	legacy uint64               // extents with data that was written without checksums
 	stored [slotsPerPage]uint32 // Slot.Paged, including the pages that are not synced yet
 }
 
 // uncertainty lists the stored pages of an extent that may be outdated or torn. Guarded by
-// Index.mu.
+// the table's mu.
 type uncertainty struct {
 	regions uint64 // in which data may have changed
 	pages   [(maxExtentPages + 63) / 64]uint64
@@ -28,8 +42,8 @@ type uncertainty struct {
 func (d *uncertainty) has(page int64) bool { return d.pages[page/64]>>(page%64)&1 != 0 }
 
 // coverageOf returns an extent's part of the coverage. Called with mu held.
-func (x *Index) coverageOf(e block.ExtentIndex) (legacy bool, stored uint32) {
-	g := x.group(e)
+func (c *Coverage) coverageOf(e block.ExtentIndex) (legacy bool, stored uint32) {
+	g := c.group(e)
 	if g == nil || g.coverage == nil {
 		return false, 0
 	}
@@ -37,20 +51,20 @@ func (x *Index) coverageOf(e block.ExtentIndex) (legacy bool, stored uint32) {
 }
 
 // MayHaveSums reports whether checksums were ever on.
-func (x *Index) MayHaveSums() bool {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return x.mayHaveSums
+func (c *Coverage) MayHaveSums() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.mayHaveSums
 }
 
 // setCoverage is called with mu held, or before the index is in use.
-func (x *Index) setCoverage(e block.ExtentIndex, legacy bool, stored uint32) {
-	g, n := x.group(e), e%slotsPerPage
+func (c *Coverage) setCoverage(e block.ExtentIndex, legacy bool, stored uint32) {
+	g, n := c.group(e), e%slotsPerPage
 	if g.coverage == nil {
 		if !legacy && stored == 0 {
 			return
 		}
-		g.coverage = new(coverage)
+		g.coverage = new(groupCoverage)
 	}
 	g.coverage.stored[n] = stored
 	if g.coverage.legacy &^= 1 << n; legacy {
@@ -63,46 +77,46 @@ func (s *Slot) Legacy() bool { return s.Flags&(Written|Summed) == Written }
 
 // adoptSums takes over the checksums of a present extent when the image is opened. A stale bit then
 // means that the previous process crashed.
-func (x *Index) adoptSums(r *record) {
-	x.setCoverage(r.Extent, r.Legacy(), r.Paged)
+func (c *Coverage) adoptSums(r *record) {
+	c.setCoverage(r.Extent, r.Legacy(), r.Paged)
 	if r.Stale == 0 {
 		return
 	}
 	if r.Stale&r.Behind != 0 {
 		r.Flags |= Suspect
 	}
-	for n := range x.layout.PerExtent {
-		if page := x.layout.First(r.Extent) + n; x.layout.PageRegions(page)&r.Stale != 0 {
-			x.addUncertain(r, page)
+	for n := range c.layout.PerExtent {
+		if page := c.layout.First(r.Extent) + n; c.layout.PageRegions(page)&r.Stale != 0 {
+			c.addUncertain(r, page)
 		}
 	}
 }
 
 // addUncertain is called with mu held, or before the index is in use.
-func (x *Index) addUncertain(r *record, page int64) {
-	d := x.uncertain[r.Extent]
-	if d == nil {
-		if x.uncertain == nil {
-			x.uncertain = map[block.ExtentIndex]*uncertainty{}
+func (c *Coverage) addUncertain(r *record, page int64) {
+	u := c.uncertain[r.Extent]
+	if u == nil {
+		if c.uncertain == nil {
+			c.uncertain = map[block.ExtentIndex]*uncertainty{}
 		}
-		d = new(uncertainty)
-		x.uncertain[r.Extent] = d
+		u = new(uncertainty)
+		c.uncertain[r.Extent] = u
 	}
-	page %= x.layout.PerExtent
-	d.regions |= r.Stale & r.Behind
-	d.pages[page/64] |= 1 << (page % 64)
+	page %= c.layout.PerExtent
+	u.regions |= r.Stale & r.Behind
+	u.pages[page/64] |= 1 << (page % 64)
 }
 
 // MarkPageUncertain records that the changes to a cached page are about to be lost.
-func (x *Index) MarkPageUncertain(page int64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.witnesses = nil
-	x.dropped++
-	x.keeper.WithdrawTrust()
-	if r := x.record(x.layout.ExtentOf(page)); r != nil {
-		x.addUncertain(r, page)
-		x.traceExtent(r.Extent)
+func (c *Coverage) MarkPageUncertain(page int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.witnesses = nil
+	c.dropped++
+	c.keeper.WithdrawTrust()
+	if r := c.record(c.layout.ExtentOf(page)); r != nil {
+		c.addUncertain(r, page)
+		c.traceExtent(r.Extent)
 	}
 }
 
@@ -116,75 +130,75 @@ type Origin struct {
 }
 
 // Origin returns the origin of a page.
-func (x *Index) Origin(page int64) (o Origin) {
-	e := x.layout.ExtentOf(page)
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	legacy, stored := x.coverageOf(e)
-	o.Stored, o.Legacy = stored&x.layout.Bit(page) != 0, legacy
-	if d := x.uncertain[e]; d != nil && d.has(page%x.layout.PerExtent) {
-		o.Uncertain, o.Regions, o.Witnesses = true, d.regions, x.witnesses
+func (c *Coverage) Origin(page int64) (o Origin) {
+	e := c.layout.ExtentOf(page)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	legacy, stored := c.coverageOf(e)
+	o.Stored, o.Legacy = stored&c.layout.Bit(page) != 0, legacy
+	if u := c.uncertain[e]; u != nil && u.has(page%c.layout.PerExtent) {
+		o.Uncertain, o.Regions, o.Witnesses = true, u.regions, c.witnesses
 	}
 	return o
 }
 
 // MarkStored records that the file has a page's current content.
-func (x *Index) MarkStored(page int64) { x.markCurrent(page, x.layout.Bit(page)) }
+func (c *Coverage) MarkStored(page int64) { c.markCurrent(page, c.layout.Bit(page)) }
 
 // MarkCurrent records that a page is not uncertain, whether it is stored or not.
-func (x *Index) MarkCurrent(page int64) { x.markCurrent(page, 0) }
+func (c *Coverage) MarkCurrent(page int64) { c.markCurrent(page, 0) }
 
-func (x *Index) markCurrent(page int64, bit uint32) {
-	e := x.layout.ExtentOf(page)
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	legacy, stored := x.coverageOf(e)
-	x.setCoverage(e, legacy, stored|bit)
-	if d := x.uncertain[e]; d != nil {
-		page %= x.layout.PerExtent
-		if d.pages[page/64] &^= 1 << (page % 64); d.pages == (uncertainty{}).pages {
-			delete(x.uncertain, e)
+func (c *Coverage) markCurrent(page int64, bit uint32) {
+	e := c.layout.ExtentOf(page)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	legacy, stored := c.coverageOf(e)
+	c.setCoverage(e, legacy, stored|bit)
+	if u := c.uncertain[e]; u != nil {
+		page %= c.layout.PerExtent
+		if u.pages[page/64] &^= 1 << (page % 64); u.pages == (uncertainty{}).pages {
+			delete(c.uncertain, e)
 		}
 	}
-	x.traceExtent(e)
+	c.traceExtent(e)
 }
 
 // MarkUncovered records that an extent has no pages, and reports whether any were stored.
-func (x *Index) MarkUncovered(e block.ExtentIndex, legacy bool) bool {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	_, stored := x.coverageOf(e)
-	x.setCoverage(e, legacy, 0)
-	delete(x.uncertain, e)
-	x.traceExtent(e)
+func (c *Coverage) MarkUncovered(e block.ExtentIndex, legacy bool) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	_, stored := c.coverageOf(e)
+	c.setCoverage(e, legacy, 0)
+	delete(c.uncertain, e)
+	c.traceExtent(e)
 	return stored != 0
 }
 
 // covered reports whether a write without checksums would outdate any. Called with mu held.
-func (x *Index) covered(r *record) bool {
-	legacy, stored := x.coverageOf(r.Extent)
+func (c *Coverage) covered(r *record) bool {
+	legacy, stored := c.coverageOf(r.Extent)
 	return !legacy || stored != 0 || r.hasSums()
 }
 
 func (s *Slot) hasSums() bool { return s.Flags&Summed != 0 || s.Stale != 0 || s.Paged != 0 }
 
 // uncertainPages lists an extent's pages that are uncertain. Called with mu held.
-func (x *Index) uncertainPages(e block.ExtentIndex) (pages []int64) {
-	d := x.uncertain[e]
-	for n := int64(0); d != nil && n < x.layout.PerExtent; n++ {
-		if d.has(n) {
-			pages = append(pages, x.layout.First(e)+n)
+func (c *Coverage) uncertainPages(e block.ExtentIndex) (pages []int64) {
+	u := c.uncertain[e]
+	for n := int64(0); u != nil && n < c.layout.PerExtent; n++ {
+		if u.has(n) {
+			pages = append(pages, c.layout.First(e)+n)
 		}
 	}
 	return pages
 }
 
 // SomeUncertainPages lists the uncertain pages, in order, until it has at least limit.
-func (x *Index) SomeUncertainPages(limit int) (pages []int64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	for _, e := range slices.Sorted(maps.Keys(x.uncertain)) {
-		if pages = append(pages, x.uncertainPages(e)...); len(pages) >= limit {
+func (c *Coverage) SomeUncertainPages(limit int) (pages []int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, e := range slices.Sorted(maps.Keys(c.uncertain)) {
+		if pages = append(pages, c.uncertainPages(e)...); len(pages) >= limit {
 			break
 		}
 	}
@@ -192,26 +206,26 @@ func (x *Index) SomeUncertainPages(limit int) (pages []int64) {
 }
 
 // LostPages reports whether any page is uncertain, and how many the cache has dropped.
-func (x *Index) LostPages() (uncertain bool, dropped uint64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return len(x.uncertain) > 0, x.dropped
+func (c *Coverage) LostPages() (uncertain bool, dropped uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.uncertain) > 0, c.dropped
 }
 
 // UncertainPagesOf lists an extent's pages that are uncertain.
-func (x *Index) UncertainPagesOf(e block.ExtentIndex) []int64 {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return x.uncertainPages(e)
+func (c *Coverage) UncertainPagesOf(e block.ExtentIndex) []int64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.uncertainPages(e)
 }
 
 // PagesOf returns what head.sum has of an extent: whether the pages that are not stored stand for
 // absent checksums, the bits of the stored ones, and whether any page is uncertain.
-func (x *Index) PagesOf(e block.ExtentIndex) (legacy bool, stored uint32, uncertain bool) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	legacy, stored = x.coverageOf(e)
-	return legacy, stored, x.uncertain[e] != nil
+func (c *Coverage) PagesOf(e block.ExtentIndex) (legacy bool, stored uint32, uncertain bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	legacy, stored = c.coverageOf(e)
+	return legacy, stored, c.uncertain[e] != nil
 }
 
 // Witnesses proves which blocks were not written before a crash.
@@ -221,18 +235,18 @@ type Witnesses interface {
 }
 
 // SetWitnesses sets the witnesses for the pages that were uncertain at the open.
-func (x *Index) SetWitnesses(w Witnesses) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.witnesses = w
+func (c *Coverage) SetWitnesses(w Witnesses) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.witnesses = w
 }
 
 // UnlessDroppedSince calls trust, unless the cache has dropped a page since LostPages returned a
 // count. The call excludes the keeper's WithdrawTrust, and must not block.
-func (x *Index) UnlessDroppedSince(dropped uint64, trust func()) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if x.dropped == dropped {
+func (c *Coverage) UnlessDroppedSince(dropped uint64, trust func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.dropped == dropped {
 		trust()
 	}
 }

@@ -2,90 +2,75 @@ package index
 
 import (
 	"fmt"
+	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
+// Headers reads and replaces the header of an open index.
+type Headers struct {
+	file     *file
+	coverage *Coverage
+	keeper   Keeper
+
+	headerSlots              // guarded by the file's turn
+	size        atomic.Int64 // mirrors the header, like generation
+	generation  atomic.Uint64
+}
+
+// load reads both slots, before the index is in use.
+func (hs *Headers) load(g block.Geometry, id block.VolumeID) (err error) {
+	hs.headerSlots, err = readHeaders(hs.file.raw, g, id, hs.file.disk.NoteReadError)
+	hs.size.Store(hs.header.Size)
+	hs.generation.Store(uint64(hs.header.Generation))
+	return err
+}
+
+// announceSums durably sets MayHaveSums in both slots. After damage to the only slot with the flag,
+// an open would let writes outdate the checksums. Called with turn held.
+func (hs *Headers) announceSums() error {
+	for ; hs.slotsWithoutSums > 0; hs.slotsWithoutSums-- {
+		h := hs.header
+		h.MayHaveSums = true
+		if err := hs.write(h); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // Size is the volume's size as the header has it, in bytes. It never waits.
-func (x *Index) Size() int64 { return x.size.Load() }
+func (hs *Headers) Size() int64 { return hs.size.Load() }
 
 // Generation is the sealed generation. It never waits.
-func (x *Index) Generation() block.Generation { return block.Generation(x.generation.Load()) }
+func (hs *Headers) Generation() block.Generation { return block.Generation(hs.generation.Load()) }
 
-// Header returns the durable header. It waits for a running write of the file.
-func (x *Index) Header() Header {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	return x.header
+// Current returns the durable header. It waits for a running write of the file.
+func (hs *Headers) Current() Header {
+	hs.file.turn.Lock()
+	defer hs.file.turn.Unlock()
+	return hs.header
 }
 
 // Sealed reports whether the image was ever sealed.
-func (x *Index) Sealed() bool { return x.Header().Sealed() }
+func (hs *Headers) Sealed() bool { return hs.Current().Sealed() }
 
 // SetLayoutCurrent durably records whether the image's layout record is current.
-func (x *Index) SetLayoutCurrent(current bool) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	h := x.header
-	if h.LayoutCurrent = current; h == x.header {
+func (hs *Headers) SetLayoutCurrent(current bool) error {
+	hs.file.turn.Lock()
+	defer hs.file.turn.Unlock()
+	h := hs.header
+	if h.LayoutCurrent = current; h == hs.header {
 		return nil
 	}
-	return x.writeHeader(h)
-}
-
-// Seal durably raises the generation; see Image.Seal. Unless g is stale, it first calls accepted.
-func (x *Index) Seal(g, admitted block.Generation, accepted func()) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	h := x.header
-	if g < h.Generation {
-		return fmt.Errorf("seal volume %s at generation %d: %w: disk %s has seen %d", x.name, g, block.ErrStale, x.disk.Name, h.Generation)
-	}
-	accepted()
-	if g == h.Generation {
-		return nil
-	}
-	if h.Generation = g; h.Content >= admitted {
-		h.Content = g
-	}
-	if err := x.writeHeader(h); err != nil {
-		return fmt.Errorf("seal volume %s: %w", x.name, err)
-	}
-	x.sealed()
-	x.generation.Store(uint64(g))
-	return nil
-}
-
-// Grow durably increases the size. An equal size is a no-op, and a smaller one is ErrInvalid.
-func (x *Index) Grow(size int64) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	switch now := x.Size(); {
-	case size < now:
-		return fmt.Errorf("%w: from %d to %d bytes; a volume cannot shrink", block.ErrInvalid, now, size)
-	case size == now:
-		return nil
-	}
-	if err := x.storage.Extend(size, x.LastPresent(size), x.giveUpTruncated); err != nil {
-		return err
-	}
-	h := x.header
-	h.Size = size
-	if err := x.writeHeader(h); err != nil {
-		return err
-	}
-	x.mu.Lock()
-	x.resize(size)
-	x.mu.Unlock()
-	x.size.Store(size)
-	return nil
+	return hs.write(h)
 }
 
 // sealedAt returns an error unless g is the sealed generation. Called with turn held.
-func (x *Index) sealedAt(g block.Generation) error {
-	switch sealed := x.header.Generation; {
+func (hs *Headers) sealedAt(g block.Generation) error {
+	switch sealed := hs.header.Generation; {
 	case g < sealed:
-		return fmt.Errorf("%w: disk %s has seen generation %d", block.ErrStale, x.disk.Name, sealed)
+		return fmt.Errorf("%w: disk %s has seen generation %d", block.ErrStale, hs.file.disk.Name, sealed)
 	case g > sealed:
 		return fmt.Errorf("%w: sealed at generation %d only", block.ErrPrecondition, sealed)
 	}
@@ -94,18 +79,35 @@ func (x *Index) sealedAt(g block.Generation) error {
 
 // RaiseStamp durably raises the stamp. If that changes it and admitted is not 0, the content
 // becomes older than admitted.
-func (x *Index) RaiseStamp(s block.Stamp, admitted block.Generation) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	h := x.header
+func (hs *Headers) RaiseStamp(s block.Stamp, admitted block.Generation) error {
+	hs.file.turn.Lock()
+	defer hs.file.turn.Unlock()
+	h := hs.header
 	if h.Stamp >= s {
 		return nil
 	}
 	if h.Stamp = s; admitted > 0 {
 		h.Content = min(h.Content, admitted-1)
 	}
-	if err := x.disk.Queue.RunIndex(func() error { return x.writeHeader(h) }); err != nil {
-		return fmt.Errorf("store the stamp of volume %s: %w", x.name, err)
+	if err := hs.file.disk.Queue.RunIndex(func() error { return hs.write(h) }); err != nil {
+		return fmt.Errorf("store the stamp of volume %s: %w", hs.file.name, err)
 	}
+	return nil
+}
+
+// write replaces the header, durably. Called with turn held.
+func (hs *Headers) write(h Header) error {
+	h.Counter, h.Pairing = hs.header.Counter+1, hs.keeper.PairingFor(h)
+	if err := hs.file.disk.Fault.Hit(faultpoint.DiskRecord, hs.file.name); err != nil {
+		return hs.file.disk.FailUnlessFull(err)
+	}
+	if _, err := hs.file.raw.WriteAt(h.Encode(), h.Offset()); err != nil {
+		return hs.file.disk.FailUnlessFull(err)
+	}
+	if err := hs.file.sync(); err != nil {
+		return err
+	}
+	hs.header, hs.olderLink = h, hs.header.Link
+	hs.coverage.noteHeader(h.Counter)
 	return nil
 }

@@ -50,7 +50,9 @@ type Change struct {
 }
 
 // Register sets the hooks, before the first change of the index.
-func (x *Index) Register(s Storage, k Keeper) { x.storage, x.keeper = s, k }
+func (x *Index) Register(s Storage, k Keeper) {
+	x.storage, x.keeper, x.Headers.keeper, x.Coverage.keeper = s, k, k, k
+}
 
 // IsSaved reports whether an access is known to change nothing that a snapshot needs.
 func (x *Index) IsSaved(a *Access) bool {

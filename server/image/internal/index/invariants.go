@@ -16,7 +16,7 @@ import (
 func (x *Index) CheckInvariants() error {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if err := cmp.Or(x.checkGroups(), x.checkQueue(), x.checkCapture(), x.checkSums()); err != nil {
+	if err := cmp.Or(x.checkGroups(), x.DirtyBits.checkQueue(), x.Captures.checkCapture(), x.Coverage.checkSums()); err != nil {
 		return fmt.Errorf("index of %s: %w", x.name, err)
 	}
 	return nil
@@ -40,15 +40,15 @@ func (x *Index) checkGroups() error {
 	switch running := x.running[0] + x.running[1]; {
 	case min(x.running[0], x.running[1]) < 0, running > accesses, running == 0 && accesses > 0:
 		return fmt.Errorf("%v accesses are running, but the records count %d", x.running, accesses)
-	case x.synced.Load() > x.completed.Load():
+	case x.WriteCount.synced.Load() > x.WriteCount.completed.Load():
 		return errors.New("a sync covers writes that have not finished")
 	}
 	return nil
 }
 
 // groups yields the index groups that were ever allocated, with their first extents.
-func (x *Index) groups(yield func(block.ExtentIndex, *group) bool) {
-	tree := *x.tree.Load()
+func (t *table) groups(yield func(block.ExtentIndex, *group) bool) {
+	tree := *t.tree.Load()
 	for i := range tree {
 		n := tree[i].Load()
 		for k := 0; n != nil && k < len(n); k++ {
@@ -61,7 +61,7 @@ func (x *Index) groups(yield func(block.ExtentIndex, *group) bool) {
 
 // brokenRule describes what is wrong with the record of e, or returns "".
 func (x *Index) brokenRule(r *record, e block.ExtentIndex) string {
-	_, stored := x.coverageOf(e)
+	_, stored := x.Coverage.coverageOf(e)
 	switch {
 	case r.Extent != e:
 		return "has the record of another extent"
@@ -81,17 +81,17 @@ func (x *Index) brokenRule(r *record, e block.ExtentIndex) string {
 	return ""
 }
 
-func (x *Index) checkQueue() error {
-	for _, r := range x.queue {
-		if !r.queued || x.record(r.Extent) != r {
+func (d *DirtyBits) checkQueue() error {
+	for _, r := range d.queue {
+		if !r.queued || d.record(r.Extent) != r {
 			return fmt.Errorf("the queue has a record of extent %d that is evicted or not queued", r.Extent)
 		}
 	}
 	return nil
 }
 
-func (x *Index) checkCapture() error {
-	c := x.capture
+func (cs *Captures) checkCapture() error {
+	c := cs.current
 	if c == nil {
 		return nil
 	}
@@ -108,13 +108,13 @@ func (x *Index) checkCapture() error {
 	return nil
 }
 
-func (x *Index) checkSums() error {
-	if x.summing.Load() && !x.mayHaveSums {
+func (c *Coverage) checkSums() error {
+	if c.summing.Load() && !c.mayHaveSums {
 		return errors.New("writes keep checksums that the header does not announce")
 	}
-	for _, e := range slices.Sorted(maps.Keys(x.uncertain)) {
-		if r := x.record(e); x.Holds(e) && (r == nil || r.Stale == 0) {
-			return fmt.Errorf("extent %d has uncertain pages, which a crash would make trusted", e)
+	for _, e := range slices.Sorted(maps.Keys(c.uncertain)) {
+		if r := c.record(e); c.Holds(e) && (r == nil || r.Stale == 0) {
+			return fmt.Errorf("extent %u has uncertain pages, which a crash would make trusted", e)
 		}
 	}
 	return nil

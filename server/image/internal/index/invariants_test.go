@@ -6,12 +6,16 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 )
 
 // writtenIndex returns an index without a file. Its extent 0 is present, and a write to it is running.
 func writtenIndex() (*Index, *record) {
 	g := block.Geometry{ExtentSize: block.MinExtentSize}
-	x := &Index{Geometry: g, layout: NewPageLayout(g), running: [2]int{1}}
+	d := device.New(nil, nil)
+	d.Geometry = g
+	x := newIndex(d, "image")
+	x.running[0] = 1
 	x.resize(g.RunSize())
 	group := x.makeGroup(0)
 	group.live = new(records)
@@ -29,8 +33,8 @@ func TestEachBrokenInvariantIsFound(t *testing.T) {
 		t.Fatal(x.CheckInvariants())
 	}
 	capture := func(x *Index) *Capture {
-		x.capture = x.NewCapture(block.Cut{Size: x.Geometry.RunSize(), Runs: []block.RunIndex{0}}, nil)
-		return x.capture
+		x.Captures.current = x.Captures.New(block.Cut{Size: x.Geometry.RunSize(), Runs: []block.RunIndex{0}}, nil)
+		return x.Captures.current
 	}
 	for message, damage := range map[string]func(*Index, *record){
 		"both present and kept":       func(x *Index, _ *record) { x.group(0).kept.Store(1) },
@@ -43,12 +47,12 @@ func TestEachBrokenInvariantIsFound(t *testing.T) {
 		"pages that head.sum lacks":   func(_ *Index, r *record) { r.Paged = 1 },
 		"the records count 1":         func(x *Index, _ *record) { x.running[0] = 0 },
 		"the records count 0":         func(_ *Index, r *record) { r.busy = 0 },
-		"have not finished":           func(x *Index, _ *record) { x.synced.Store(1) },
-		"evicted or not queued":       func(x *Index, r *record) { x.queue = append(x.queue, r) },
+		"have not finished":           func(x *Index, _ *record) { x.WriteCount.NoteSynced(2) },
+		"evicted or not queued":       func(x *Index, r *record) { x.DirtyBits.queue = append(x.DirtyBits.queue, r) },
 		"capture that has ended":      func(x *Index, _ *record) { capture(x).over = errors.New("ended") },
 		"does not take it":            func(x *Index, _ *record) { capture(x).group(0).pending[1] = 1 },
-		"does not announce":           func(x *Index, _ *record) { x.summing.Store(true) },
-		"a crash would make trusted":  func(x *Index, r *record) { x.addUncertain(r, 0) },
+		"does not announce":           func(x *Index, _ *record) { x.Coverage.summing.Store(true) },
+		"a crash would make trusted":  func(x *Index, r *record) { x.Coverage.addUncertain(r, 0) },
 	} {
 		x, r := writtenIndex()
 		damage(x, r)

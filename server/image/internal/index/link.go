@@ -49,9 +49,9 @@ var (
 
 // CheckPairing returns an error unless a base that is being opened matches the progress and the
 // base revision of its chain.
-func (x *Index) CheckPairing(progress, revision uint64) error { return x.match(progress, revision) }
+func (hs *Headers) CheckPairing(progress, revision uint64) error { return hs.match(progress, revision) }
 
-func (h *headers) match(progress, revision uint64) error {
+func (h *headerSlots) match(progress, revision uint64) error {
 	stored := h.header.Pairing
 	if h.olderLink != h.header.Link { // the other slot is damaged, and may have been newer
 		stored.Revision++
@@ -66,13 +66,13 @@ func (h *headers) match(progress, revision uint64) error {
 }
 
 // StoreLink makes both header slots name a place in a chain, or none.
-func (x *Index) StoreLink(wanted Link) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	for x.header.Link != wanted || x.olderLink != wanted {
-		next := x.header
+func (hs *Headers) StoreLink(wanted Link) error {
+	hs.file.turn.Lock()
+	defer hs.file.turn.Unlock()
+	for hs.header.Link != wanted || hs.olderLink != wanted {
+		next := hs.header
 		next.Link = wanted
-		if err := x.writeHeader(next); err != nil {
+		if err := hs.write(next); err != nil {
 			return err
 		}
 	}
@@ -81,12 +81,12 @@ func (x *Index) StoreLink(wanted Link) error {
 
 // StorePairing raises the revision by some amount and updates the pairing, if the header is
 // writable. It returns the stored revision.
-func (x *Index) StorePairing(raise uint64, writable bool) (revision uint64, err error) {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	next := x.header
-	if next.Pairing.Revision += raise; writable && x.keeper.PairingFor(next) != x.header.Pairing {
-		err = x.writeHeader(next)
+func (hs *Headers) StorePairing(raise uint64, writable bool) (revision uint64, err error) {
+	hs.file.turn.Lock()
+	defer hs.file.turn.Unlock()
+	next := hs.header
+	if next.Pairing.Revision += raise; writable && hs.keeper.PairingFor(next) != hs.header.Pairing {
+		err = hs.write(next)
 	}
-	return x.header.Pairing.Revision, err
+	return hs.header.Pairing.Revision, err
 }

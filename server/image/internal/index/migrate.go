@@ -27,8 +27,8 @@ func (x *Index) Arrive(g block.Generation, runs []block.RunIndex) error {
 	if err := x.remove(g, runs, false); err != nil {
 		return err
 	}
-	x.turn.Lock()
-	defer x.turn.Unlock()
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
 	extents, err := x.ExtentsOf(runs)
 	if err != nil {
 		return err
@@ -48,9 +48,9 @@ func (x *Index) Settle(g block.Generation, here, gone []block.RunIndex) error {
 
 // keep completes the migration of the extent groups in here, none of which may be in gone.
 func (x *Index) keep(g block.Generation, here, gone []block.RunIndex) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	if err := x.sealedAt(g); err != nil {
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
+	if err := x.Headers.sealedAt(g); err != nil {
 		return err
 	}
 	leaving := setOf(gone)
@@ -75,23 +75,23 @@ func (x *Index) remove(g block.Generation, runs []block.RunIndex, force bool) er
 	}
 	x.storage.ExtentsChanged(left)
 	x.WaitIdle(left)
-	if err := x.giveAllCaptured(left); err != nil {
+	if err := x.Captures.giveAll(left); err != nil {
 		return err
 	}
 	if err := x.storage.FreeAll(slices.DeleteFunc(slices.Clone(left), x.Kept)); err != nil {
 		return err
 	}
-	x.turn.Lock()
-	defer x.turn.Unlock()
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
 	return x.rewrite(left, func(s *Slot) { s.Flags &^= Arriving })
 }
 
 // giveUp flags the groups' existing extents as being removed, and returns them. They are no longer
 // present afterwards.
 func (x *Index) giveUp(g block.Generation, runs []block.RunIndex, force bool) (left []block.ExtentIndex, err error) {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	if err := x.sealedAt(g); err != nil {
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
+	if err := x.Headers.sealedAt(g); err != nil {
 		return nil, err
 	}
 	extents, err := x.ExtentsOf(runs)
@@ -138,8 +138,8 @@ func (x *Index) WaitIdle(extents []block.ExtentIndex) {
 
 // Unsettled compares the records with the committed extent groups; see Image.Unsettled.
 func (x *Index) Unsettled(committed []block.RunIndex, moved block.Generation) (runs []block.RunIndex, strangers []block.ExtentIndex, err error) {
-	x.turn.Lock()
-	defer x.turn.Unlock()
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
 	runs = x.Arriving()
 	var unwritten []block.RunIndex
 	err = x.presentOutside(setOf(committed), func(r *record) {
@@ -168,8 +168,8 @@ func (x *Index) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 func (x *Index) Readmit(e block.ExtentIndex) error {
 	x.moves.Lock()
 	defer x.moves.Unlock()
-	x.turn.Lock()
-	defer x.turn.Unlock()
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
 	if !x.Kept(e) {
 		return nil
 	}
@@ -187,8 +187,8 @@ func (x *Index) Readmit(e block.ExtentIndex) error {
 // Drop durably clears a record, and calls forget before the extent can be allocated again. The
 // caller holds the extents.
 func (x *Index) Drop(e block.ExtentIndex, forget func() error) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
 	if err := x.rewrite([]block.ExtentIndex{e}, func(s *Slot) { *s = Slot{Counter: s.Counter, Extent: e} }); err != nil {
 		return err
 	}

@@ -38,27 +38,27 @@ func readPages(f vfs.File, p []byte, off int64, noteReadError func(error)) error
 // DamagedPage stands for a page that cannot be read. It must not be changed.
 var DamagedPage = bytes.Repeat([]byte{0xff}, PageSize)
 
-// headers is what the two header slots say.
-type headers struct {
+// headerSlots is what the two header slots say.
+type headerSlots struct {
 	header           Header // the newer one
 	slotsWithoutSums int    // the number that lack MayHaveSums
 	olderLink        Link   // in the other slot
 }
 
 // readHeaders loads both header slots, and checks that the index belongs to the volume.
-func readHeaders(f vfs.File, g block.Geometry, id block.VolumeID, noteReadError func(error)) (headers, error) {
+func readHeaders(f vfs.File, g block.Geometry, id block.VolumeID, noteReadError func(error)) (headerSlots, error) {
 	pages := make([]byte, HeaderSize)
 	if err := readPages(f, pages, 0, noteReadError); err != nil {
-		return headers{}, err
+		return headerSlots{}, err
 	}
 	h, err := newestHeader(pages)
 	if err != nil {
-		return headers{}, fmt.Errorf("%s: %w", FileName, err)
+		return headerSlots{}, fmt.Errorf("%s: %w", FileName, err)
 	}
 	if h.Volume != id || h.ExtentSize != g.ExtentSize {
-		return headers{}, fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", FileName, block.ErrCorrupt, h.Volume, h.ExtentSize)
+		return headerSlots{}, fmt.Errorf("%s: %w: it belongs to volume %s with extents of %d bytes", FileName, block.ErrCorrupt, h.Volume, h.ExtentSize)
 	}
-	both := headers{header: h, slotsWithoutSums: slotsWithoutSums(pages, h)}
+	both := headerSlots{header: h, slotsWithoutSums: slotsWithoutSums(pages, h)}
 	if older, err := decodeHeader(pages[PageSize-h.Offset():]); err == nil {
 		both.olderLink = older.Link
 	}
@@ -102,7 +102,7 @@ func ReadNewestHeader(dir vfs.Dir) (Header, error) {
 type Reader struct {
 	file     vfs.File
 	geometry block.Geometry
-	stored   headers
+	stored   headerSlots
 	group    int64 // of pages; -1: none
 	pages    [GroupSize]byte
 }

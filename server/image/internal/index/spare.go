@@ -18,13 +18,13 @@ const scatteredAfter = 16
 func (r *record) differing() uint64 { return r.Behind &^ r.spare }
 
 // scattered reports whether the image marks whole extents. Called with mu held.
-func (x *Index) scattered() bool { return x.committed >= scatteredAfter }
+func (d *DirtyBits) scattered() bool { return d.committed >= scatteredAfter }
 
 // widen returns the regions to mark for a write that lacks the needed ones. An extent with data is
 // marked whole only at its second commit since a checkpoint: a lone write would gain nothing, and a
 // crash would cost 64 times the reading. Called with mu held.
-func (x *Index) widen(r *record, need uint64) uint64 {
-	if x.scattered() && (r.activity.moves() || r.Flags&Written == 0) || r.Flags&Arriving != 0 {
+func (d *DirtyBits) widen(r *record, need uint64) uint64 {
+	if d.scattered() && (r.activity.moves() || r.Flags&Written == 0) || r.Flags&Arriving != 0 {
 		return Everywhere
 	}
 	return need | ahead(r.dirty()|need, need)
@@ -33,14 +33,14 @@ func (x *Index) widen(r *record, need uint64) uint64 {
 // wantBlank requests dirty bits for the extents of a group that were never written, if writes are
 // scattered. Another group's allocation may be uncommitted, and could not be repeated once written.
 // Called with mu held, and with the group's records in memory.
-func (x *Index) wantBlank(run block.RunIndex) {
-	if !x.scattered() || x.mayHaveSums && !x.summing.Load() { // uncover would rewrite each record anyway
+func (d *DirtyBits) wantBlank(run block.RunIndex) {
+	if !d.scattered() || d.coverage.mayHaveSums && !d.coverage.summing.Load() { // uncover would rewrite each record anyway
 		return
 	}
-	end := min(run.First()+block.ExtentsPerRun, block.ExtentIndex(x.extents.Load()))
+	end := min(run.First()+block.ExtentsPerRun, block.ExtentIndex(d.extents.Load()))
 	for e := run.First(); e < end; e++ {
-		if r := x.record(e); x.Present(e) && r.Flags&(Written|Arriving) == 0 && r.Paged == 0 {
-			x.enqueue(r, Everywhere)
+		if r := d.record(e); d.Present(e) && r.Flags&(Written|Arriving) == 0 && r.Paged == 0 {
+			d.enqueue(r, Everywhere)
 		}
 	}
 }

@@ -9,24 +9,21 @@ import (
 // This file turns checksums on and off; see "Switching on and off" in CHECKSUMS.md.
 
 // Summing reports whether the writes that begin now keep head.sum up to date.
-func (x *Index) Summing() bool { return x.summing.Load() }
+func (c *Coverage) Summing() bool { return c.summing.Load() }
 
 // SetSumming decides whether the writes that begin later keep head.sum up to date.
 func (x *Index) SetSumming(on bool) error {
-	x.turn.Lock()
-	defer x.turn.Unlock()
-	// After damage to the only slot with the flag, an open would let writes outdate the checksums.
-	for ; on && x.slotsWithoutSums > 0; x.slotsWithoutSums-- {
-		h := x.header
-		h.MayHaveSums = true
-		if err := x.writeHeader(h); err != nil {
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
+	if on {
+		if err := x.Headers.announceSums(); err != nil {
 			return fmt.Errorf("enable checksums of volume %s: %w", x.name, err)
 		}
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.mayHaveSums = x.header.MayHaveSums
-	x.summing.Store(on)
+	x.Coverage.mayHaveSums = x.Headers.header.MayHaveSums
+	x.Coverage.summing.Store(on)
 	return nil
 }
 
@@ -34,7 +31,7 @@ func (x *Index) SetSumming(on bool) error {
 // checksums are off. Writes may be running: those without checksums change only blocks that have
 // none.
 func (x *Index) KeepSums() error {
-	if x.summing.Load() {
+	if x.Coverage.summing.Load() {
 		return nil
 	}
 	x.moves.Lock() // uncover must have ended
@@ -50,13 +47,13 @@ func (x *Index) uncover(e block.ExtentIndex) error {
 	}
 	x.moves.Lock()
 	defer x.moves.Unlock()
-	x.turn.Lock()
-	defer x.turn.Unlock()
+	x.file.turn.Lock()
+	defer x.file.turn.Unlock()
 	x.mu.Lock()
 	r := x.record(e)
 	recorded := r != nil && r.hasSums()
 	x.mu.Unlock()
-	if r == nil || x.summing.Load() {
+	if r == nil || x.Coverage.summing.Load() {
 		return nil // Begin decides again
 	}
 	if recorded {

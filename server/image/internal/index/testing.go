@@ -17,11 +17,11 @@ func (x *Index) Marked(selected func(Slot) uint64) []block.ExtentMarks {
 }
 
 // Scatter makes the index mark whole extents until its next checkpoint.
-func (x *Index) Scatter() {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.committed = scatteredAfter
+func (d *DirtyBits) Scatter() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.committed = scatteredAfter
 }
 
 // Busy reports whether a writer would have to wait to set dirty bits.
-func (x *Index) Busy() bool { return len(x.turn) > 0 }
+func (x *Index) Busy() bool { return len(x.file.turn) > 0 }

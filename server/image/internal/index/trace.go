@@ -13,29 +13,36 @@ import (
 // Remains returns what a killed process has left of the image, or nil. It must be called before the
 // header changes. An image that was never sealed may only have taken the name of another.
 func (x *Index) Remains() *device.Remains {
-	if !x.header.Sealed() {
+	if !x.Headers.header.Sealed() {
 		return nil
 	}
-	return x.trace.Predecessor(x.name, x.header.Counter)
+	return x.Coverage.trace.Predecessor(x.name, x.Headers.header.Counter)
 }
 
 // NoteFiles records the stamp of the image's files. It must precede Remains.
-func (x *Index) NoteFiles(stamp uint64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.trace.NoteFiles(stamp)
+func (c *Coverage) NoteFiles(stamp uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.trace.NoteFiles(stamp)
+}
+
+// noteHeader records the counter of a header that was written.
+func (c *Coverage) noteHeader(counter uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.trace.NoteHeader(counter)
 }
 
 // AdoptRemains takes over which pages a killed process had stored. It returns the uncertain pages of
 // the extents in which that process itself had none.
-func (x *Index) AdoptRemains(r *device.Remains) (known []int64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	for _, e := range slices.Sorted(maps.Keys(x.uncertain)) {
+func (c *Coverage) AdoptRemains(r *device.Remains) (known []int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, e := range slices.Sorted(maps.Keys(c.uncertain)) {
 		if more, uncertain := r.Extent(e); !uncertain {
-			legacy, stored := x.coverageOf(e)
-			x.setCoverage(e, legacy, stored|more)
-			known = append(known, x.uncertainPages(e)...)
+			legacy, stored := c.coverageOf(e)
+			c.setCoverage(e, legacy, stored|more)
+			known = append(known, c.uncertainPages(e)...)
 		}
 	}
 	return known
@@ -43,37 +50,35 @@ func (x *Index) AdoptRemains(r *device.Remains) (known []int64) {
 
 // StartTrace replaces the image's remains by its trace. It must precede the first access.
 func (x *Index) StartTrace() {
-	counter, stale := x.Header().Counter, x.hasStale()
+	counter, stale := x.Headers.Current().Counter, x.hasStale()
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	for e := range x.uncertain {
-		x.traceExtent(e)
+	for e := range x.Coverage.uncertain {
+		x.Coverage.traceExtent(e)
 	}
-	if x.trace.Start(x.name, counter); stale {
-		x.trace.Publish()
+	if x.Coverage.trace.Start(x.name, counter); stale {
+		x.Coverage.trace.Publish()
 	}
 	x.disk.DropRemains(func(image string) bool { return image == x.name })
 }
 
 // EndTrace must precede the discarding of the dirty pages at a close. It leaves the trace to the next
 // open if stale bits are left, which that would take for a crash.
-func (x *Index) EndTrace(dirty []int64) {
-	stale := x.hasStale()
-	x.mu.Lock()
-	defer x.mu.Unlock()
+func (c *Coverage) EndTrace(dirty []int64) {
+	stale := c.hasStale()
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, page := range dirty {
-		x.trace.NoteExtent(x.layout.ExtentOf(page), 0, true)
+		c.trace.NoteExtent(c.layout.ExtentOf(page), 0, true)
 	}
-	x.trace.End(stale)
+	c.trace.End(stale)
 }
 
-func (x *Index) hasStale() bool { return x.some(func(r *record) bool { return r.Stale != 0 }) }
-
 // TracePage records that a slot has the current content of a page. It takes no lock.
-func (x *Index) TracePage(s *device.Slot, page int64) { x.trace.KeepPage(s, page) }
+func (c *Coverage) TracePage(s *device.Slot, page int64) { c.trace.KeepPage(s, page) }
 
 // traceExtent must follow each change of an extent's stored or uncertain pages. Called with mu held.
-func (x *Index) traceExtent(e block.ExtentIndex) {
-	_, stored := x.coverageOf(e)
-	x.trace.NoteExtent(e, stored, x.uncertain[e] != nil)
+func (c *Coverage) traceExtent(e block.ExtentIndex) {
+	_, stored := c.coverageOf(e)
+	c.trace.NoteExtent(e, stored, c.uncertain[e] != nil)
 }

@@ -146,7 +146,7 @@ func (i *Image) FreeRange(r grid.Range) error {
 			return nil
 		}
 	}
-	defer i.Index.NoteWrite()
+	defer i.WriteCount.NoteWrite()
 	return i.Data.Trim(r.Off, r.Len())
 }
 

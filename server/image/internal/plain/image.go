@@ -86,11 +86,11 @@ func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 	}
 	v.StampFiles(dir, datafile.FileName, index.FileName)
 	i := &Image{
-		Handle: v, Data: data, Sums: sums.New(v.Disk, shared.Cache, v.Name, v.Index),
+		Handle: v, Data: data, Sums: sums.New(v.Disk, shared.Cache, v.Name, v.Coverage),
 		mode: device.NewTurn(), waiting: &shared.waiting, remains: v.Index.Remains(),
 	}
 	i.punched.Store(true)
-	if err = v.Index.ReadRecords(size); err == nil && v.Index.MayHaveSums() {
+	if err = v.Index.ReadRecords(size); err == nil && v.Coverage.MayHaveSums() {
 		err = i.Sums.Open(dir)
 	}
 	if err != nil {
@@ -119,7 +119,7 @@ func (i *Image) Resume() error {
 	if i.resumed {
 		return nil
 	}
-	if i.remains != nil && i.Index.MayHaveSums() {
+	if i.remains != nil && i.Coverage.MayHaveSums() {
 		if err := i.Sums.Resume(i.remains); err != nil {
 			return err
 		}
@@ -188,7 +188,7 @@ func (i *Image) NoteReserved(w *block.IO) { i.Upkeep.Count(w) }
 // OverwritesInPlace reports whether a write needs no space.
 func (i *Image) OverwritesInPlace(w *block.IO) bool {
 	mapped, err := i.Data.Raw.Mapped(w.Offset, w.Length)
-	return err == nil && mapped && !i.Index.Owing(w.Offset, w.Length) && !i.snapshots.MustSave(w.Offset, w.Length)
+	return err == nil && mapped && !i.Captures.Owing(w.Offset, w.Length) && !i.snapshots.MustSave(w.Offset, w.Length)
 }
 
 // AdoptPolicy switches preallocation on or off.

@@ -13,7 +13,7 @@ import (
 // returns false, it had no effect.
 func (p *posted) postDurable() bool {
 	i, w := p.op.image, p.op.io
-	if i.Index.Unsynced() || i.Disk.Fault.Armed(faultpoint.DiskSync, i.Name) || !i.Disk.Queue.BeginDurable() {
+	if i.WriteCount.Unsynced() || i.Disk.Fault.Armed(faultpoint.DiskSync, i.Name) || !i.Disk.Queue.BeginDurable() {
 		return false
 	}
 	p.durable = true // first, because the write may complete at once

@@ -62,7 +62,7 @@ func (i *Image) Survey(off, length int64) ([]StoredBlock, error) {
 // surveySums adds the stored checksums, and forgets the address of each block that a read would not
 // return as it is. It ignores the checksum mode, which is off until an image is sealed.
 func (i *Image) surveySums(blocks []StoredBlock, off int64) error {
-	if !i.Index.MayHaveSums() {
+	if !i.Coverage.MayHaveSums() {
 		return nil
 	}
 	end := off + int64(len(blocks))*grid.Grain

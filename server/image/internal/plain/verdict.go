@@ -169,7 +169,7 @@ func (i *Image) Persist(verdicts []block.Verdict) error {
 func (i *Image) Vouch(verdicts []block.Verdict) (bool, error) {
 	i.mode.Lock()
 	defer i.mode.Unlock()
-	if !i.Index.Sealed() && !i.Index.MayHaveSums() { // a header write would make it count as sealed
+	if !i.Headers.Sealed() && !i.Coverage.MayHaveSums() { // a header write would make it count as sealed
 		return false, nil
 	}
 	if err := i.Index.KeepSums(); err != nil {

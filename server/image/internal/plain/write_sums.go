@@ -63,7 +63,7 @@ func (op *writeOp) record(p *sums.Page, failure error, describe func(*sums.Page)
 // heal is record for a page in which a successful write covers condemned blocks.
 func (op *writeOp) heal(p *sums.Page, condemned []int64, describe func(*sums.Page)) error {
 	// Without the sync, a power cut could leave the bad content under an uncertain checksum.
-	op.image.Index.NoteWrite()
+	op.image.WriteCount.NoteWrite()
 	if err := op.image.Sync(); err != nil {
 		return err
 	}

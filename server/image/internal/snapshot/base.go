@@ -53,7 +53,7 @@ func (b Base) classify(part chain.Blocks) error {
 		part.Clear(block.Unreadable)
 		return nil
 	}
-	if !x.MayHaveSums() {
+	if !b.image.Coverage.MayHaveSums() {
 		return nil
 	}
 	return b.CompareSums(part)
@@ -80,7 +80,7 @@ func (b Base) Probe(r grid.Range) (chain.Kind, int64, error) {
 	if err != nil {
 		return 0, 0, i.ReadFailed(r.Off, r.Len(), err)
 	}
-	if hole = hole && grid.Down(next) > r.Off; hole && i.Index.MayHaveSums() {
+	if hole = hole && grid.Down(next) > r.Off; hole && i.Coverage.MayHaveSums() {
 		next, hole, err = i.Sums.StoredHoleEnd(r.Off, grid.Down(next), sums.MayBeHole)
 	}
 	if hole {

@@ -37,7 +37,7 @@ func (b Base) File() vfs.File { return b.file }
 func (b Base) KeepsZeros() bool { return b.image.Preallocated.Load() }
 
 func (b Base) Trust(blocks chain.Blocks) (all bool, err error) {
-	if all = b.image.Index.MayHaveSums(); !all {
+	if all = b.image.Coverage.MayHaveSums(); !all {
 		return false, nil
 	}
 	r := blocks.Range()

@@ -23,7 +23,7 @@ type Logged struct {
 // OpenLogged finds the layer of a snapshot that is being opened, and registers its hooks.
 // ErrCorrupt: the chain or its base is missing or damaged.
 func (s *Histories) OpenLogged(v *volume.Handle) (*Logged, error) {
-	stored := v.Index.Header()
+	stored := v.Headers.Current()
 	h, err := s.open(stored.Link.Chain)
 	if err != nil {
 		return nil, err

@@ -43,7 +43,7 @@ func (l *Logged) Blank(extents []block.ExtentIndex, _ bool, _ func() error) (sum
 
 // DropSums records that an extent has no pages of checksums.
 func (l *Logged) DropSums(e block.ExtentIndex) error {
-	l.Index.MarkUncovered(e, true)
+	l.Coverage.MarkUncovered(e, true)
 	return nil
 }
 

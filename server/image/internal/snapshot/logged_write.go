@@ -91,7 +91,7 @@ func (l *Logged) store(b chain.Blocks, set grid.Ranges) (stored grid.Ranges, err
 // Fill executes a fill, or an offer unless write is set. wanted recognises the content of a block,
 // by its position in the range. It returns the blocks that it had to write, or that are missing.
 func (l *Logged) Fill(f *block.Fill, write bool, wanted func(at int64, p []byte) bool) (missing block.BlockSet, err error) {
-	if err := l.Index.MarkBacklog(f.Offset, f.Length); err != nil {
+	if err := l.DirtyBits.MarkBacklog(f.Offset, f.Length); err != nil {
 		return missing, err
 	}
 	set := grid.RangesOf(f.Blocks(), f.Offset)

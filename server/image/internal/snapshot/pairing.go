@@ -28,5 +28,5 @@ func (b Base) Revise() (uint64, error) {
 // storePairing updates the header of a base, and raises its revision by some amount. It skips a
 // reverted image before its first seal: that has not changed, and would count as sealed.
 func (i *SourceImage) storePairing(raise uint64) (revision uint64, err error) {
-	return i.Index.StorePairing(raise, i.Index.Sealed() || i.Retired())
+	return i.Headers.StorePairing(raise, i.Headers.Sealed() || i.Retired())
 }

@@ -72,7 +72,7 @@ func (i *SourceImage) MustSave(off, length int64) bool {
 // Contradicted returns the blocks of a range that are known to have, or to need, other content than
 // that with the checksum which sum returns.
 func (i *SourceImage) Contradicted(r grid.Range, sum func(off int64) uint32) (found grid.Ranges, err error) {
-	if !i.Index.MayHaveSums() {
+	if !i.Coverage.MayHaveSums() {
 		return nil, nil
 	}
 	err = i.Sums.Each(r.Off, r.End, false, func(p *sums.Page) error {

@@ -82,7 +82,7 @@ func (i *SourceImage) Join(create bool) *History {
 
 // JoinDurably makes a sealed image the base of its chain, and stores the link in its header.
 func (i *SourceImage) JoinDurably(create bool) error {
-	if !i.Index.Sealed() || i.Join(create) == nil {
+	if !i.Headers.Sealed() || i.Join(create) == nil {
 		return nil
 	}
 	return i.storeLink()
@@ -92,9 +92,9 @@ func (i *SourceImage) JoinDurably(create bool) error {
 func (i *SourceImage) storeLink() error {
 	h := i.BaseChain()
 	if h == nil {
-		return i.Index.StoreLink(index.Link{})
+		return i.Headers.StoreLink(index.Link{})
 	}
-	err := i.Index.StoreLink(index.Link{Chain: h.ID})
+	err := i.Headers.StoreLink(index.Link{Chain: h.ID})
 	if err == nil && !i.Retired() {
 		h.Linked.Store(true)
 	}
@@ -103,7 +103,7 @@ func (i *SourceImage) storeLink() error {
 
 // openAsBase attaches an image that is being opened to the chain that its header names.
 func (i *SourceImage) openAsBase() error {
-	id := i.Index.Header().Link.Chain
+	id := i.Headers.Current().Link.Chain
 	if id == (index.ChainID{}) {
 		return i.storeLink()
 	}
@@ -114,7 +114,7 @@ func (i *SourceImage) openAsBase() error {
 	if err != nil {
 		return err
 	}
-	if err := i.Index.CheckPairing(h.Chain.Progress(), h.Chain.BaseRevision()); err != nil {
+	if err := i.Headers.CheckPairing(h.Chain.Progress(), h.Chain.BaseRevision()); err != nil {
 		i.Disk.Log.Error("the snapshots of a volume are lost on this disk", "disk_id", i.Disk.Name, "volume_id", i.ID.String(), "err", err)
 		return i.storeLink()
 	}

@@ -38,8 +38,7 @@ func findWitnesses(c *chain.Chain, base index.Header, imageDir func(block.Volume
 
 // openTrust is called when a base is opened, before any page of checksums is loaded.
 func (i *SourceImage) openTrust(c *chain.Chain) {
-	x := i.Index
-	if uncertain, _ := x.LostPages(); !uncertain {
+	if uncertain, _ := i.Coverage.LostPages(); !uncertain {
 		c.SetTrusted(c.Newest())
 		return
 	}
@@ -47,10 +46,10 @@ func (i *SourceImage) openTrust(c *chain.Chain) {
 		c.SetTrusted(0)
 		return
 	}
-	w := findWitnesses(c, x.Header(), func(id block.VolumeID) (vfs.Dir, error) {
+	w := findWitnesses(c, i.Headers.Current(), func(id block.VolumeID) (vfs.Dir, error) {
 		return i.Disk.Volumes.OpenDir(id.String())
 	})
-	x.SetWitnesses(w)
+	i.Coverage.SetWitnesses(w)
 	last := c.Newest()
 	for _, l := range c.Layers() {
 		if !slices.Contains(w.layers, l) {
@@ -70,7 +69,7 @@ func (i *SourceImage) WithdrawTrust() {
 // syncWithSums makes the data and the checksums durable. Unless uncertain pages remain, the layers
 // that existed before become trusted. The next header records that.
 func (i *SourceImage) syncWithSums() error {
-	x, h := i.Index, i.BaseChain()
+	h := i.BaseChain()
 	var newest chain.Number
 	if h != nil {
 		newest = h.Chain.Newest()
@@ -78,21 +77,21 @@ func (i *SourceImage) syncWithSums() error {
 	if err := i.Sums.FlushAll(); err != nil { // first, because an uncertain page counts until it is written
 		return err
 	}
-	uncertain, dropped := x.LostPages()
+	uncertain, dropped := i.Coverage.LostPages()
 	if err := i.Sync(); err != nil {
 		return err
 	}
 	if err := i.Checkpoint(index.NoRegions); err != nil || uncertain || h == nil {
 		return err
 	}
-	x.UnlessDroppedSince(dropped, func() { h.Chain.SetTrusted(max(h.Chain.Trusted(), newest)) })
+	i.Coverage.UnlessDroppedSince(dropped, func() { h.Chain.SetTrusted(max(h.Chain.Trusted(), newest)) })
 	return nil
 }
 
 // StoreTrust durably makes all layers of a base trusted, unless uncertain pages remain.
 func (i *SourceImage) StoreTrust() error {
-	x, h := i.Index, i.BaseChain()
-	if uncertain, _ := x.LostPages(); uncertain || h == nil || !x.MayHaveSums() {
+	h := i.BaseChain()
+	if uncertain, _ := i.Coverage.LostPages(); uncertain || h == nil || !i.Coverage.MayHaveSums() {
 		return nil
 	}
 	if h.Chain.Trusted() < h.Chain.Newest() {
@@ -100,7 +99,7 @@ func (i *SourceImage) StoreTrust() error {
 			return err
 		}
 	}
-	if chain.Number(x.Header().Pairing.Trusted) == h.Chain.Trusted() {
+	if chain.Number(i.Headers.Current().Pairing.Trusted) == h.Chain.Trusted() {
 		return nil
 	}
 	_, err := i.storePairing(0)

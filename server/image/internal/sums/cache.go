@@ -31,7 +31,7 @@ type Cache struct {
 	wake   chan struct{} // capacity 1: many pages are dirty
 
 	// mu guards the rest, all cached pages and Sums.pages. It is never held across I/O, nor
-	// together with Index.mu.
+	// together with the index's mutex.
 	mu           sync.Mutex
 	changed      sync.Cond // a page was loaded, written or unpinned
 	waiters      int
@@ -166,7 +166,7 @@ func (c *Cache) notify() {
 // setDirty also makes the page the most recently used. Called with mu held.
 func (c *Cache) setDirty(p *Page, dirty bool) {
 	if dirty && !p.dirty && p.shared != nil {
-		p.owner.index.TracePage(p.shared, p.number)
+		p.owner.coverage.TracePage(p.shared, p.number)
 	}
 	c.list(p).remove(p)
 	p.dirty = dirty
@@ -326,7 +326,7 @@ func (c *Cache) writeBack(p *Page, expendable bool) error {
 	var err error
 	c.unlocked(func() {
 		if err = p.owner.write(p.number, content); expendable && errors.Is(err, block.ErrNoSpace) {
-			p.owner.index.MarkPageUncertain(p.number)
+			p.owner.coverage.MarkPageUncertain(p.number)
 		}
 	})
 	if p.writing = false; err != nil {

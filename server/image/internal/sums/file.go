@@ -14,13 +14,13 @@ import (
 
 // Sums is an image's head.sum, and its pages in the disk's cache.
 type Sums struct {
-	disk   *device.Device
-	cache  *Cache
-	name   string // of the image's directory
-	index  *index.Index
-	Layout index.PageLayout
+	disk     *device.Device
+	cache    *Cache
+	name     string // of the image's directory
+	coverage *index.Coverage
+	Layout   index.PageLayout
 
-	verifies atomic.Bool // checksums are on; this implies Index.Summing
+	verifies atomic.Bool // checksums are on; this implies Coverage.Summing
 
 	pages map[int64]*Page // guarded by the cache's mu
 
@@ -57,7 +57,7 @@ func (s *Sums) Open(dir vfs.Dir) error {
 // Close discards the cached pages and closes the file. No operation may be running, but the cache may
 // be writing a page back.
 func (s *Sums) Close() {
-	s.index.EndTrace(s.unwritten())
+	s.coverage.EndTrace(s.unwritten())
 	s.DiscardAll()
 	if f := s.file.Load(); f != nil {
 		_ = (*f).Close()
@@ -91,7 +91,7 @@ const streamPages = 32
 func (s *Sums) Prefetch(off, length int64) {
 	f := s.file.Load()
 	for n, last := s.Layout.Page(off), s.Layout.Page(off+length-1); f != nil && n <= last; n++ {
-		if s.isCached(n) || !s.index.Origin(n).Stored {
+		if s.isCached(n) || !s.coverage.Origin(n).Stored {
 			continue
 		}
 		pages := int64(1)
@@ -123,7 +123,7 @@ const (
 
 // read loads a page that is not in use yet.
 func (s *Sums) read(p *Page, source PageSource) (pageFound, error) {
-	o := s.index.Origin(p.number)
+	o := s.coverage.Origin(p.number)
 	if o.Witnesses != nil && source != fromDevice {
 		return pageMissed, nil
 	}
@@ -189,7 +189,7 @@ func (s *Sums) write(number int64, p *StoredPage) error {
 	}
 	p.Seal(number)
 	var err error
-	if f := s.file.Load(); f != nil && s.index.Origin(number).Stored {
+	if f := s.file.Load(); f != nil && s.coverage.Origin(number).Stored {
 		_, err = (*f).WriteAt(p[:], number*index.PageSize)
 	} else {
 		err = s.writeFirst(number, p)
@@ -198,7 +198,7 @@ func (s *Sums) write(number int64, p *StoredPage) error {
 	if err != nil {
 		return s.disk.FailUnlessFull(fmt.Errorf("%s: %w", FileName, err))
 	}
-	s.index.MarkStored(number)
+	s.coverage.MarkStored(number)
 	return nil
 }
 
@@ -210,7 +210,7 @@ func (s *Sums) writeFirst(number int64, p *StoredPage) error {
 	if err != nil {
 		return device.Postponed(err)
 	}
-	l, o := s.Layout, s.index.Origin(number)
+	l, o := s.Layout, s.coverage.Origin(number)
 	if !o.Stored && l.PerBit > 1 {
 		blank := new(StoredPage)
 		blank.Reset(BlankState(o.Legacy))
@@ -228,7 +228,7 @@ func (s *Sums) writeFirst(number int64, p *StoredPage) error {
 		return err
 	}
 	s.unsynced.Store(true)
-	s.index.MarkStored(number) // before another first writer looks
+	s.coverage.MarkStored(number) // before another first writer looks
 	return nil
 }
 
@@ -317,7 +317,7 @@ func (s *Sums) Forget(e block.ExtentIndex, legacy bool) error {
 	s.discard(s.pagesOf(e))
 	defer s.discard(s.pagesOf(e)) // a snapshot may load pages meanwhile
 	f := s.file.Load()
-	if stored := s.index.MarkUncovered(e, legacy); f == nil || !stored && !s.reserved.Load() {
+	if stored := s.coverage.MarkUncovered(e, legacy); f == nil || !stored && !s.reserved.Load() {
 		return nil
 	}
 	return s.disk.FailOnIOError(device.OnlyIO((*f).PunchHole(s.Layout.First(e)*index.PageSize, s.Layout.PerExtent*index.PageSize)))
@@ -346,12 +346,14 @@ func (s *Sums) Touch(numbers []int64) error {
 }
 
 // TouchUncertain loads the uncertain pages of an extent, so that the next checkpoint rewrites them.
-func (s *Sums) TouchUncertain(e block.ExtentIndex) error { return s.Touch(s.index.UncertainPagesOf(e)) }
+func (s *Sums) TouchUncertain(e block.ExtentIndex) error {
+	return s.Touch(s.coverage.UncertainPagesOf(e))
+}
 
 // New returns the checksums of the image in a directory, without a file.
-func New(d *device.Device, cache *Cache, name string, x *index.Index) *Sums {
+func New(d *device.Device, cache *Cache, name string, coverage *index.Coverage) *Sums {
 	return &Sums{
-		disk: d, cache: cache, name: name, index: x, Layout: index.NewPageLayout(d.Geometry),
+		disk: d, cache: cache, name: name, coverage: coverage, Layout: index.NewPageLayout(d.Geometry),
 		pages: map[int64]*Page{}, creating: device.NewTurn(), syncs: device.NewTurn(),
 	}
 }
@@ -362,7 +364,7 @@ func (s *Sums) Unchanged(number int64) bool {
 	p := s.pages[number]
 	changed := p != nil && (p.dirty || p.writing)
 	s.cache.mu.Unlock()
-	return !changed && s.index.Origin(number) == index.Origin{}
+	return !changed && s.coverage.Origin(number) == index.Origin{}
 }
 
 // SetOn turns verification on or off. The index must be summing while it is on.

@@ -13,7 +13,7 @@ type Held struct {
 
 // CanHold reports whether a non-blocking operation can use the checksums of a range.
 func (s *Sums) CanHold(off, length int64) bool {
-	return !s.index.Summing() || off%grid.Grain == 0 && length%grid.Grain == 0 && s.Layout.Page(off+length-1)-s.Layout.Page(off) < maxHeld
+	return !s.coverage.Summing() || off%grid.Grain == 0 && length%grid.Grain == 0 && s.Layout.Page(off+length-1)-s.Layout.Page(off) < maxHeld
 }
 
 // Hold pins the pages of a range without a system call. If it returns false, it has pinned none.

@@ -11,7 +11,7 @@ func (s *Sums) CheckInvariants() error {
 	if err := cmp.Or(s.cache.checkLists(), s.checkPages(), s.checkDirtyPages()); err != nil {
 		return fmt.Errorf("checksums of %s: %w", s.name, err)
 	}
-	if s.On() && !s.index.Summing() {
+	if s.On() && !s.coverage.Summing() {
 		return fmt.Errorf("checksums of %s: reads verify them, but writes do not keep them", s.name)
 	}
 	return nil
@@ -59,7 +59,7 @@ func (s *Sums) checkPages() error {
 func (s *Sums) checkDirtyPages() error {
 	for _, number := range s.cached(func(p *Page) bool { return p.dirty }) {
 		e := s.Layout.ExtentOf(number)
-		if s.index.Holds(e) && s.index.InMemory(e).Stale&s.Layout.PageRegions(number) == 0 {
+		if s.coverage.Holds(e) && s.coverage.InMemory(e).Stale&s.Layout.PageRegions(number) == 0 {
 			return fmt.Errorf("page %d is dirty without a stale bit", number)
 		}
 	}

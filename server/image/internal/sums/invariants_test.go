@@ -28,7 +28,7 @@ func cachedSums(t *testing.T) (*Sums, *Page) {
 	}))
 	x := testkit.Must(index.Open(d, dir, block.VolumeID{}, "image"))
 	testkit.Check(t, x.ReadRecords(size))
-	s := New(d, NewCache(new(Budget)), "image", x)
+	s := New(d, NewCache(new(Budget)), "image", x.Coverage)
 	testkit.Check(t, s.Touch([]int64{0}))
 	return s, s.pages[0]
 }

@@ -12,7 +12,7 @@ import (
 // Resume stores the checksums that a killed process had in memory, and leaves only the blocks that it
 // was writing uncertain. No page may be cached. A page that a full disk refuses stays uncertain.
 func (s *Sums) Resume(r *device.Remains) error {
-	for _, number := range s.index.AdoptRemains(r) {
+	for _, number := range s.coverage.AdoptRemains(r) {
 		if err := s.resumePage(r, number); unlessFull(err) != nil {
 			return err
 		}
@@ -31,10 +31,10 @@ func (s *Sums) resumePage(r *device.Remains, number int64) error {
 	start, end := s.Layout.Span(number)
 	slot, writing := r.Page(number), r.Writing.Overlapping(grid.Range{Off: start, End: end})
 	if slot == nil && len(writing) == 0 {
-		s.index.MarkCurrent(number)
+		s.coverage.MarkCurrent(number)
 		return nil
 	}
-	p, o := new(StoredPage), s.index.Origin(number)
+	p, o := new(StoredPage), s.coverage.Origin(number)
 	switch {
 	case slot != nil:
 		*p = slot.Data

@@ -95,7 +95,7 @@ func (s *Sums) Each(off, end int64, sparse bool, visit func(*Page) error) error 
 // pristine reports whether a page has never changed since its extent was allocated. It looks at the
 // cache first, because a page leaves it only after its origin is up to date.
 func (s *Sums) pristine(number int64) bool {
-	return !s.isCached(number) && s.index.Origin(number) == index.Origin{}
+	return !s.isCached(number) && s.coverage.Origin(number) == index.Origin{}
 }
 
 // Verify returns ErrCorrupt unless a read may return all of data, whole blocks from off.
@@ -217,7 +217,7 @@ func (s *Sums) Inspect(off int64, found []block.Inspected) error {
 
 // CondemnedIn returns the blocks of a range that head.sum records as lost.
 func (s *Sums) CondemnedIn(r grid.Range) (set grid.Ranges, err error) {
-	if !s.index.MayHaveSums() {
+	if !s.coverage.MayHaveSums() {
 		return nil, nil
 	}
 	err = s.Each(r.Off, r.End, true, func(p *Page) error {

@@ -126,7 +126,7 @@ func (v *Handle) stampDescription(dir vfs.Dir) {
 	info, _ := dir.Stat(DescriptionFile) // likewise
 	h := fnv.New64a()
 	_, _ = fmt.Fprintln(h, v.desc.inodes, info.Inode, info.Changed)
-	v.Index.NoteFiles(h.Sum64())
+	v.Coverage.NoteFiles(h.Sum64())
 }
 
 // LoadDescription reads volume.json and tolerates damage, which affects only offline readers.

@@ -16,12 +16,13 @@ import (
 
 // Handle is the part of an open image that does not depend on how its content is stored.
 type Handle struct {
-	Disk   *device.Device
-	Images Catalog
-	Entry  *Entry // of the volume, even if the image is a retired base
-	ID     block.VolumeID
-	Name   string // of its directory: the volume's id as text, unless it is a retired base
-	Index  *index.Index
+	Disk        *device.Device
+	Images      Catalog
+	Entry       *Entry // of the volume, even if the image is a retired base
+	ID          block.VolumeID
+	Name        string // of its directory: the volume's id as text, unless it is a retired base
+	Index       *index.Index
+	index.Parts // of Index
 
 	Borrowed atomic.Bool // a snapshot has used it since the disk last looked for idle images
 
@@ -56,6 +57,7 @@ func Open(d *device.Device, images Catalog, id block.VolumeID, name string, dir 
 	if v.Index, err = index.Open(d, dir, id, name); err != nil {
 		return nil, err
 	}
+	v.Parts = v.Index.Parts
 	return v, nil
 }
 
@@ -70,7 +72,7 @@ func (v *Handle) Shut(closeContent func()) {
 }
 
 // Size is the volume's size in bytes.
-func (v *Handle) Size() int64 { return v.Index.Size() }
+func (v *Handle) Size() int64 { return v.Headers.Size() }
 
 // Enter begins an operation and Leave ends it. Enter never waits for a close: a close waits for
 // asynchronous operations, which the calling goroutine may have to complete.
@@ -177,7 +179,7 @@ func (v *Handle) ReadWith(p []byte, off int64, read func(p []byte, off int64) er
 
 // SyncWith makes the finished writes durable. Concurrent callers share the calls of flush.
 func (v *Handle) SyncWith(flush func() error) error {
-	if !v.Index.Unsynced() {
+	if !v.WriteCount.Unsynced() {
 		return nil
 	}
 	err := v.syncs.Do(func() error { return v.syncOnce(flush) })
@@ -191,14 +193,14 @@ func (v *Handle) SyncWith(flush func() error) error {
 }
 
 func (v *Handle) syncOnce(flush func() error) error {
-	covered := v.Index.Writes()
+	covered := v.WriteCount.Total()
 	if err := v.Disk.Fault.Hit(faultpoint.DiskSync, v.Name); err != nil {
 		return v.Disk.SyncFailed(err)
 	}
 	if err := flush(); err != nil {
 		return err
 	}
-	v.Index.NoteSynced(covered)
+	v.WriteCount.NoteSynced(covered)
 	return nil
 }
 

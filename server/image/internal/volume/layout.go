@@ -35,7 +35,7 @@ func (v *Handle) StoreLayout(l *block.Layout) error {
 		err = v.setLayout(l)
 	}
 	if err == nil {
-		err = v.setWhole(IsWhole(l, v.Disk.ID, v.Index.Header().Content, v.Index.Lost))
+		err = v.setWhole(IsWhole(l, v.Disk.ID, v.Headers.Current().Content, v.Index.Lost))
 	}
 	err = device.Postponed(err) // the header needs no descriptor or memory
 	if errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrTooLarge) || errors.Is(err, block.ErrFormat) {
@@ -66,7 +66,7 @@ func (v *Handle) Evidence() (e block.Evidence, err error) {
 	defer v.Leave()
 	v.layout.turn.Lock()
 	defer v.layout.turn.Unlock()
-	h := v.Index.Header()
+	h := v.Headers.Current()
 	err = v.Disk.InDir(v.Name, func(dir vfs.Dir) error {
 		e = ReadEvidence(dir, v.Disk.ID, h)
 		return nil
@@ -87,7 +87,7 @@ func (v *Handle) abandonLayout() error {
 // setLayout records in head.idx that l is the current record, or that none is.
 func (v *Handle) setLayout(l *block.Layout) error {
 	v.layout.last.Store(l)
-	return v.Index.SetLayoutCurrent(l != nil)
+	return v.Headers.SetLayoutCurrent(l != nil)
 }
 
 // writeLayout overwrites the older copy in the layout file, so a power cut leaves the newer one.

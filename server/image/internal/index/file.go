@@ -1,0 +1,120 @@
+package index
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/vfs"
+)
+
+// file is the open head.idx.
+type file struct {
+	raw  vfs.File
+	disk *device.Device
+	name string // of the image's directory
+
+	turn    device.Turn // held across every write
+	encoded []byte      // keeps a commit from allocating; guarded by turn
+}
+
+// harden syncs the index before it is read. A killed process may have left unsynced records, and
+// the image assumes that all records it reads are durable.
+func (f *file) harden() error {
+	if err := f.raw.Datasync(); err != nil {
+		return f.disk.FailUnlessFull(fmt.Errorf("%s: %w: %w", FileName, device.ErrSync, err))
+	}
+	if !f.disk.CacheUntrusted() {
+		return nil
+	}
+	return f.raw.Evict()
+}
+
+func (f *file) read(p []byte, off int64) error {
+	return readPages(f.raw, p, off, f.disk.NoteReadError)
+}
+
+// heal rewrites a page's damaged slots from the decoded records, leaving lost records unchanged. It
+// writes the whole page, because a partial write would make the kernel read it.
+func (f *file) heal(live *records, page []byte, off int64) error {
+	healed := false
+	for i := range live {
+		r, p := &live[i], page[i*SlotSize:][:SlotSize]
+		if _, state := decodeSlot(p, r.Extent, int(off/PageSize%2)); state != damaged || r.damaged {
+			continue
+		}
+		healed = true
+		if r.Counter == 0 { // never allocated
+			clear(p)
+			continue
+		}
+		r.Counter++ // switches from the valid slot's page to this one
+		r.encode(p)
+	}
+	if !healed {
+		return nil
+	}
+	if _, err := f.raw.WriteAt(page, off); err != nil {
+		return f.disk.FailUnlessFull(err)
+	}
+	return f.sync()
+}
+
+// writeBoth writes both slots of the records, one page after the other, so that a power cut can
+// damage only one. Called with turn held.
+func (f *file) writeBoth(slots []Slot) error {
+	for i := range slots {
+		slots[i].toPageA()
+	}
+	if err := f.writeSlots(slots); err != nil {
+		return err
+	}
+	for i := range slots {
+		slots[i].Counter++
+	}
+	return f.writeSlots(slots)
+}
+
+// writeSlots writes the slots and syncs the file. Called with turn held.
+func (f *file) writeSlots(slots []Slot) error {
+	if err := f.disk.Fault.Hit(faultpoint.DiskRecord, f.name); err != nil {
+		return f.disk.FailUnlessFull(err)
+	}
+	for len(slots) > 0 {
+		n := adjacent(slots)
+		f.encoded = slices.Grow(f.encoded[:0], n*SlotSize)[:n*SlotSize]
+		for i := range n {
+			slots[i].encode(f.encoded[i*SlotSize:])
+		}
+		if _, err := f.raw.WriteAt(f.encoded, slots[0].Offset()); err != nil {
+			return f.disk.FailUnlessFull(err)
+		}
+		slots = slots[n:]
+	}
+	return f.disk.Queue.RunIndex(f.sync)
+}
+
+// adjacent returns the number of leading slots that follow each other in one page.
+func adjacent(slots []Slot) int {
+	n := 1
+	for n < len(slots) && slots[n].Offset() == slots[n-1].Offset()+SlotSize && slots[n].Offset()%PageSize != 0 {
+		n++
+	}
+	return n
+}
+
+func (f *file) sync() error {
+	f.disk.RecordSyncs.Add(1)
+	if err := f.raw.Datasync(); err != nil {
+		return f.disk.SyncFailed(err)
+	}
+	return nil
+}
+
+// mustPersist ends the instance after any error, because memory is already ahead of the file.
+func (f *file) mustPersist(err error) error {
+	if err == nil {
+		return nil
+	}
+	return f.disk.SyncFailed(err)
+}
