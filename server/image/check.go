@@ -50,7 +50,7 @@ func (d *Disk) compare() error {
 	if err != nil {
 		return err
 	}
-	raw, err := vfs.ReadFile(dir, device.DiskFile, device.JsonLimit)
+	raw, err := vfs.ReadFile(dir, device.DiskFile, device.JSONLimit)
 	if err != nil {
 		return err
 	}

@@ -10,11 +10,7 @@ import (
 // SetChecksums turns verification and maintenance of checksums on or off. No other operation may be
 // running. Turning them on is durable.
 func (i *Image) SetChecksums(on bool) error {
-	if err := i.handle.Enter(); err != nil {
-		return err
-	}
-	defer i.handle.Leave()
-	return i.content.SetChecksums(on)
+	return i.handle.Do(func() error { return i.content.SetChecksums(on) })
 }
 
 // CheckpointEvery is the interval at which a disk's owner calls Image.Checkpoint.

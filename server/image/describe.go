@@ -48,22 +48,12 @@ func decodeIdentity(p []byte) (Identity, error) {
 	return id, nil
 }
 
-// Description is the content of volume.json, which describes the image to offline readers. The
-// metadata service is authoritative whenever it is available.
-type Description struct {
-	ID      block.VolumeID
-	Name    string
-	Size    int64 // bytes; replaced by the image's own size when the file is written
-	Version block.Version
-	Policy  map[string]string // in effect: "replicas", "durability", …
-	// Whole means that, by its layout record, the image is in sync and has every allocated extent
-	// group. The image maintains it, and ignores the value that it is given.
-	Whole bool
-}
+// Description is the content of volume.json.
+type Description = volume.Description
 
 // readIdentity is Probe for an open directory. raw is the unparsed file.
 func readIdentity(dir vfs.Dir, path string) (id Identity, raw []byte, err error) {
-	raw, err = vfs.ReadFile(dir, device.DiskFile, device.JsonLimit)
+	raw, err = vfs.ReadFile(dir, device.DiskFile, device.JSONLimit)
 	if errors.Is(err, block.ErrTooLarge) {
 		err = fmt.Errorf("%w: %w", block.ErrFormat, err)
 	}

@@ -132,7 +132,7 @@ func Init(fs vfs.FS, path string, cluster block.ClusterID, g block.Geometry) (Id
 	if err := dir.Sync(); err != nil {
 		return Identity{}, fmt.Errorf("disk %s: %w", path, err)
 	}
-	id := Identity{Disk: block.DiskID{UUID: block.NewUUID()}, Cluster: cluster, Format: device.JsonFormat, Geometry: g}
+	id := Identity{Disk: block.DiskID{UUID: block.NewUUID()}, Cluster: cluster, Format: device.JSONFormat, Geometry: g}
 	if err := vfs.Replace(dir, device.DiskFile, id.encode()); err != nil {
 		return Identity{}, fmt.Errorf("disk %s: %w", path, err)
 	}
@@ -199,34 +199,31 @@ func (d *Disk) open(c Config) (err error) {
 	if err := d.device.Fault.Hit(faultpoint.DiskOpen, d.device.Name); err != nil {
 		return fmt.Errorf("open disk %s: %w", d.device.Name, err)
 	}
-	if d.device.Volumes, err = d.device.Dir.OpenDir(device.VolumesDir); err != nil {
-		return fmt.Errorf("disk %s: %w: %w", d.device.Name, block.ErrCorrupt, err)
-	}
-	if err := d.device.Dir.Mkdir(device.QuarantineDir); err != nil && !errors.Is(err, block.ErrExists) {
-		return fmt.Errorf("disk %s: %w", d.device.Name, err)
-	}
-	if d.device.Quarantine, err = d.device.Dir.OpenDir(device.QuarantineDir); err != nil {
-		return fmt.Errorf("disk %s: %w", d.device.Name, err)
-	}
-	// A killed process may have left unsynced directory entries.
-	if err := errors.Join(d.device.Dir.Sync(), d.device.Volumes.Sync(), d.device.Quarantine.Sync()); err != nil {
-		return fmt.Errorf("disk %s: %w", d.device.Name, err)
-	}
-	if err := d.device.OpenShadow(c.Process, d.where); err != nil {
-		return fmt.Errorf("disk %s: %w", d.device.Name, err)
-	}
-	if err := errors.Join(d.histories.Load(), d.list()); err != nil {
-		return fmt.Errorf("disk %s: %w", d.device.Name, err)
-	}
-	if err := d.probe(); err != nil {
-		return fmt.Errorf("disk %s: %w", d.device.Name, err)
-	}
-	d.device.Space.Dir, d.device.Space.Reserve = d.device.Dir, max(0, c.Reserve)
-	d.device.Upgrading.Store(d.device.MeasureBallast() && len(d.histories.All()) > 0)
-	if _, err := d.device.Space.Refresh(); err != nil {
+	if err := d.load(c); err != nil {
 		return fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
 	return nil
+}
+
+// load finds the images, the chains and the capabilities of a disk whose instance is open.
+func (d *Disk) load(c Config) error {
+	dev := d.device
+	if err := dev.OpenDirs(); err != nil {
+		return err
+	}
+	if err := dev.OpenShadow(c.Process, d.where); err != nil {
+		return err
+	}
+	if err := errors.Join(d.histories.Load(), d.list()); err != nil {
+		return err
+	}
+	if err := d.probe(); err != nil {
+		return err
+	}
+	dev.Space.Dir, dev.Space.Reserve = dev.Dir, max(0, c.Reserve)
+	dev.Upgrading.Store(dev.MeasureBallast() && len(d.histories.All()) > 0)
+	_, err := dev.Space.Refresh()
+	return err
 }
 
 // identify locks the disk and verifies its identity.
@@ -394,7 +391,7 @@ func closeImages(holders []*holder) (err error) {
 // Congested reports whether the disk completed one of a backlog of syncs, or a piece of a long
 // operation, within the last second. Such a disk is slow, not hung. Reads and writes prove nothing,
 // because the page cache serves them while the device hangs.
-func (d *Disk) Congested() bool { return d.device.Queue.Congested() }
+func (d *Disk) Congested() bool { return d.device.Congested() }
 
 // Usage is a disk's space in bytes. Both values exclude the reserve.
 type Usage struct{ Capacity, Available int64 }

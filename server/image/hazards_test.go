@@ -431,7 +431,7 @@ func TestH27RecordBeforeData(t *testing.T) {
 		checked++
 		// The range's dirty bits must already be durable.
 		i := getImage(t, openDisk(t, m.Crash(0)), volA)
-		for e := i.handle.Index.Geometry.Extent(op.Offset); e <= i.handle.Index.Geometry.Extent(op.Offset+op.Length-1); e++ {
+		for e := i.handle.Index.ExtentAt(op.Offset); e <= i.handle.Index.ExtentAt(op.Offset+op.Length-1); e++ {
 			behind, unflushed := marksOf(i, e)
 			if need := i.handle.Index.Geometry.Regions(e, op.Offset, op.Length); need&^(behind&unflushed) != 0 {
 				t.Errorf("%v of %d bytes at %d: extent %d needs %x, has %x and %x", op.Kind, op.Length, op.Offset, e, need, behind, unflushed)

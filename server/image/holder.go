@@ -35,7 +35,7 @@ type holder struct {
 
 func newHolder(d *Disk, id block.VolumeID) *holder {
 	h := &holder{disk: d, mu: device.NewTurn()}
-	h.ID, h.Owner, h.Watcher = id, h, &h.backlog
+	h.ID, h.Owner, h.SpaceWatcher = id, h, &h.backlog
 	return h
 }
 

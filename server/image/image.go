@@ -71,18 +71,11 @@ func (i *Image) Generation() block.Generation { return i.handle.Headers.Generati
 
 // Description is volume.json as last read or written; ok is false if the file
 // is missing or damaged (SetDescription restores it).
-func (i *Image) Description() (d Description, ok bool) {
-	stored, ok := i.handle.Description()
-	return Description(stored), ok
-}
+func (i *Image) Description() (d Description, ok bool) { return i.handle.Description() }
 
 // SetDescription replaces volume.json atomically and durably, using the image's own size.
 func (i *Image) SetDescription(d Description) error {
-	if err := i.handle.Enter(); err != nil {
-		return err
-	}
-	defer i.handle.Leave()
-	return i.handle.Describe(volume.Description(d), i.adoptPolicy)
+	return i.handle.Do(func() error { return i.handle.Describe(d, i.adoptPolicy) })
 }
 
 // Content returns the generation of the data and dirty bits. It is the sealed generation, or an
@@ -122,7 +115,7 @@ func (i *Image) Grow(size int64) error {
 		return fmt.Errorf("grow volume %s: %w", i.handle.Name, err)
 	}
 	if d, ok := i.Description(); ok && d.Size != size {
-		return i.handle.Describe(volume.Description(d), i.adoptPolicy)
+		return i.handle.Describe(d, i.adoptPolicy)
 	}
 	return nil
 }

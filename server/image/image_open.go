@@ -45,7 +45,7 @@ func (d *Disk) fill(tmp string, desc Description, place index.Link) error {
 	}
 	defer dir.Close()
 	desc.Whole = false
-	text, err := volume.Description(desc).Encode()
+	text, err := desc.Encode()
 	if err != nil {
 		return err
 	}

@@ -26,11 +26,7 @@ func (i *Image) Write(w *block.IO) error {
 // share syncs, but a call is covered only by a sync that started after it. A
 // failed sync is never repeated: it ends the disk's instance.
 func (i *Image) Sync() error {
-	if err := i.handle.Enter(); err != nil {
-		return err
-	}
-	defer i.handle.Leave()
-	return i.content.Sync()
+	return i.handle.Do(func() error { return i.content.Sync() })
 }
 
 // TrySync reports whether Sync would succeed with nothing to do. It never waits.

@@ -49,7 +49,7 @@ func currentSerial(t *testing.T, m *vfstest.Mem) uint64 {
 
 func saysWhole(t *testing.T, m *vfstest.Mem, id block.VolumeID) bool {
 	t.Helper()
-	p, err := vfs.ReadFile(dirOf(t, m.Crash(0), id), volume.DescriptionFile, device.JsonLimit)
+	p, err := vfs.ReadFile(dirOf(t, m.Crash(0), id), volume.DescriptionFile, device.JSONLimit)
 	if errors.Is(err, block.ErrNotFound) {
 		return false
 	}

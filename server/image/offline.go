@@ -100,16 +100,12 @@ func (d *OfflineDisk) Describe(id block.VolumeID) (Description, error) {
 		return Description{}, err
 	}
 	defer dir.Close()
-	p, err := vfs.ReadFile(dir, volume.DescriptionFile, device.JsonLimit)
-	if err != nil {
-		return Description{}, err
-	}
-	desc, err := volume.DecodeDescription(p)
+	desc, err := volume.ReadDescription(dir)
 	if err == nil && desc.ID != id {
 		err = fmt.Errorf("%w: it describes volume %s", block.ErrCorrupt, desc.ID)
 	}
 	if err != nil {
 		return Description{}, fmt.Errorf("%s: %w", volume.DescriptionFile, err)
 	}
-	return Description(desc), nil
+	return desc, nil
 }

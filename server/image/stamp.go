@@ -12,9 +12,5 @@ func (i *Image) StoreStamp(s block.Stamp) error { return i.RequireStamp(s, 0) }
 // lower one was rolled back. One header write then raises the stamp and makes Content older than
 // admitted, so the verdict lasts until Restore. With admitted 0 there is no content to distrust.
 func (i *Image) RequireStamp(s block.Stamp, admitted block.Generation) error {
-	if err := i.handle.Enter(); err != nil {
-		return err
-	}
-	defer i.handle.Leave()
-	return i.handle.Headers.RaiseStamp(s, admitted)
+	return i.handle.Do(func() error { return i.handle.Headers.RaiseStamp(s, admitted) })
 }

@@ -45,7 +45,7 @@ func TestLargeExtents(t *testing.T) {
 				l.crash(round)
 				for _, at := range places {
 					for _, at := range []int64{at, at + grain} {
-						e := l.handle.Index.Geometry.Extent(at)
+						e := l.handle.Index.ExtentAt(at)
 						if b := inspected(t, l.Image, at); b.Condition != block.Good && stale[e]&l.handle.Index.Geometry.Regions(e, at, grain) != 0 && b.Condition <= block.Suspect {
 							testkit.Check(t, verdict(l.Image, block.Vouch, at, b.Sum))
 						}

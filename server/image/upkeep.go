@@ -9,17 +9,11 @@ import (
 	"github.com/gabion-storage/gabion/server/internal/usage"
 )
 
-// Preallocation is the progress of a preallocated image, in bytes.
-type Preallocation struct {
-	Reserved int64 // in blocks that only this image has
-	Ready    int64 // the part of Reserved that is written
-	Blank    int64 // the part of Reserved that no client has written
-}
+// Preallocation is the progress of a preallocated image.
+type Preallocation = upkeep.Progress
 
 // Preallocation returns an image's progress, as far as Preallocate has measured it.
-func (d *Disk) Preallocation(id block.VolumeID) Preallocation {
-	return Preallocation(d.place(id).backlog.Progress())
-}
+func (d *Disk) Preallocation(id block.VolumeID) Preallocation { return d.place(id).backlog.Progress() }
 
 // Preallocate takes one short step towards giving a volume's image all its blocks, and reports
 // whether it found work. The description replaces an older one that lacks the policy. placed lists
@@ -41,7 +35,7 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 	}
 	err = i.handle.Operation("preallocate volume "+i.handle.Name, func() error {
 		if old, _ := i.Description(); !i.preallocated() && desc.Version > old.Version {
-			if err := i.handle.Describe(volume.Description(desc), i.adoptPolicy); err != nil {
+			if err := i.handle.Describe(desc, i.adoptPolicy); err != nil {
 				return err
 			}
 		}

@@ -10,6 +10,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -50,7 +51,7 @@ func (k *knownDisk) UnmarshalText(text []byte) error {
 
 func parseKnown(b []byte) (knownDisks, error) {
 	var known knownDisks
-	if err := json.Unmarshal(bytes.TrimPrefix(b, []byte("\uFEFF")), &known); err != nil {
+	if err := json.Unmarshal([]byte(text.Normalize(b)), &known); err != nil {
 		return nil, err
 	}
 	if known == nil {

@@ -1,7 +1,6 @@
 package copying
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"slices"
@@ -120,7 +119,7 @@ func (a *assembly) write(set grid.Ranges) (err error) {
 	d := a.clone.disk
 	var data grid.Ranges
 	for off := range set.Blocks {
-		if content, _ := a.blocks.At(off); !bytes.Equal(content, d.Buffers.Zeros()[:grid.Grain]) {
+		if content, _ := a.blocks.At(off); !grid.AllZeros(content) {
 			data.Add(grid.WholeBlocks(off, grid.Grain))
 		}
 	}

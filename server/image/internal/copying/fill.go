@@ -11,7 +11,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	fillmark "github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
-	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
@@ -27,14 +26,13 @@ type fillRequest struct {
 
 // Fill is the operation Image.Fill.
 func (cp *Copier) Fill(f *block.Fill, relatives []block.VolumeID) (written block.BlockSet, err error) {
-	return newFill(cp.Disk, f).run(cp.Handle, cp.content, relatives)
+	return newFill(f).run(cp.Handle, cp.content, relatives)
 }
 
-func newFill(d *device.Device, f *block.Fill) fillRequest {
-	zeros := d.Buffers.Zeros()[:block.FillBlock]
+func newFill(f *block.Fill) fillRequest {
 	return fillRequest{Fill: f, write: true, wanted: func(at int64, p []byte) bool {
 		if f.Data == nil {
-			return bytes.Equal(p, zeros)
+			return grid.AllZeros(p)
 		}
 		return bytes.Equal(p, f.Data[at:at+block.FillBlock])
 	}}
@@ -142,7 +140,7 @@ func (s *filling) limitSaves(a *index.Access, zeros block.BlockSet) error {
 // apply changes the data of a prepared fill.
 func (s *filling) apply(zeros block.BlockSet, relatives []block.VolumeID) error {
 	i := s.image
-	if err := i.Disk.Fault.Hit(faultpoint.DiskWrite, i.Name); err != nil {
+	if err := i.Fault(faultpoint.DiskWrite); err != nil {
 		return i.Disk.FailUnlessFull(err)
 	}
 	if err := s.punch(zeros); err != nil {
@@ -247,5 +245,5 @@ func (s *filling) punchShared(off, length int64) error {
 // own blocks, but has none in a migrating extent.
 func (s *filling) mayShare() bool {
 	i := s.image
-	return !i.Preallocated.Load() || i.Index.Moving(i.Index.Geometry.Extent(s.Offset))
+	return !i.Preallocated.Load() || i.Index.Moving(i.Index.ExtentAt(s.Offset))
 }

@@ -19,12 +19,9 @@ func (s *filling) summed() bool {
 		return true
 	}
 	right := true
-	err := s.image.Sums.Each(s.Offset, s.Offset+s.Length, s.onlyZeros(), func(p *sums.Page) error {
-		p.Entries(s.Offset, s.Offset+s.Length, func(off int64, e sums.Entry) {
-			at := off - s.Offset
-			right = right && (s.Skip.Has(at) || e == sums.Entry{Sum: s.sums[at/grid.Grain]})
-		})
-		return nil
+	err := s.image.Sums.Entries(s.Offset, s.Offset+s.Length, s.onlyZeros(), func(off int64, e sums.Entry) {
+		at := off - s.Offset
+		right = right && (s.Skip.Has(at) || e == sums.Entry{Sum: s.sums[at/grid.Grain]})
 	})
 	return right && err == nil
 }

@@ -26,7 +26,7 @@ func (c *clone) Give(e block.ExtentIndex, regions uint64) {
 	i.giveExtent(c, e)
 	for ; pending != 0; pending &= pending - 1 {
 		i.cloneRegion(c, e, bits.TrailingZeros64(pending))
-		i.Disk.Queue.Advanced(began)
+		i.Disk.Advanced(began)
 		if pending&(pending-1) != 0 { // other writers need not wait for all regions of a long trim
 			c.turn.Unlock()
 			c.turn.Lock()
@@ -59,7 +59,7 @@ func (cp *Copier) abandonClone(c *clone, err error) {
 func (c *clone) GiveAll(extents []block.ExtentIndex) error {
 	i := c.from
 	began := time.Now()
-	return i.cloneRest(context.Background(), c, slices.Values(extents), func() { i.Disk.Queue.Advanced(began) })
+	return i.cloneRest(context.Background(), c, slices.Values(extents), func() { i.Disk.Advanced(began) })
 }
 
 // cloneRest reflinks the extents' pending regions. It does so one region at a time, because a

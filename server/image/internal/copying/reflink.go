@@ -1,7 +1,6 @@
 package copying
 
 import (
-	"bytes"
 	"errors"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -29,9 +28,8 @@ func reflinkBlocks(dst, src vfs.File, off, end int64) (from, to int64, err error
 // the ends of the range that do not fill a file system block, and the blocks that the file system
 // refuses to share. dst is a file of c.
 func (c *clone) reflinkOrCopy(dst, src vfs.File, off, end int64) (err error) {
-	d := c.disk
 	from, to := end, end
-	if d.Reflink {
+	if c.disk.Reflink {
 		from, to, err = reflinkBlocks(dst, src, off, end)
 	}
 	if err == nil && from == off && to == end {
@@ -45,7 +43,7 @@ func (c *clone) reflinkOrCopy(dst, src vfs.File, off, end int64) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(copyData(d, dst, src, off, from), copyData(d, dst, src, to, end)); err != nil {
+	if err := errors.Join(copyData(dst, src, off, from), copyData(dst, src, to, end)); err != nil {
 		return err
 	}
 	info, err := dst.Stat()
@@ -56,17 +54,17 @@ func (c *clone) reflinkOrCopy(dst, src vfs.File, off, end int64) (err error) {
 }
 
 // copyData copies the blocks of [off, end) that are not all zeros. dst must be buffered.
-func copyData(d *device.Device, dst, src vfs.File, off, end int64) error {
+func copyData(dst, src vfs.File, off, end int64) error {
 	if off == end {
 		return nil
 	}
 	// Not a bounce buffer: the writer that waits for this copy may hold one.
-	p, zeros := vfs.AlignedBuffer(int(end-off)), d.Buffers.Zeros()[:grid.Grain]
+	p := vfs.AlignedBuffer(int(end - off))
 	if _, err := src.ReadAt(p, off); err != nil {
 		return err
 	}
 	for ; len(p) > 0; p, off = p[grid.Grain:], off+grid.Grain {
-		if bytes.Equal(p[:grid.Grain], zeros) {
+		if grid.AllZeros(p[:grid.Grain]) {
 			continue
 		}
 		if _, err := dst.WriteAt(p[:grid.Grain], off); err != nil {

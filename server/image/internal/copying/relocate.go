@@ -31,16 +31,16 @@ func (c *clone) reflinkOrRelocate(dst, src vfs.File, off, end int64) error {
 		if err := copyFragment(d, dst, src, f); err != nil {
 			return err
 		}
-		d.Queue.Advanced(began)
+		d.Advanced(began)
 	}
-	if err := d.Queue.RunData(dst.Datasync); err != nil {
+	if err := d.SyncData(dst.Datasync); err != nil {
 		return d.FailOnIOError(err)
 	}
 	for _, f := range refused {
 		if err := src.Deduplicate(dst, f.Offset, f.Offset, f.End-f.Offset); err != nil {
 			c.noteUnshared(err)
 		} else {
-			d.Queue.Advanced(began)
+			d.Advanced(began)
 		}
 	}
 	return dst.Evict()

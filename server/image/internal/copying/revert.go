@@ -252,7 +252,7 @@ func (r *revert) punch(zeros grid.Range) error {
 		}
 	}
 	// A short trim may write zeros, which count as changed data.
-	f := newFill(r.disk, &block.Fill{Offset: zeros.Off, Length: zeros.Len()})
+	f := newFill(&block.Fill{Offset: zeros.Off, Length: zeros.Len()})
 	_, err := f.run(r.base.Handle, plainCopies{r.base, r.from.shared}, nil)
 	return err
 }

@@ -45,7 +45,7 @@ func (f *File) InSteps(off, length int64, change func(off, length int64) error) 
 			if err != nil {
 				return err
 			}
-			f.dev.Queue.Advanced(began)
+			f.dev.Advanced(began)
 			if off = next; off < end {
 				letWaitersLock()
 			}

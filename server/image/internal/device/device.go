@@ -30,7 +30,7 @@ type Device struct {
 	LargeBlocks bool     // the file system allocates more than 4 KiB at a time
 
 	Space space
-	Queue *syncQueue
+	*syncQueue
 
 	Buffers *Buffers
 	Digests *Buffers // a separate pool, so that client I/O never waits for a digest or a fill
@@ -63,7 +63,7 @@ func New(log *slog.Logger, faults *fault.Set) *Device {
 	return &Device{
 		Log: log, Fault: faults, Spawn: func(task func()) { go task() }, failed: make(chan struct{}),
 		Buffers: NewBuffers(), Digests: NewBuffers(), LoggedDigests: NewBuffers(),
-		Queue: newSyncQueue(), ballast: NewTurn(), loans: loans{turn: NewTurn()},
+		syncQueue: newSyncQueue(), ballast: NewTurn(), loans: loans{turn: NewTurn()},
 	}
 }
 
@@ -123,6 +123,21 @@ func (d *Device) Enter() error {
 
 // Leave ends an operation.
 func (d *Device) Leave() { d.gate.RUnlock() }
+
+// OpenDirs opens the directories below Dir, and syncs all three: a killed process may have left
+// unsynced entries.
+func (d *Device) OpenDirs() (err error) {
+	if d.Volumes, err = d.Dir.OpenDir(VolumesDir); err != nil {
+		return fmt.Errorf("%w: %w", block.ErrCorrupt, err)
+	}
+	if err := d.Dir.Mkdir(QuarantineDir); err != nil && !errors.Is(err, block.ErrExists) {
+		return err
+	}
+	if d.Quarantine, err = d.Dir.OpenDir(QuarantineDir); err != nil {
+		return err
+	}
+	return errors.Join(d.Dir.Sync(), d.Volumes.Sync(), d.Quarantine.Sync())
+}
 
 func (d *Device) closeDirs() {
 	d.closeShadow()

@@ -61,7 +61,7 @@ func openInstance(fs vfs.FS, path string, disk block.DiskID, boot block.UUID, wh
 		return unrecorded, nil
 	}
 	now := instanceJSON{
-		Type: instanceType, Format: JsonFormat, Disk: disk, Boot: boot,
+		Type: instanceType, Format: JSONFormat, Disk: disk, Boot: boot,
 		Mount: where.Mount, Device: where.Device, Directory: where.Inode,
 	}
 	i := &instance{fs: fs, path: path}
@@ -105,7 +105,7 @@ func (i *instance) record(now instanceJSON, ended bool) error {
 
 // read returns false if the file is missing or damaged, in which case continuity is not proven.
 func (i *instance) read() (j instanceJSON, ok bool) {
-	p, err := vfs.ReadFile(i.dir, filepath.Base(i.path), JsonLimit)
+	p, err := vfs.ReadFile(i.dir, filepath.Base(i.path), JSONLimit)
 	if err != nil || DecodeJSON(p, instanceType, &j) != nil {
 		return instanceJSON{}, false
 	}

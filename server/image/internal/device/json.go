@@ -11,8 +11,8 @@ import (
 // These apply to the small JSON files: gabion.json, volume.json, the instance file and reason.json.
 // All are written by vfs.Replace.
 const (
-	JsonFormat = 1
-	JsonLimit  = 64 << 10 // maximum size of these files, in bytes
+	JSONFormat = 1
+	JSONLimit  = 64 << 10 // maximum size of these files, in bytes
 )
 
 // EncodeJSON returns the text of one of these files.
@@ -38,8 +38,8 @@ func DecodeJSON(p []byte, wantType string, v any) error {
 	if head.Type != wantType {
 		return fmt.Errorf("%w: not written by Gabion (type %.40q, not %q)", block.ErrFormat, head.Type, wantType)
 	}
-	if head.Format != JsonFormat {
-		return fmt.Errorf("%w: format %d, but this server supports %d; use a newer server", block.ErrFormat, head.Format, JsonFormat)
+	if head.Format != JSONFormat {
+		return fmt.Errorf("%w: format %d, but this server supports %d; use a newer server", block.ErrFormat, head.Format, JSONFormat)
 	}
 	d := json.NewDecoder(bytes.NewReader(p))
 	d.DisallowUnknownFields()

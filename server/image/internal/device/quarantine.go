@@ -24,7 +24,7 @@ func (d *Device) MoveAway(name, reason string) error {
 		return err
 	}
 	// The reason is only for the operator, so a full disk must not prevent the quarantine.
-	err = vfs.Replace(dir, reasonFile, EncodeJSON(reasonJSON{"gabion-quarantine", JsonFormat, reason}))
+	err = vfs.Replace(dir, reasonFile, EncodeJSON(reasonJSON{"gabion-quarantine", JSONFormat, reason}))
 	_ = dir.Close()
 	if err != nil && !errors.Is(err, block.ErrNoSpace) {
 		return err

@@ -68,7 +68,7 @@ func (d *Device) OpenShadow(process block.UUID, where vfs.Identity) error {
 		s.memory, err = shm.Open(i.fs, d.Name, i.path)
 	}
 	if s.memory != nil {
-		token, _ := vfs.ReadFile(d.Dir, TokenFile, JsonLimit) // without it, the shadow is invalid
+		token, _ := vfs.ReadFile(d.Dir, TokenFile, JSONLimit) // without it, the shadow is invalid
 		if d.adoptShadow(string(i.uuid[:]) + string(token)) {
 			return nil
 		}

@@ -33,11 +33,11 @@ func newSyncQueue() *syncQueue {
 	return &syncQueue{data: make(chan struct{}, maxSyncs), index: make(chan struct{}, maxSyncs), epoch: time.Now()}
 }
 
-// RunData calls the sync of a data or checksum file in its turn.
-func (q *syncQueue) RunData(sync func() error) error { return q.run(q.data, sync) }
+// SyncData calls the sync of a data or checksum file in its turn.
+func (q *syncQueue) SyncData(sync func() error) error { return q.run(q.data, sync) }
 
-// RunIndex calls the sync of an index or of other metadata in its turn.
-func (q *syncQueue) RunIndex(sync func() error) error { return q.run(q.index, sync) }
+// SyncIndex calls the sync of an index or of other metadata in its turn.
+func (q *syncQueue) SyncIndex(sync func() error) error { return q.run(q.index, sync) }
 
 // run calls sync when one of the slots is free.
 func (q *syncQueue) run(slots chan struct{}, sync func() error) error {
@@ -46,14 +46,14 @@ func (q *syncQueue) run(slots chan struct{}, sync func() error) error {
 	synced := false
 	defer func() {
 		<-slots
-		q.End(synced)
+		q.EndSync(synced)
 	}()
 	err := sync()
 	synced = err == nil
 	return err
 }
 
-// BeginDurable reports whether a write may carry its own sync. If so, End must follow. Such a write
+// BeginDurable reports whether a write may carry its own sync. If so, EndSync must follow. Such a write
 // blocks no thread, so it needs no slot.
 func (q *syncQueue) BeginDurable() bool {
 	if q.pending.Add(1) > maxPending {
@@ -63,8 +63,8 @@ func (q *syncQueue) BeginDurable() bool {
 	return true
 }
 
-// End removes a sync from the backlog.
-func (q *syncQueue) End(synced bool) {
+// EndSync removes a sync from the backlog.
+func (q *syncQueue) EndSync(synced bool) {
 	if backlog := q.pending.Add(-1) + 1; synced && backlog >= congestedAt {
 		q.congest()
 	}

@@ -33,11 +33,11 @@ func TestCongestion(t *testing.T) {
 				for range c.syncs {
 					volumes.Go(func() {
 						for time.Since(began) < 4*time.Second {
-							_ = d.Queue.RunData(device)
+							_ = d.SyncData(device)
 						}
 					})
 				}
-				if time.Sleep(3 * time.Second); d.Queue.Congested() != c.congested {
+				if time.Sleep(3 * time.Second); d.Congested() != c.congested {
 					t.Errorf("congested: %v", !c.congested)
 				}
 				volumes.Wait()
@@ -49,14 +49,14 @@ func TestCongestion(t *testing.T) {
 func TestOnlyPiecesOfALongOperationAreProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d, began := New(nil, nil), time.Now()
-		if d.Queue.Advanced(began); d.Queue.Congested() {
+		if d.Advanced(began); d.Congested() {
 			t.Error("congested by a short operation")
 		}
 		time.Sleep(LongOperation)
-		if d.Queue.Advanced(began); !d.Queue.Congested() {
+		if d.Advanced(began); !d.Congested() {
 			t.Error("not congested by a long operation")
 		}
-		if time.Sleep(congestedFor); d.Queue.Congested() {
+		if time.Sleep(congestedFor); d.Congested() {
 			t.Error("congested although the operation has stopped")
 		}
 	})

@@ -157,7 +157,7 @@ func (x *Index) Admit(a *Access) error {
 			return x.ErrNoRecord(e)
 		case state == captured:
 			x.Captures.give(e, x.dataRegions(a, e))
-			x.disk.Queue.Advanced(began)
+			x.disk.Advanced(began)
 		case state == Unsaved:
 			err = x.keeper.Save(a.Change())
 		case state == Excluded:

@@ -91,7 +91,7 @@ func (f *file) writeSlots(slots []Slot) error {
 		}
 		slots = slots[n:]
 	}
-	return f.disk.Queue.RunIndex(f.sync)
+	return f.disk.SyncIndex(f.sync)
 }
 
 // adjacent returns the number of leading slots that follow each other in one page.

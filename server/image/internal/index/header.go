@@ -89,7 +89,7 @@ func (hs *Headers) RaiseStamp(s block.Stamp, admitted block.Generation) error {
 	if h.Stamp = s; admitted > 0 {
 		h.Content = min(h.Content, admitted-1)
 	}
-	if err := hs.file.disk.Queue.RunIndex(func() error { return hs.write(h) }); err != nil {
+	if err := hs.file.disk.SyncIndex(func() error { return hs.write(h) }); err != nil {
 		return fmt.Errorf("store the stamp of volume %s: %w", hs.file.name, err)
 	}
 	return nil

@@ -221,6 +221,9 @@ func (t *table) Arriving() (runs []block.RunIndex) {
 	return slices.Compact(runs)
 }
 
+// ExtentAt returns the extent that has an offset.
+func (t *table) ExtentAt(off int64) block.ExtentIndex { return t.Geometry.Extent(off) }
+
 // RangeOf returns the bytes of an extent.
 func (t *table) RangeOf(e block.ExtentIndex) grid.Range { return extentRange(t.Geometry, e) }
 

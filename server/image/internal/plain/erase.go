@@ -27,7 +27,7 @@ func (i *Image) erase(r grid.Range, released grid.Ranges) error {
 		released = released.Union(shared)
 	}
 	if len(released) > 0 {
-		defer i.Entry.Watcher.Examine(grid.WholeBlocks(r.Off, r.Len()))
+		defer i.Entry.Examine(grid.WholeBlocks(r.Off, r.Len()))
 	}
 	for _, part := range released.Within(grid.Ranges{r}) {
 		if err := i.Data.Trim(part.Off, part.Len()); err != nil {
@@ -77,7 +77,7 @@ func (i *Image) zeroWithoutWrites(off, length int64) error {
 	whole := grid.Range{Off: off, End: off + length}
 	for _, r := range (grid.Ranges{whole}).Without(i.BlankIn(whole)) {
 		err := i.Data.InSteps(r.Off, r.Len(), i.Data.ZeroOwnBlocks)
-		if i.Entry.Watcher.Examine(r); errors.Is(err, block.ErrUnsupported) {
+		if i.Entry.Examine(r); errors.Is(err, block.ErrUnsupported) {
 			err = i.Data.ZeroAllocated(r.Off, r.Len())
 		}
 		if errors.Is(err, block.ErrNoSpace) {
@@ -92,6 +92,6 @@ func (i *Image) zeroWithoutWrites(off, length int64) error {
 
 // giveUpSpace zeroes a range that cannot be zeroed in place on a full disk.
 func (i *Image) giveUpSpace(off, length int64) error {
-	defer i.Entry.Watcher.Examine(grid.WholeBlocks(off, length))
+	defer i.Entry.Examine(grid.WholeBlocks(off, length))
 	return i.Data.Trim(off, length)
 }

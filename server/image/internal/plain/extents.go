@@ -94,7 +94,7 @@ func (i *Image) FreeAll(extents []block.ExtentIndex) error {
 		if err := errors.Join(i.Sums.Forget(e, false), i.free(e)); err != nil {
 			return i.Disk.FailUnlessFull(err)
 		}
-		i.Disk.Queue.Advanced(began)
+		i.Disk.Advanced(began)
 	}
 	return i.syncAll()
 }
@@ -128,13 +128,13 @@ func (i *Image) TakesNoSpace(run block.RunIndex) bool {
 // ExtentsChanged queues extents that the image has gained or lost.
 func (i *Image) ExtentsChanged(extents []block.ExtentIndex) {
 	for first, last := range ranges(extents) {
-		i.Entry.Watcher.Examine(grid.Range{Off: i.Index.RangeOf(first).Off, End: i.Index.RangeOf(last).End})
+		i.Entry.Examine(grid.Range{Off: i.Index.RangeOf(first).Off, End: i.Index.RangeOf(last).End})
 	}
 }
 
 // DropSums discards the checksums of an extent.
 func (i *Image) DropSums(e block.ExtentIndex) error {
-	defer i.Entry.Watcher.Examine(i.Index.RangeOf(e)) // to reserve its pages again
+	defer i.Entry.Examine(i.Index.RangeOf(e)) // to reserve its pages again
 	return i.Sums.Forget(e, true)
 }
 

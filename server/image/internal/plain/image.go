@@ -176,7 +176,7 @@ func (i *Image) syncAll() error {
 
 func (i *Image) flush(sync func() error) error {
 	i.Disk.Syncs.Add(1)
-	if err := i.Disk.Queue.RunData(sync); err != nil {
+	if err := i.Disk.SyncData(sync); err != nil {
 		return i.Disk.SyncFailed(err)
 	}
 	return nil
@@ -195,7 +195,7 @@ func (i *Image) OverwritesInPlace(w *block.IO) bool {
 func (i *Image) AdoptPolicy(d volume.Description) {
 	on := d.Preallocated()
 	if i.Preallocated.Swap(on) != on && !i.Retired() {
-		i.Entry.Watcher.ExamineAll()
+		i.Entry.ExamineAll()
 	}
 }
 

@@ -60,7 +60,7 @@ func (i *Image) post(t block.Transfer) bool {
 
 func (p *posted) read() bool {
 	i, w := p.op.image, p.op.io
-	if i.Disk.Fault.Armed(faultpoint.DiskRead, i.Name) || i.CheckRead("read", w.Offset, w.Length) != nil {
+	if i.FaultArmed(faultpoint.DiskRead) || i.CheckRead("read", w.Offset, w.Length) != nil {
 		return false
 	}
 	data := w.Data

@@ -13,7 +13,7 @@ import (
 // returns false, it had no effect.
 func (p *posted) postDurable() bool {
 	i, w := p.op.image, p.op.io
-	if i.WriteCount.Unsynced() || i.Disk.Fault.Armed(faultpoint.DiskSync, i.Name) || !i.Disk.Queue.BeginDurable() {
+	if i.WriteCount.Unsynced() || i.FaultArmed(faultpoint.DiskSync) || !i.Disk.BeginDurable() {
 		return false
 	}
 	p.durable = true // first, because the write may complete at once
@@ -21,7 +21,7 @@ func (p *posted) postDurable() bool {
 		return true
 	}
 	p.durable = false
-	i.Disk.Queue.End(false)
+	i.Disk.EndSync(false)
 	return false
 }
 
@@ -29,7 +29,7 @@ func (p *posted) postDurable() bool {
 func (p *posted) endDurable(err error) {
 	d := p.op.image.Disk
 	d.Syncs.Add(1)
-	if d.Queue.End(err == nil); err != nil && !errors.Is(err, vfs.ErrWouldBlock) {
+	if d.EndSync(err == nil); err != nil && !errors.Is(err, vfs.ErrWouldBlock) {
 		_ = d.SyncFailed(err)
 	}
 }

@@ -23,7 +23,7 @@ func (i *Image) Read(p []byte, off int64) error {
 // ReadRaw is Read without verification.
 func (i *Image) ReadRaw(p []byte, off int64) error {
 	length := int64(len(p))
-	err := i.Disk.Fault.Hit(faultpoint.DiskRead, i.Name)
+	err := i.Fault(faultpoint.DiskRead)
 	if err == nil {
 		err = i.Data.ReadData(p, off)
 	}
@@ -76,7 +76,7 @@ func (i *Image) readCached(p []byte, off int64) (accepted bool, err error) {
 	}
 	defer i.Leave()
 	length := int64(len(p))
-	if length == 0 || i.Disk.Fault.Armed(faultpoint.DiskRead, i.Name) || i.CheckRange("read", off, length) != nil {
+	if length == 0 || i.FaultArmed(faultpoint.DiskRead) || i.CheckRange("read", off, length) != nil {
 		return false, nil
 	}
 	var pages sums.Held

@@ -68,7 +68,7 @@ func (i *Image) blankEnd(off, end int64) (next int64, blank bool) {
 	s := i.Sums
 	blank = s.Unchanged(s.Layout.Page(off))
 	if !blank { // callers may advance by less, and must not look at all further pages each time
-		end = min(end, i.Index.RangeOf(i.Index.Geometry.Extent(off)).End)
+		end = min(end, i.Index.RangeOf(i.Index.ExtentAt(off)).End)
 	}
 	for n := s.Layout.Page(off); ; n++ {
 		if _, next = s.Layout.Span(n); next >= end || s.Unchanged(n+1) != blank {

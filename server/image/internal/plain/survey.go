@@ -52,7 +52,7 @@ func (i *Image) Survey(off, length int64) ([]StoredBlock, error) {
 		}
 	}
 	for n, a := range addresses {
-		if blocks[n].Address = a; !i.Index.Present(i.Index.Geometry.Extent(off + int64(n)*grid.Grain)) {
+		if blocks[n].Address = a; !i.Index.Present(i.Index.ExtentAt(off + int64(n)*grid.Grain)) {
 			blocks[n].Address = vfs.AddressUnknown
 		}
 	}
@@ -66,16 +66,13 @@ func (i *Image) surveySums(blocks []StoredBlock, off int64) error {
 		return nil
 	}
 	end := off + int64(len(blocks))*grid.Grain
-	return i.Sums.Each(off, end, true, func(p *sums.Page) error {
-		p.Entries(off, end, func(at int64, e sums.Entry) {
-			switch b := &blocks[(at-off)/grid.Grain]; {
-			case e.State == sums.Absent:
-			case e.State > sums.Absent, b.Address == vfs.AddressZeros && e.Sum != 0:
-				b.Address = vfs.AddressUnknown
-			default:
-				b.Sum, b.Summed = e.Sum, true
-			}
-		})
-		return nil
+	return i.Sums.Entries(off, end, true, func(at int64, e sums.Entry) {
+		switch b := &blocks[(at-off)/grid.Grain]; {
+		case e.State == sums.Absent:
+		case e.State > sums.Absent, b.Address == vfs.AddressZeros && e.Sum != 0:
+			b.Address = vfs.AddressUnknown
+		default:
+			b.Sum, b.Summed = e.Sum, true
+		}
 	})
 }

@@ -1,7 +1,6 @@
 package plain
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"io"
@@ -47,7 +46,7 @@ func (i *Image) Inspect(q block.Inspection, found []block.Inspected, data []byte
 // hashBlocks sets the hash and checksum of each block, or marks it as Unreadable.
 func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected, data []byte) error {
 	clear(found)
-	if err := i.Disk.Fault.Hit(faultpoint.DiskRead, i.Name); err != nil {
+	if err := i.Fault(faultpoint.DiskRead); err != nil {
 		return err
 	}
 	if hole, err := datafile.IsHole(i.Data.Raw, q.Offset, q.Length); hole || err != nil {
@@ -64,7 +63,7 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected, data []b
 	buf := i.Disk.Digests.Get()
 	defer i.Disk.Digests.Put(buf)
 	_, failure := f.ReadAt((*buf)[:q.Length], q.Offset)
-	hash, zeros := volume.Summer{Seed: q.Seed}, i.Disk.Buffers.Zeros()[:grid.Grain]
+	hash := volume.Summer{Seed: q.Seed}
 	for n := range found {
 		content := (*buf)[n*grid.Grain:][:grid.Grain]
 		if failure != nil {
@@ -77,7 +76,7 @@ func (i *Image) hashBlocks(q block.Inspection, found []block.Inspected, data []b
 				return err
 			}
 		}
-		if !bytes.Equal(content, zeros) {
+		if !grid.AllZeros(content) {
 			found[n].Sum, found[n].Hash = sums.BlockSum(content), max(1, hash.Sum(content))
 		}
 	}

@@ -99,7 +99,7 @@ func (op *writeOp) admit() error {
 // it returns Ready, it had no effect.
 func (op *writeOp) begin() index.Readiness {
 	i, w := op.image, op.io
-	if !volume.HasData(w) || i.Disk.Fault.Armed(faultpoint.DiskWrite, i.Name) || i.CheckWrite(w) != nil || i.Upkeep.Due(w) {
+	if !volume.HasData(w) || i.FaultArmed(faultpoint.DiskWrite) || i.CheckWrite(w) != nil || i.Upkeep.Due(w) {
 		return index.Unsuited
 	}
 	state, _ := i.Index.Begin(&op.access)
@@ -142,7 +142,7 @@ func (op *writeOp) transfer() error {
 // apply is the blocking transfer.
 func (op *writeOp) apply() error {
 	i := op.image
-	err := i.Disk.Fault.Hit(faultpoint.DiskWrite, i.Name)
+	err := i.Fault(faultpoint.DiskWrite)
 	if err == nil {
 		err = i.execute(op.io, op.access.Released)
 	}
@@ -158,7 +158,7 @@ func (i *Image) execute(w *block.IO, released grid.Ranges) error {
 	case volume.Credit(w) == 0 || i.Preallocated.Load() && i.OverwritesInPlace(w):
 		return i.erase(grid.Range{Off: w.Offset, End: w.Offset + w.Length}, released)
 	}
-	defer i.Entry.Watcher.Examine(grid.WholeBlocks(w.Offset, w.Length))
+	defer i.Entry.Examine(grid.WholeBlocks(w.Offset, w.Length))
 	err := i.Data.InSteps(w.Offset, w.Length, i.Data.Raw.ZeroRange)
 	if errors.Is(err, block.ErrUnsupported) {
 		return i.Data.WriteZeros(w.Offset, w.Length)

@@ -62,17 +62,14 @@ func (b Base) classify(part chain.Blocks) error {
 // CompareSums is classify for blocks that the file is known to have.
 func (b Base) CompareSums(part chain.Blocks) error {
 	r := part.Range()
-	return b.image.Sums.Each(r.Off, r.End, false, func(p *sums.Page) error {
-		p.Entries(r.Off, r.End, func(at int64, e sums.Entry) {
-			_, found := part.At(at)
-			e.Describe(found)
-		})
-		return nil
+	return b.image.Sums.Entries(r.Off, r.End, false, func(at int64, e sums.Entry) {
+		_, found := part.At(at)
+		e.Describe(found)
 	})
 }
 
 func (b Base) Probe(r grid.Range) (chain.Kind, int64, error) {
-	i, e := b.image, b.image.Index.Geometry.Extent(r.Off)
+	i, e := b.image, b.image.Index.ExtentAt(r.Off)
 	if r = r.Clip(i.Index.RangeOf(e)); !i.Index.Holds(e) {
 		return chain.Lost, r.End, nil
 	}

@@ -147,7 +147,7 @@ func (l *Logged) surveyInto(blocks []plain.StoredBlock, r grid.Range) error {
 				}
 				for n := (p.Off - r.Off) / grid.Grain; n < (p.End-r.Off)/grid.Grain; n++ {
 					switch blocks[n] = (plain.StoredBlock{Address: vfs.AddressUnknown}); {
-					case !l.Index.Present(l.Index.Geometry.Extent(r.Off + n*grid.Grain)):
+					case !l.Index.Present(l.Index.ExtentAt(r.Off + n*grid.Grain)):
 					case p.Kind == chain.Inherited && inBase != nil:
 						blocks[n] = inBase[n]
 					case p.Kind == chain.Zeros:

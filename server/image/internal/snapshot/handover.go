@@ -41,12 +41,9 @@ func (b Base) Trust(blocks chain.Blocks) (all bool, err error) {
 		return false, nil
 	}
 	r := blocks.Range()
-	err = b.image.Sums.Each(r.Off, r.End, false, func(p *sums.Page) error {
-		p.Entries(r.Off, r.End, func(off int64, e sums.Entry) {
-			_, found := blocks.At(off)
-			*found, all = block.Inspected{Sum: e.Sum}, all && e.State == sums.Trusted
-		})
-		return nil
+	err = b.image.Sums.Entries(r.Off, r.End, false, func(off int64, e sums.Entry) {
+		_, found := blocks.At(off)
+		*found, all = block.Inspected{Sum: e.Sum}, all && e.State == sums.Trusted
 	})
 	return all, err
 }

@@ -1,8 +1,6 @@
 package snapshot
 
 import (
-	"bytes"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
@@ -85,10 +83,10 @@ func (l *Logged) Fetch(q block.Inspection, found []block.Inspected, data []byte)
 	if err := l.readBlocks(b, set, q.Uncached); err != nil {
 		return err
 	}
-	hash, zeros := volume.Summer{Seed: q.Seed}, l.Disk.Buffers.Zeros()[:grid.Grain]
+	hash := volume.Summer{Seed: q.Seed}
 	for off := range set.Blocks {
 		content, found := b.At(off)
-		if !bytes.Equal(content, zeros) {
+		if !grid.AllZeros(content) {
 			found.Hash = max(1, hash.Sum(content))
 		}
 		if data != nil {
@@ -194,13 +192,10 @@ func (l *Logged) likelyZeros(set grid.Ranges) (likely grid.Ranges, err error) {
 	err = l.History.Borrow(func(b chain.Base) (err error) {
 		from := BaseImage(b)
 		for n := 0; from != nil && from.Preallocated.Load() && err == nil && n < len(set); n++ {
-			err = from.Sums.Each(set[n].Off, set[n].End, false, func(p *sums.Page) error {
-				p.Entries(set[n].Off, set[n].End, func(at int64, e sums.Entry) {
-					if e == (sums.Entry{}) {
-						likely.Add(grid.WholeBlocks(at, grid.Grain))
-					}
-				})
-				return nil
+			err = from.Sums.Entries(set[n].Off, set[n].End, false, func(at int64, e sums.Entry) {
+				if e == (sums.Entry{}) {
+					likely.Add(grid.WholeBlocks(at, grid.Grain))
+				}
 			})
 		}
 		return err

@@ -20,7 +20,7 @@ func (l *Logged) asWrite(a index.Access, change func() error) error {
 		return err
 	}
 	defer l.Index.Finish(&a)
-	if err := l.Disk.Fault.Hit(faultpoint.DiskWrite, l.Name); err != nil {
+	if err := l.Fault(faultpoint.DiskWrite); err != nil {
 		return l.Disk.FailUnlessFull(err)
 	}
 	return change()
@@ -172,7 +172,7 @@ func (l *Logged) adoptUnchanged(from *Logged, m *block.ChangeMap) error {
 	for r := range whole.Split(l.Index.Geometry.ExtentSize) {
 		err := l.Edit(func(b chain.Base) error {
 			if i := BaseImage(b); i != nil { // other edits load these pages by reading the blocks
-				if err := i.Sums.TouchUncertain(i.Index.Geometry.Extent(r.Off)); err != nil {
+				if err := i.Sums.TouchUncertain(i.Index.ExtentAt(r.Off)); err != nil {
 					return err
 				}
 			}
@@ -183,7 +183,7 @@ func (l *Logged) adoptUnchanged(from *Logged, m *block.ChangeMap) error {
 		if err != nil {
 			return err
 		}
-		l.Disk.Queue.Advanced(began)
+		l.Disk.Advanced(began)
 	}
 	return nil
 }

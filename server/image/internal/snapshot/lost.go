@@ -18,7 +18,7 @@ func (l *Logged) HasLost(r grid.Range) (lost bool, err error) {
 	err = l.History.Borrow(func(b chain.Base) (err error) {
 		// The base comes first: a block that is overwritten meanwhile then has a record.
 		inBase := grid.Ranges{r}
-		if from := Holding(b, l.Index.Geometry.Extent(r.Off)); from != nil && !from.Retired() {
+		if from := Holding(b, l.Index.ExtentAt(r.Off)); from != nil && !from.Retired() {
 			if inBase, err = from.Sums.CondemnedIn(r); err != nil {
 				return err
 			}

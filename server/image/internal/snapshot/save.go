@@ -75,13 +75,10 @@ func (i *SourceImage) Contradicted(r grid.Range, sum func(off int64) uint32) (fo
 	if !i.Coverage.MayHaveSums() {
 		return nil, nil
 	}
-	err = i.Sums.Each(r.Off, r.End, false, func(p *sums.Page) error {
-		p.Entries(r.Off, r.End, func(at int64, e sums.Entry) {
-			if c := e.Condition(sum(at)); c.Bad() || c == block.Suspect && e.State == sums.Uncertain {
-				found.Add(grid.WholeBlocks(at, grid.Grain))
-			}
-		})
-		return nil
+	err = i.Sums.Entries(r.Off, r.End, false, func(at int64, e sums.Entry) {
+		if c := e.Condition(sum(at)); c.Bad() || c == block.Suspect && e.State == sums.Uncertain {
+			found.Add(grid.WholeBlocks(at, grid.Grain))
+		}
 	})
 	return found, err
 }
@@ -116,10 +113,7 @@ func (i *SourceImage) confirms(v block.Verdict) bool {
 
 // expects reports whether a verdict condemns a block with the checksum that it has anyway.
 func (i *SourceImage) expects(v block.Verdict) (same bool) {
-	err := i.Sums.Each(v.Offset, v.Offset+grid.Grain, false, func(p *sums.Page) error {
-		p.Entries(v.Offset, v.Offset+grid.Grain, func(_ int64, e sums.Entry) { same = e.Condition(v.Sum) == block.Good })
-		return nil
-	})
+	err := i.Sums.Entries(v.Offset, v.Offset+grid.Grain, false, func(_ int64, e sums.Entry) { same = e.Condition(v.Sum) == block.Good })
 	return err == nil && same && v.Kind == block.Condemn
 }
 

@@ -12,17 +12,17 @@ import (
 
 // This file decides which checksums a crash makes uncertain; see "Snapshots" in CHECKSUMS.md.
 
-// witnessLayers is the layers that prove which blocks of their base were not written before a
+// Witnesses is the layers that prove which blocks of their base were not written before a
 // crash.
-type witnessLayers struct {
+type Witnesses struct {
 	chain  *chain.Chain
 	layers []*chain.Layer
 }
 
-// findWitnesses selects the trusted layers whose snapshots exist. A crash can restore a deleted
-// layer, for which the base had stopped saving.
-func findWitnesses(c *chain.Chain, base index.Header, imageDir func(block.VolumeID) (vfs.Dir, error)) *witnessLayers {
-	return &witnessLayers{c, slices.DeleteFunc(c.Layers(), func(l *chain.Layer) bool {
+// FindWitnesses selects the trusted layers whose snapshots exist. A crash can restore a deleted
+// layer, for which the base had stopped saving. imageDir opens a volume's directory.
+func FindWitnesses(c *chain.Chain, base index.Header, imageDir func(block.VolumeID) (vfs.Dir, error)) *Witnesses {
+	return &Witnesses{c, slices.DeleteFunc(c.Layers(), func(l *chain.Layer) bool {
 		if uint32(l.Number) > base.Pairing.Trusted {
 			return true
 		}
@@ -46,7 +46,7 @@ func (i *SourceImage) openTrust(c *chain.Chain) {
 		c.SetTrusted(0)
 		return
 	}
-	w := findWitnesses(c, i.Headers.Current(), func(id block.VolumeID) (vfs.Dir, error) {
+	w := FindWitnesses(c, i.Headers.Current(), func(id block.VolumeID) (vfs.Dir, error) {
 		return i.Disk.Volumes.OpenDir(id.String())
 	})
 	i.Coverage.SetWitnesses(w)
@@ -107,13 +107,7 @@ func (i *SourceImage) StoreTrust() error {
 }
 
 // Unchanged returns the blocks of a range that a layer reads from the base.
-func (w *witnessLayers) Unchanged(r grid.Range) grid.Ranges {
+func (w *Witnesses) Unchanged(r grid.Range) grid.Ranges {
 	set, _ := w.chain.Unchanged(r, w.layers) // an unreadable index proves nothing
 	return set
-}
-
-// FindWitnesses returns the witnesses of a base that is not open. imageDir opens a volume's
-// directory.
-func FindWitnesses(c *chain.Chain, base index.Header, imageDir func(block.VolumeID) (vfs.Dir, error)) index.Witnesses {
-	return findWitnesses(c, base, imageDir)
 }

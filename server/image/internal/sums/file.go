@@ -286,7 +286,7 @@ func (s *Sums) Sync() error {
 	}
 	if err == nil {
 		s.unsynced.Store(false)
-		err = s.disk.Queue.RunData((*f).Datasync)
+		err = s.disk.SyncData((*f).Datasync)
 	}
 	if err != nil {
 		return s.disk.FailUnlessFull(fmt.Errorf("%s: %w: %w", FileName, device.ErrSync, err))

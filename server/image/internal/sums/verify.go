@@ -92,6 +92,14 @@ func (s *Sums) Each(off, end int64, sparse bool, visit func(*Page) error) error 
 	return nil
 }
 
+// Entries is an Each that calls Page.Entries.
+func (s *Sums) Entries(off, end int64, sparse bool, visit func(at int64, e Entry)) error {
+	return s.Each(off, end, sparse, func(p *Page) error {
+		p.Entries(off, end, visit)
+		return nil
+	})
+}
+
 // pristine reports whether a page has never changed since its extent was allocated. It looks at the
 // cache first, because a page leaves it only after its origin is up to date.
 func (s *Sums) pristine(number int64) bool {
@@ -138,16 +146,13 @@ func (s *Sums) StoredHoleEnd(off, end int64, accept func(block.Condition) bool) 
 	for at := grid.Down(off); at < next && err == nil; {
 		_, stop := s.Layout.Span(s.Layout.Page(at))
 		stop = min(stop, grid.Up(end))
-		err = s.Each(at, stop, true, func(p *Page) error {
-			p.Entries(at, stop, func(at int64, e Entry) {
-				switch ok := accept(e.Condition(0)); {
-				case at == grid.Down(off):
-					right = ok
-				case ok != right:
-					next = min(next, at)
-				}
-			})
-			return nil
+		err = s.Entries(at, stop, true, func(at int64, e Entry) {
+			switch ok := accept(e.Condition(0)); {
+			case at == grid.Down(off):
+				right = ok
+			case ok != right:
+				next = min(next, at)
+			}
 		})
 		if at = stop; !right { // the next page may be one that each skips
 			next = min(next, stop)
@@ -220,13 +225,10 @@ func (s *Sums) CondemnedIn(r grid.Range) (set grid.Ranges, err error) {
 	if !s.coverage.MayHaveSums() {
 		return nil, nil
 	}
-	err = s.Each(r.Off, r.End, true, func(p *Page) error {
-		p.Entries(r.Off, r.End, func(off int64, e Entry) {
-			if e.Condemned() {
-				set.Add(grid.WholeBlocks(off, grid.Grain))
-			}
-		})
-		return nil
+	err = s.Entries(r.Off, r.End, true, func(off int64, e Entry) {
+		if e.Condemned() {
+			set.Add(grid.WholeBlocks(off, grid.Grain))
+		}
 	})
 	return set, err
 }

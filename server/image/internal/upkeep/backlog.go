@@ -9,9 +9,12 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// Progress is how far a preallocation has come, in bytes. Package image exports a type with the
-// same fields, and documents them.
-type Progress struct{ Reserved, Ready, Blank int64 }
+// Progress is how far a preallocation has come, in bytes.
+type Progress struct {
+	Reserved int64 // in blocks that only this image has
+	Ready    int64 // the part of Reserved that is written
+	Blank    int64 // the part of Reserved that no client has written
+}
 
 // Progress returns the image's total, as far as the steps have measured it.
 func (b *Backlog) Progress() Progress {

@@ -136,7 +136,7 @@ func (m *StretchMove) copyParts(parts []Stretch) error {
 			return err
 		}
 	}
-	if err := errors.Join(d.Queue.RunData(m.Scratch.Datasync), m.Scratch.Evict()); err != nil {
+	if err := errors.Join(d.SyncData(m.Scratch.Datasync), m.Scratch.Evict()); err != nil {
 		return err
 	}
 	for _, r := range parts {

@@ -54,7 +54,7 @@ func (v *Handle) Reserve(w *block.IO) error {
 	}
 	v.countWrite(w)
 	d := v.Disk
-	err := d.Fault.Hit(faultpoint.DiskSpace, v.Name)
+	err := v.Fault(faultpoint.DiskSpace)
 	if d.Space.Take(n) && err == nil {
 		return nil
 	}
@@ -74,7 +74,7 @@ func (v *Handle) TryReserve(w *block.IO) bool {
 		return false
 	}
 	defer v.Leave()
-	if v.CheckRange(w.Op.String(), w.Offset, w.Length) != nil || v.Disk.Fault.Armed(faultpoint.DiskSpace, v.Name) {
+	if v.CheckRange(w.Op.String(), w.Offset, w.Length) != nil || v.FaultArmed(faultpoint.DiskSpace) {
 		return false
 	}
 	if n := Credit(w); n > 0 {

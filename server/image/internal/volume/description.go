@@ -16,35 +16,32 @@ const DescriptionFile = "volume.json"
 // PreallocateKey has the value "true" in the policy of a preallocated volume.
 const PreallocateKey = "preallocate"
 
-// Description is the content of volume.json. Package image exports a type with the same fields, and
-// documents them.
+// Description is the content of volume.json, which describes the image to offline readers. The
+// metadata service is authoritative whenever it is available.
 type Description struct {
-	ID      block.VolumeID
-	Name    string
-	Size    int64
-	Version block.Version
-	Policy  map[string]string
-	Whole   bool
+	ID      block.VolumeID    `json:"id"`
+	Name    string            `json:"name"`
+	Size    int64             `json:"size"` // bytes; replaced by the image's own size when the file is written
+	Version block.Version     `json:"version"`
+	Policy  map[string]string `json:"policy,omitempty"` // in effect: "replicas", "durability", …
+	// Whole means that, by its layout record, the image is in sync and has every allocated extent
+	// group. The image maintains it, and ignores the value that it is given.
+	Whole bool `json:"whole"`
 }
 
 type volumeJSON struct {
-	Type    string            `json:"type"`
-	Format  int               `json:"format"`
-	ID      block.VolumeID    `json:"id"`
-	Name    string            `json:"name"`
-	Size    int64             `json:"size"`
-	Version block.Version     `json:"version"`
-	Policy  map[string]string `json:"policy,omitempty"`
-	Whole   bool              `json:"whole"`
+	Type   string `json:"type"`
+	Format int    `json:"format"`
+	Description
 }
 
 const volumeType = "gabion-volume"
 
 // Encode returns the text of the file.
 func (d Description) Encode() ([]byte, error) {
-	p := device.EncodeJSON(volumeJSON{volumeType, device.JsonFormat, d.ID, d.Name, d.Size, d.Version, d.Policy, d.Whole})
-	if len(p) > device.JsonLimit {
-		return nil, fmt.Errorf("describe volume %s: %w: %d bytes, at most %d", d.ID, block.ErrTooLarge, len(p), device.JsonLimit)
+	p := device.EncodeJSON(volumeJSON{volumeType, device.JSONFormat, d})
+	if len(p) > device.JSONLimit {
+		return nil, fmt.Errorf("describe volume %s: %w: %d bytes, at most %d", d.ID, block.ErrTooLarge, len(p), device.JSONLimit)
 	}
 	return p, nil
 }
@@ -55,12 +52,12 @@ func DecodeDescription(p []byte) (Description, error) {
 	if err := device.DecodeJSON(p, volumeType, &j); err != nil {
 		return Description{}, err
 	}
-	return Description{ID: j.ID, Name: j.Name, Size: j.Size, Version: j.Version, Policy: j.Policy, Whole: j.Whole}, nil
+	return j.Description, nil
 }
 
 // ReadDescription reads the volume.json in an image's directory.
 func ReadDescription(dir vfs.Dir) (Description, error) {
-	p, err := vfs.ReadFile(dir, DescriptionFile, device.JsonLimit)
+	p, err := vfs.ReadFile(dir, DescriptionFile, device.JSONLimit)
 	if err != nil {
 		return Description{}, err
 	}

@@ -25,10 +25,10 @@ type Catalog interface {
 // Entry is what a disk knows of an image, whether that is open or not. It lasts as long as the
 // disk.
 type Entry struct {
-	ID      block.VolumeID
-	Dir     string // set if the directory is not named after the volume
-	Owner   ImageOwner
-	Watcher SpaceWatcher
+	ID    block.VolumeID
+	Dir   string // set if the directory is not named after the volume
+	Owner ImageOwner
+	SpaceWatcher
 
 	Exists atomic.Bool // the directory exists; changed only while the owner keeps the image from opening
 	// Reflinks counts the events that may have shared the image's blocks: its clones, its fills,
@@ -60,7 +60,7 @@ type SpaceWatcher interface {
 }
 
 // NoteReflinkIn counts a reflink within a range, so that preallocation examines only that range.
-func (e *Entry) NoteReflinkIn(r grid.Range) { e.Watcher.ExamineShared(r, &e.Reflinks) }
+func (e *Entry) NoteReflinkIn(r grid.Range) { e.ExamineShared(r, &e.Reflinks) }
 
 // CompareVolumes orders volumes by their ids.
 func CompareVolumes(a, b block.VolumeID) int { return a.Compare(b.UUID) }

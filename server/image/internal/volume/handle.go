@@ -92,7 +92,16 @@ func (v *Handle) Enter() error {
 // Leave ends an operation.
 func (v *Handle) Leave() { v.gate.RUnlock() }
 
-// Operation runs do between Enter and Leave, and prefixes its error with what.
+// Do runs an operation between Enter and Leave.
+func (v *Handle) Do(operation func() error) error {
+	if err := v.Enter(); err != nil {
+		return err
+	}
+	defer v.Leave()
+	return operation()
+}
+
+// Operation is a Do that prefixes the error of do with what.
 func (v *Handle) Operation(what string, do func() error) error {
 	if err := v.Enter(); err != nil {
 		return err
@@ -104,6 +113,12 @@ func (v *Handle) Operation(what string, do func() error) error {
 	return nil
 }
 
+// Fault returns the error that a test has injected for this image at a point.
+func (v *Handle) Fault(point string) error { return v.Disk.Fault.Hit(point, v.Name) }
+
+// FaultArmed reports whether Fault might delay or fail. It never blocks.
+func (v *Handle) FaultArmed(point string) bool { return v.Disk.Fault.Armed(point, v.Name) }
+
 // Retired reports whether the image is a base that its volume has left to the snapshots.
 func (v *Handle) Retired() bool { return v.Name != v.ID.String() }
 
@@ -112,7 +127,7 @@ func (v *Handle) Grow(size int64) error {
 	before := v.Size()
 	err := v.Index.Grow(size)
 	if err == nil && size > before {
-		v.Entry.Watcher.ExamineAll()
+		v.Entry.ExamineAll()
 	}
 	return err
 }
@@ -194,7 +209,7 @@ func (v *Handle) SyncWith(flush func() error) error {
 
 func (v *Handle) syncOnce(flush func() error) error {
 	covered := v.WriteCount.Total()
-	if err := v.Disk.Fault.Hit(faultpoint.DiskSync, v.Name); err != nil {
+	if err := v.Fault(faultpoint.DiskSync); err != nil {
 		return v.Disk.SyncFailed(err)
 	}
 	if err := flush(); err != nil {

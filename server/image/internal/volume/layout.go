@@ -146,7 +146,7 @@ func (v *Handle) openLayout(dir vfs.Dir) (f vfs.File, c layoutCopies, err error)
 }
 
 func (v *Handle) syncLayout(sync func() error) error {
-	if err := v.Disk.Queue.RunIndex(sync); err != nil {
+	if err := v.Disk.SyncIndex(sync); err != nil {
 		return v.Disk.FailUnlessFull(fmt.Errorf("%s: %w: %w", LayoutFile, device.ErrSync, err))
 	}
 	return nil
