@@ -66,7 +66,7 @@ func (d *database) run(periods, rate int, offset func() int64) float64 {
 
 // afterCrash lists the regions that a crash would leave to compare.
 func (d *database) afterCrash() []block.ExtentMarks {
-	return d.handle.Index.Marked(func(r index.Slot) uint64 { return r.Behind })
+	return d.marked(func(r index.Slot) uint64 { return r.Behind })
 }
 
 func atMostRegions(t *testing.T, what string, marks []block.ExtentMarks, limit int) {

@@ -86,7 +86,7 @@ func TestFragmentsAreFreedInBoundedSteps(t *testing.T) {
 			}
 			d.watch(func(op vfstest.Op) error {
 				if op.Kind == "punch" || op.Kind == "zero" {
-					if most = max(most, fragmentsIn(t, i, op.Offset, op.Offset+op.Length)); i.handle.Index.Busy() {
+					if most = max(most, fragmentsIn(t, i, op.Offset, op.Offset+op.Length)); i.blocksDirtyBits() {
 						t.Errorf("%s keeps writers from setting dirty bits", name)
 					}
 				}

@@ -293,7 +293,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	testkit.Check(t, i.Sync())
 	testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
 	newest := func(e block.ExtentIndex) int64 {
-		return testkit.Must(i.handle.Index.Load(e)).Offset()
+		return i.storedRecord(t, e).Offset()
 	}
 	torn, both := newest(1), newest(2)
 	testkit.Check(t, d.Close())

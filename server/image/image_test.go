@@ -306,7 +306,7 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 	disks = append(disks, openDisk(t, m, big))
 	for _, id := range disks[0].Images() {
 		i := getImage(t, disks[0], id)
-		unflushed := i.Unflushed(runs) || len(i.handle.Index.Marked(func(r index.Slot) uint64 { return r.Unflushed })) > 0
+		unflushed := i.Unflushed(runs) || len(i.marked(func(r index.Slot) uint64 { return r.Unflushed })) > 0
 		if lost := i.Lost(runs); len(lost) > 0 || unflushed {
 			t.Fatalf("lost %v, unflushed %v", lost, unflushed)
 		}

@@ -3,10 +3,12 @@ package image
 import (
 	"cmp"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
@@ -102,4 +104,29 @@ func (i *Image) post(w *block.IO, c block.Completion) bool {
 func (i *Image) postCommit(w *block.IO, c block.Completion) bool {
 	accepted, _ := i.Execute(block.Transfer{IO: w, Wait: block.WaitForNothing, Done: c, Commit: true})
 	return accepted
+}
+
+// storedRecord returns an extent's record as head.idx has it.
+func (i *Image) storedRecord(t testing.TB, e block.ExtentIndex) (s index.Slot) {
+	testkit.Check(t, index.Peek(i.disk.device, i.ID(), func(r *index.Reader) { s = r.Record(e) }))
+	return s
+}
+
+// marked lists the regions of the bits that selected returns for each record in memory, spare or not.
+func (i *Image) marked(selected func(index.Slot) uint64) (list []block.ExtentMarks) {
+	x := i.handle.Index
+	for e := range block.RunIndex(x.Geometry.Runs(i.Size())).First() {
+		if !x.Present(e) {
+			continue
+		}
+		if regions := selected(x.InMemory(e)); regions != 0 {
+			list = append(list, block.ExtentMarks{Extent: e, Regions: regions})
+		}
+	}
+	return list
+}
+
+// blocksDirtyBits reports whether a writer would have to wait long to set dirty bits.
+func (i *Image) blocksDirtyBits() bool {
+	return !device.CallWithin(10*time.Second, func() { i.handle.Headers.Current() }, func() {})
 }

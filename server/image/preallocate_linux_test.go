@@ -412,9 +412,17 @@ func TestFillOfARelativeQueuesOnlyItsRange(t *testing.T) {
 	takeLogged(t, l.image, volB)
 	for donor, id := range map[block.VolumeID]block.VolumeID{volA: volC, volB: volD} {
 		testkit.Must(summedImage(t, l.disk, id, upkeep.PieceSize).Fill(fillOf(0, l.content[:grain]), []block.VolumeID{donor}))
-		if !l.step() || len(l.image.backlog().Unexamined()) > 0 {
-			t.Errorf("after the shared extent, %v are to be examined", l.image.backlog().Unexamined())
+		l.onImage(func(op vfstest.Op) {
+			if op.Offset >= agedGeometry.ExtentSize {
+				t.Errorf("an extent that shares nothing is examined: %+v", op)
+			}
+		})
+		if !l.step() {
+			t.Error("the shared extent is not examined")
 		}
+		for l.step() {
+		}
+		l.onImage(func(vfstest.Op) {})
 		l.finish()
 	}
 }

@@ -105,9 +105,9 @@ func TestAgedPieceOnXFSIsNotCopied(t *testing.T) {
 			testkit.Check(t, writeFastest(i, put(2, (first+4*n)*grain, buf)))
 		}
 	}
-	i.pieces().SetSurveys(upkeep.MaxSurveys) // as if the writes were slow
-	scatter(0, upkeep.MaxFragments)
-	i.pieces().SetSurveys(0)
+	for n := range int64(upkeep.MaxFragments) { // uncounted, as if the writes were slow
+		testkit.Check(t, i.source().Data.WriteData(buf, 4*n*grain))
+	}
 	testkit.Check(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
 	scatter(2, 2*upkeep.WritesPerCopy)
 	var m upkeep.PieceMap

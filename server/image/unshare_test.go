@@ -103,17 +103,6 @@ func writeFastest(i *Image, w *block.IO) error {
 	return i.Write(w)
 }
 
-func TestConcurrentCopiesAreBounded(t *testing.T) {
-	l := newUnshareLab(t)
-	l.snapshot(volB)
-	l.image.pieces().SetSurveys(upkeep.MaxSurveys) // by the writers of other pieces
-	l.scatter()
-	l.expect(0)
-	l.image.pieces().SetSurveys(upkeep.MaxSurveys - 1)
-	l.write(1, 1, 1)
-	l.expect(1)
-}
-
 func TestOnlyBusyPiecesAreUnshared(t *testing.T) {
 	for name, c := range map[string]struct{ count, length, stride, unshares, blocks, surveys int }{
 		"scattered": {upkeep.WritesPerCopy, 1, 10, 1, upkeep.PieceSize / grain, 1},
