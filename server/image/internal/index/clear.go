@@ -28,6 +28,8 @@ func (d *DirtyBits) ClearMarks(upto block.Sequence, clearBehind, clearUnflushed 
 }
 
 // unmark lets change clear dirty bits in each record, and stores those for which it returns true.
+// A crash may keep the old bits, which is safe. A later write updates the same slot, so a delayed
+// clear cannot hide its bits.
 func (d *DirtyBits) unmark(change func(*record) bool) error {
 	d.file.turn.Lock()
 	defer d.file.turn.Unlock()

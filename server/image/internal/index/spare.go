@@ -58,7 +58,7 @@ func ahead(marked, need uint64) uint64 {
 }
 
 // withdraw clears the dirty bits of those regions that are spare and not stale, in memory. It
-// reports whether there were any.
+// reports whether there were any. A spare region is synced, so its unflushed bit goes too.
 func (r *record) withdraw(regions uint64) bool {
 	regions &= r.spare &^ r.Stale
 	r.Behind, r.Unflushed, r.spare = r.Behind&^regions, r.Unflushed&^regions, r.spare&^regions

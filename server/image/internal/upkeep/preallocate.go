@@ -250,7 +250,8 @@ func (pa *Preallocator) rewrite(set grid.Ranges, pick func(p []byte, off int64) 
 }
 
 // rewriteShared makes the file system copy the blocks of a range that are still shared. It lists
-// them again, so that it does not overwrite in place what a client has just written.
+// them again, so that it does not overwrite in place what a client has just written. A block whose
+// last other owner goes at that moment is overwritten in place, with its own content.
 func (pa *Preallocator) rewriteShared(r grid.Range) error {
 	m, err := pa.Data.MapSpace(r)
 	if err != nil {
