@@ -41,3 +41,63 @@ func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
 	}
 	return i.handle.Index.Restore(g, runs)
 }
+
+// Arrive durably allocates the extent groups as migration targets, zero-filled, at g, which must be
+// the sealed generation. They can be read and written, but do not belong to this disk until Settle;
+// after a crash Unsettled reports them. Arrive discards the data of any earlier call, including one
+// of the same attempt. ErrPrecondition: an extent was written here and is not migrating, so Settle
+// must run first. Other errors are those of Birth.
+func (i *Image) Arrive(g block.Generation, runs []block.RunIndex) error {
+	what := fmt.Sprintf("receive extent groups of volume %s at generation %d", i.handle.Name, g)
+	return i.handle.Operation(what, func() error { return i.arrive(g, runs) })
+}
+
+// arrive first gives the snapshots what they need of the groups, because saves must not hold the
+// extents.
+func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
+	if err := i.content.PreserveBlank(runs); err != nil {
+		return err
+	}
+	if err := i.handle.Index.DiscardArrivals(g, runs); err != nil {
+		return err
+	}
+	if err := i.content.Vacate(runs, nil); err != nil {
+		return err
+	}
+	return i.handle.Index.Arrive(g, runs)
+}
+
+// Settle durably ends migrations. The extent groups in here become this disk's own. Those in gone
+// are deallocated and their space is freed. g must be the sealed generation, or the error is
+// ErrStale or ErrPrecondition. Settle is idempotent, and after a crash Unsettled reports the
+// remaining work. The caller must start no more writes to a group in gone; Settle waits for those
+// in progress. ErrInvalid: a group is in both lists.
+func (i *Image) Settle(g block.Generation, here, gone []block.RunIndex) error {
+	return i.handle.Operation(fmt.Sprintf("finish migrating extent groups of volume %s at generation %d", i.handle.Name, g), func() error {
+		return i.disk.device.Freeing(func() error { return i.settleRuns(g, here, gone) })
+	})
+}
+
+func (i *Image) settleRuns(g block.Generation, here, gone []block.RunIndex) error {
+	if err := i.content.PreserveBlank(gone); err != nil {
+		return err
+	}
+	if err := i.handle.Index.Settle(g, here, gone); err != nil {
+		return err
+	}
+	return i.content.ReclaimRuns(gone)
+}
+
+// Unsettled compares the image with the extent groups committed on this disk. Both results are
+// sorted. runs are the groups for Settle to decide: their migration was interrupted, or they were
+// written here in a generation up to moved and then migrated away. strangers are all other written
+// extents outside the committed groups. A group is committed before it is written, so strangers
+// prove that the caller's metadata is older than this disk. If the volume has left the disk, runs
+// also has the groups with only preallocated blocks, which likewise follow the commit.
+func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (runs []block.RunIndex, strangers []block.ExtentIndex, err error) {
+	if err := i.handle.Enter(); err != nil {
+		return nil, nil, err
+	}
+	defer i.handle.Leave()
+	return i.handle.Index.Unsettled(committed, moved)
+}

@@ -41,7 +41,7 @@ func newPostLabWith(t *testing.T, inject func(vfs.FS, vfstest.Hook) vfs.FS) *pos
 
 func (l *postLab) post(n int64, letters string) awaited {
 	w, done := put(2, n*grain, aligned(blocksOf(letters))), make(awaited, 1)
-	if testkit.Check(l.t, l.Reserve(w)); !l.post(w, done) {
+	if testkit.Check(l.t, l.Reserve(w)); !l.Image.post(w, done) {
 		l.t.Fatal("the write was not posted")
 	}
 	l.Submit(false)

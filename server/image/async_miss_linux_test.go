@@ -229,8 +229,8 @@ func TestWritesThatAwaitPagesShareThreadsAndStayStale(t *testing.T) {
 		}
 		testkit.Eventually(t, time.Minute, "reads of pages", func() bool { return sums.calls.Load() >= plain.PageWaiters })
 		testkit.Check(t, errors.Join(l.Checkpoint(), l.Checkpoint(), l.content.Checkpoint(index.IdleExtents)))
-		if blocked := sums.calls.Load(); blocked != plain.PageWaiters || len(l.done) > 0 || len(l.Stale()) != 2 {
-			t.Errorf("%d blocked threads, %d completed writes, stale: %x", blocked, len(l.done), l.Stale())
+		if blocked := sums.calls.Load(); blocked != plain.PageWaiters || len(l.done) > 0 || len(l.stale()) != 2 {
+			t.Errorf("%d blocked threads, %d completed writes, stale: %x", blocked, len(l.done), l.stale())
 		}
 	}()
 	l.await(missDepth)

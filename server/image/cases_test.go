@@ -85,10 +85,10 @@ func TestB013TrimGivesSpaceBack(t *testing.T) {
 	forEachDisk(t, func(t *testing.T, d *Disk) {
 		i := newImage(t, d, volA, 16*extent)
 		testkit.Check(t, do(i, put(1, 0, fill(1, 16*extent))))
-		before, err := i.Allocated()
+		before, err := i.allAllocated()
 		testkit.Check(t, err)
 		testkit.Check(t, do(i, erase(block.OpTrim, false, extent, 14*extent)))
-		after, err := i.Allocated()
+		after, err := i.allAllocated()
 		testkit.Check(t, err)
 		if before-after < 13*extent {
 			t.Fatalf("%d bytes before, %d after", before, after)

@@ -41,7 +41,6 @@ type inspections interface {
 	Digest(seed uint64, off, length int64, sums []uint64) error
 	Diff(old snapshot.Peer, m *block.ChangeMap, r grid.Range) error
 	MarkOwn(m *block.ChangeMap, r grid.Range) error
-	Allocated() (int64, error)
 }
 
 // checksums is the verification and repair of blocks.

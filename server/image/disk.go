@@ -344,23 +344,6 @@ func (d *Disk) Usage() (Usage, error) {
 	return Usage{Capacity: u.Capacity, Available: u.Available}, nil
 }
 
-// Used returns the bytes of each volume's image, including shared ones. It omits inaccessible
-// images. It reads the indexes of all logged snapshots.
-func (d *Disk) Used() map[block.VolumeID]int64 {
-	if d.device.Enter() != nil {
-		return nil
-	}
-	d.device.Leave()
-	used := map[block.VolumeID]int64{}
-	for _, id := range d.Images() {
-		if info, err := d.StatImage(id); err == nil { // otherwise it is logged, deleted or damaged
-			used[id] = info.Allocated
-		}
-	}
-	d.addLoggedSizes(used)
-	return used
-}
-
 // Counters are the disk's totals.
 func (d *Disk) Counters() Counters {
 	return Counters{

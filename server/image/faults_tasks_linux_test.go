@@ -216,7 +216,7 @@ func imageTasks() []backgroundTask {
 	return []backgroundTask{{
 		name: "checkpoint", prepare: (*faultLab).withData,
 		run:  withImage(volA, func(_ *faultLab, i *Image) error { return errors.Join(i.Checkpoint(), i.Checkpoint()) }),
-		done: func(l *faultLab) bool { return len(l.image(volA).Stale()) == 0 },
+		done: func(l *faultLab) bool { return len(l.image(volA).stale()) == 0 },
 	}, {
 		name: "write-back of checksums", size: kinRun,
 		prepare: func(l *faultLab) {
@@ -273,7 +273,7 @@ func diskTasks() []backgroundTask {
 	restarted := func(l *faultLab) { l.snapshotted(); l.restart() }
 	return []backgroundTask{
 		observation("check", (*faultLab).withData, func(d *Disk) bool { return d.Check() == nil }),
-		observation("usage", restarted, func(d *Disk) bool { return d.Used()[volB] == dataSize }),
+		observation("usage", restarted, func(d *Disk) bool { return d.used()[volB] == dataSize }),
 		observation("search for damage", restarted, func(d *Disk) bool {
 			return len(d.DamagedChains()) == 0 && d.histories.All()[0].HasBase.Load()
 		}),
@@ -369,7 +369,7 @@ func repairTasks() []backgroundTask {
 					}
 				}
 				found := make([]block.Inspected, 4)
-				if err := i.Inspect(block.Inspection{Length: 4 * grain}, found); err != nil {
+				if err := i.Fetch(block.Inspection{Length: 4 * grain}, found, nil); err != nil {
 					return err
 				}
 				if slices.ContainsFunc(found, func(b block.Inspected) bool { return b.Condition.Bad() }) {

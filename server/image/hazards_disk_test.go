@@ -159,11 +159,11 @@ func TestUsed(t *testing.T) {
 	i := newImage(t, d, volA, 20*extent)
 	newImage(t, d, volB, extent)
 	testkit.Check(t, do(i, put(1, 0, fill(1, 128<<10))))
-	if u := d.Used(); len(u) != 2 || u[volA] != 128<<10 || u[volB] != 0 {
+	if u := d.used(); len(u) != 2 || u[volA] != 128<<10 || u[volB] != 0 {
 		t.Errorf("%v", u)
 	}
 	testkit.Check(t, do(i, erase(block.OpTrim, false, 0, 64<<10)))
-	if u := d.Used(); u[volA] != 64<<10 {
+	if u := d.used(); u[volA] != 64<<10 {
 		t.Errorf("after a trim %v", u)
 	}
 }

@@ -131,23 +131,6 @@ func (i *Image) Unflushed(runs []block.RunIndex) bool { return i.handle.DirtyBit
 // Concurrent writes may mark more.
 func (i *Image) Behind() []block.ExtentMarks { return i.handle.DirtyBits.Behind() }
 
-// Allocated is the space the image takes on the disk, in bytes.
-func (i *Image) Allocated() (int64, error) {
-	if err := i.handle.Enter(); err != nil {
-		return 0, err
-	}
-	defer i.handle.Leave()
-	data, err := i.content.Allocated()
-	if err != nil {
-		return 0, fmt.Errorf("volume %s: %w", i.handle.Name, err)
-	}
-	idx, err := i.handle.Index.Allocated()
-	if err != nil {
-		return 0, fmt.Errorf("volume %s: %w", i.handle.Name, err)
-	}
-	return data + idx, nil
-}
-
 // Marks selects kinds of dirty bits.
 type Marks uint8
 

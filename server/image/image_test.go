@@ -297,7 +297,7 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 		testkit.Check(t, do(i, put(1, block.MaxVolumeSize-4096, fill(1, 4096))))
 		testkit.Check(t, i.Sync())
 		testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
-		if used, err := i.Allocated(); err != nil || used > 64<<10 {
+		if used, err := i.allAllocated(); err != nil || used > 64<<10 {
 			t.Fatalf("%d bytes on the disk, %v", used, err)
 		}
 	}

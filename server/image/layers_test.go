@@ -2,6 +2,7 @@ package image
 
 import (
 	"cmp"
+	"errors"
 	"testing"
 	"time"
 
@@ -12,7 +13,9 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
+	"github.com/gabion-storage/gabion/server/internal/usage"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -34,7 +37,7 @@ func (i *Image) backlog() *upkeep.Backlog { return &i.disk.place(i.handle.ID).ba
 // dataAllocated returns the space that head.img takes.
 func (i *Image) dataAllocated() (int64, error) {
 	if l := i.snapshot(); l != nil {
-		return l.Allocated()
+		return l.Layer.Allocated()
 	}
 	info, err := i.source().Data.Raw.Stat()
 	return info.Allocated, err
@@ -130,3 +133,54 @@ func (i *Image) marked(selected func(index.Slot) uint64) (list []block.ExtentMar
 func (i *Image) blocksDirtyBits() bool {
 	return !device.CallWithin(10*time.Second, func() { i.handle.Headers.Current() }, func() {})
 }
+
+// allocated returns the space that some of the image's own files take. A missing file takes none.
+func (i *Image) allocated(files ...string) (bytes int64, err error) {
+	err = i.disk.device.InDir(i.handle.Name, func(dir vfs.Dir) error {
+		for _, name := range files {
+			info, err := dir.Stat(name)
+			if err != nil && !errors.Is(err, block.ErrNotFound) {
+				return err
+			}
+			bytes += info.Allocated
+		}
+		return nil
+	})
+	return bytes, err
+}
+
+// allAllocated returns the space that the image takes.
+func (i *Image) allAllocated() (int64, error) {
+	data, err := i.dataAllocated()
+	rest, failure := i.allocated(sums.FileName, index.FileName)
+	return data + rest, errors.Join(err, failure)
+}
+
+// used returns the bytes of each volume's image, including shared ones. It omits inaccessible images.
+func (d *Disk) used() map[block.VolumeID]int64 {
+	used := map[block.VolumeID]int64{}
+	for _, id := range d.Images() {
+		if info, err := d.StatImage(id); err == nil { // otherwise it is logged, deleted or damaged
+			used[id] = info.Allocated
+		}
+	}
+	for _, c := range d.ChainUsage() {
+		sizes := map[usage.LayerID]int64{}
+		for _, l := range c.Layers {
+			sizes[l.ID] = 0
+		}
+		var err error
+		for off := int64(0); err == nil && off < usage.End; {
+			off, err = c.AddSizes(sizes, off)
+		}
+		for _, l := range c.Layers {
+			if err == nil && !l.Proxy {
+				used[l.Owner] = max(used[l.Owner], sizes[l.ID])
+			}
+		}
+	}
+	return used
+}
+
+// stale lists, in order, the regions whose checksums a crash would make uncertain now.
+func (i *Image) stale() []block.ExtentMarks { return i.handle.DirtyBits.Stale() }

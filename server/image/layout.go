@@ -24,8 +24,6 @@ func (i *Image) Evidence() (e block.Evidence, err error) { return i.handle.Evide
 
 // ReadEvidence reads the layout record in the directory of an image that is not open. It writes
 // nothing. It fails only if head.idx has no valid header.
-//
-// Deprecated: only the simulator needs it.
 func ReadEvidence(dir vfs.Dir, disk block.DiskID) (block.Evidence, error) {
 	h, err := index.ReadNewestHeader(dir)
 	if err != nil {

@@ -77,7 +77,7 @@ func TestH49RunComesBack(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 16*extent)
-	empty, err := i.Allocated()
+	empty, err := i.allAllocated()
 	testkit.Check(t, err)
 	old := func(n int) {
 		t.Helper()
@@ -91,7 +91,7 @@ func TestH49RunComesBack(t *testing.T) {
 	}
 	want(t, i.Arrive(1, runs(0)), block.ErrPrecondition)
 	testkit.Check(t, i.Settle(1, nil, runs(0)))
-	if now, err := i.Allocated(); err != nil || now > empty+index.GroupSize {
+	if now, err := i.allAllocated(); err != nil || now > empty+index.GroupSize {
 		t.Errorf("%d bytes are allocated, %d before it was written, %v", now, empty, err)
 	}
 	want(t, i.ReadAt(make([]byte, 512), 5*extent), block.ErrCorrupt)

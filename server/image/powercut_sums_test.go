@@ -227,7 +227,7 @@ func inspectExtent(i *Image, e block.ExtentIndex) ([]block.Inspected, error) {
 	q := block.Inspection{Offset: int64(e) * extent}
 	q.Length = min(extent, i.Size()-q.Offset)
 	found := make([]block.Inspected, q.Length/grain)
-	return found, i.Inspect(q, found)
+	return found, i.Fetch(q, found, nil)
 }
 
 // vouchers accepts the content of all blocks that are not good.

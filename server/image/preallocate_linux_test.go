@@ -265,7 +265,7 @@ func TestBlankBytesFollowWrites(t *testing.T) {
 	takeLogged(t, l.image, volB)
 	testkit.Check(t, l.change(2*index.PageSpan))
 	for _, when := range []string{"at first", "after a restart"} {
-		if used := l.disk.Used()[volB]; used < index.PageSpan || used > 2*index.PageSpan {
+		if used := l.disk.used()[volB]; used < index.PageSpan || used > 2*index.PageSpan {
 			t.Errorf("%s, the snapshot uses %d bytes", when, used)
 		}
 		l.image = getImage(t, l.disk, volA)
@@ -399,7 +399,7 @@ func TestPreallocationReservesChecksumPages(t *testing.T) {
 	eachThickLab(t, 32<<20, func(t *testing.T, l *thickLab) {
 		l.finish()
 		s := l.image.source().Sums
-		if got, need := testkit.Must(s.Allocated()), (s.Layout.Page(32<<20-1)+1)*index.PageSize; got < need {
+		if got, need := testkit.Must(l.image.allocated(sums.FileName)), (s.Layout.Page(32<<20-1)+1)*index.PageSize; got < need {
 			t.Errorf("%s takes %d bytes, want %d", sums.FileName, got, need)
 		}
 	})

@@ -115,7 +115,7 @@ func realData(t *testing.T, d *Disk) {
 	if !bytes.Equal(get(t, i, 0, size), model) {
 		t.Fatal("differs from the model")
 	}
-	used, err := i.Allocated()
+	used, err := i.allAllocated()
 	testkit.Check(t, err)
 	if data := int64((32 - 8 + 3 + 4) * extent); used < data-extent || used > data+extent {
 		t.Fatalf("%d bytes allocated for %d", used, data)
@@ -370,7 +370,7 @@ func realHuge(t *testing.T, m *mounted, kind string) {
 	}
 	testkit.Check(t, i.Sync())
 	testkit.Check(t, d.Err())
-	if used, err := i.Allocated(); err != nil || used > 1<<20 {
+	if used, err := i.allAllocated(); err != nil || used > 1<<20 {
 		t.Fatalf("%d bytes allocated, %v", used, err)
 	}
 	testkit.Check(t, d.Close())

@@ -39,7 +39,7 @@ func TestLargeExtents(t *testing.T) {
 					}
 				}
 				stale := map[block.ExtentIndex]uint64{}
-				for _, s := range l.Stale() {
+				for _, s := range l.stale() {
 					stale[s.Extent] = s.Regions
 				}
 				l.crash(round)
@@ -130,7 +130,7 @@ func TestHeadSumIsSmallAndShared(t *testing.T) {
 		testkit.Check(t, do(l.Image, put(1, at, blocksOf("a"))))
 	}
 	age(t, l.Image)
-	pages, err := l.source().Sums.Allocated()
+	pages, err := l.allocated(sums.FileName)
 	testkit.Check(t, err)
 	if pages != 19*index.PageSize || pages > size*12/10000 {
 		t.Errorf("%s takes %d bytes", sums.FileName, pages)
@@ -149,7 +149,7 @@ func TestHeadSumIsSmallAndShared(t *testing.T) {
 	tamper(t, clone, index.PageSpan, []byte{1})
 	hasCondition(t, clone, index.PageSpan, block.Corrupt)
 	testkit.Check(t, l.Settle(1, nil, allRuns(l.Image)))
-	if pages, err = l.source().Sums.Allocated(); pages != 0 || err != nil {
+	if pages, err = l.allocated(sums.FileName); pages != 0 || err != nil {
 		t.Errorf("%d bytes are left after a removal: %v", pages, err)
 	}
 }

@@ -26,8 +26,8 @@ func TestCheckpointWithoutDescriptors(t *testing.T) {
 		want(t, i.Checkpoint(), block.ErrNoSpace)
 		testkit.Check(t, d.Err())
 		exhausted = false
-		if age(t, i); len(i.Stale()) > 0 {
-			t.Errorf("regions stay stale: %v", i.Stale())
+		if age(t, i); len(i.stale()) > 0 {
+			t.Errorf("regions stay stale: %v", i.stale())
 		}
 	}
 }

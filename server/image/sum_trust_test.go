@@ -295,7 +295,7 @@ func (r *familyRun) badAfterCrash(d *Disk) error {
 			if _, ok := i.handle.Index.Absent(windowAt(run), windowSize); !ok {
 				continue // it is arriving
 			}
-			err := errors.Join(i.SetChecksums(true), i.Inspect(block.Inspection{Offset: windowAt(run), Length: windowSize}, found))
+			err := errors.Join(i.SetChecksums(true), i.Fetch(block.Inspection{Offset: windowAt(run), Length: windowSize}, found, nil))
 			if n := slices.IndexFunc(found, func(b block.Inspected) bool { return b.Condition.Bad() }); n >= 0 || err != nil {
 				return fmt.Errorf("volume %s, group %d: block %d is bad, or: %v", v.id, run, n, err)
 			}

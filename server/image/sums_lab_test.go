@@ -66,7 +66,7 @@ func age(t *testing.T, i *Image) {
 	t.Helper()
 	testkit.Check(t, i.Checkpoint())
 	testkit.Check(t, i.Checkpoint())
-	if stale := i.Stale(); len(stale) > 0 {
+	if stale := i.stale(); len(stale) > 0 {
 		t.Fatalf("still stale: %x", stale)
 	}
 }
@@ -81,7 +81,7 @@ func tamper(t *testing.T, i *Image, off int64, p []byte) {
 func inspected(t *testing.T, i *Image, off int64) block.Inspected {
 	t.Helper()
 	var found [1]block.Inspected
-	testkit.Check(t, i.Inspect(block.Inspection{Offset: off, Length: grain}, found[:]))
+	testkit.Check(t, i.Fetch(block.Inspection{Offset: off, Length: grain}, found[:], nil))
 	return found[0]
 }
 

@@ -175,7 +175,7 @@ func TestStaleBitsClearUnderLoadElsewhere(t *testing.T) {
 		testkit.Check(t, l.Checkpoint())
 		l.handle.Index.Finish(&running)
 	}
-	if stale := l.Stale(); len(stale) != 1 || stale[0] != (block.ExtentMarks{Regions: 3 << 5}) {
+	if stale := l.stale(); len(stale) != 1 || stale[0] != (block.ExtentMarks{Regions: 3 << 5}) {
 		t.Fatalf("stale: %x", stale)
 	}
 	tamper(t, l.Image, 0, []byte{1})
@@ -197,7 +197,7 @@ func TestSlowWriteKeepsItsStaleBit(t *testing.T) {
 		testkit.Check(t, l.Checkpoint())
 		testkit.Check(t, l.ClearMarks(1, Behind|Unflushed))
 	}
-	if len(l.Stale()) != 1 {
+	if len(l.stale()) != 1 {
 		t.Error("the bit was cleared under a running write")
 	}
 	l.handle.Index.Finish(&running)
@@ -219,7 +219,7 @@ func TestChecksumsOnAFullDisk(t *testing.T) {
 	want(t, l.Checkpoint(), block.ErrNoSpace)
 	testkit.Check(t, l.Sync())
 	testkit.Check(t, l.ClearMarks(3, Behind|Unflushed))
-	if stale := l.Stale(); len(stale) != 15 {
+	if stale := l.stale(); len(stale) != 15 {
 		t.Errorf("stale: %x", stale)
 	}
 	hasCondition(t, l.Image, extent, block.Suspect) // its page was dropped

@@ -108,22 +108,3 @@ func (d *Disk) blankIn(id block.VolumeID, r grid.Range) (blank grid.Ranges) {
 	}
 	return blank
 }
-
-// addLoggedSizes gives each logged snapshot the size of its data. It reads all their indexes.
-func (d *Disk) addLoggedSizes(used map[block.VolumeID]int64) {
-	for _, c := range d.ChainUsage() {
-		sizes := map[usage.LayerID]int64{}
-		for _, l := range c.Layers {
-			sizes[l.ID] = 0
-		}
-		var err error
-		for off := int64(0); err == nil && off < usage.End; {
-			off, err = c.AddSizes(sizes, off)
-		}
-		for _, l := range c.Layers {
-			if err == nil && !l.Proxy {
-				used[l.Owner] = max(used[l.Owner], sizes[l.ID])
-			}
-		}
-	}
-}

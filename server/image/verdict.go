@@ -10,15 +10,10 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 )
 
-// Inspect reads a range and describes each of its blocks in found. With checksums off, all readable
-// blocks are Unchecked. It reports single blocks as Unreadable only while the rest of the device
-// works; otherwise it returns the errors of ReadAt.
-func (i *Image) Inspect(q block.Inspection, found []block.Inspected) error {
-	return i.Fetch(q, found, nil)
-}
-
-// Fetch is Inspect, and also copies the described blocks to their places in data, unless that is
-// nil.
+// Fetch reads a range and describes each of its blocks in found. It also copies the blocks to their
+// places in data, unless data is nil. With checksums off, all readable blocks are Unchecked. Fetch
+// reports single blocks as Unreadable only while the rest of the device works; otherwise it returns
+// the errors of ReadAt.
 func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) error {
 	if err := i.handle.Enter(); err != nil {
 		return err
@@ -38,7 +33,7 @@ func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) 
 }
 
 // Resolve carries out verdicts on blocks in ascending order, within block.MaxFill bytes. The caller
-// must have excluded writes to them since Inspect. Saved and condemned blocks are durable when it
+// must have excluded writes to them since Fetch. Saved and condemned blocks are durable when it
 // returns. A crash may undo a Vouch, until a call without verdicts has returned. ErrPrecondition: a
 // block must be condemned, but checksums are off. Other errors are those of Write.
 func (i *Image) Resolve(verdicts []block.Verdict) error {
@@ -82,4 +77,28 @@ func (i *Image) HasLostBlocks(off, length int64) (lost bool, err error) {
 		return err
 	})
 	return lost, err
+}
+
+// Damaged lists, in order, the regions in which the disk has found bad blocks that no primary has
+// inspected since.
+func (i *Image) Damaged() []block.ExtentMarks {
+	return i.handle.Index.RegionsOf(i.handle.Entry.Losses.Get().Ranges)
+}
+
+// MarkDamaged turns the Damaged regions into dirty bits, which a new primary reconciles. Call it
+// after the first Seal of a generation and SetChecksums.
+func (i *Image) MarkDamaged() error {
+	damage := i.handle.Entry.Losses.Get()
+	if len(damage.Ranges) == 0 {
+		return nil
+	}
+	return i.handle.Operation("mark the bad blocks of volume "+i.handle.Name, func() (err error) {
+		if i.content.CanReconcile(damage) {
+			err = i.handle.Index.MarkBehind(damage.Ranges, damage.Mismatch)
+		}
+		if err == nil {
+			i.handle.Entry.Losses.Remove(damage.Ranges)
+		}
+		return err
+	})
 }

@@ -15,10 +15,9 @@ import (
 // maxCheckpoints is the number of images per disk that run a checkpoint at a time.
 const maxCheckpoints = 4
 
-// Inspect reads a range and describes each block; see image.Image.Inspect. It returns the same
-// errors as Read.
-func (c *Copy) Inspect(_ context.Context, q block.Inspection, found []block.Inspected) error {
-	return c.use(q.Generation, func(img *image.Image) error { return c.rangeError(img.Inspect(q, found)) })
+// Inspect reads a range and describes each block. It returns the same errors as Read.
+func (c *Copy) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
+	return c.Fetch(ctx, q, found, nil)
 }
 
 // Fetch is Inspect, and also returns the blocks; see image.Image.Fetch.
@@ -33,16 +32,14 @@ func (c *Copy) Resolve(_ context.Context, g block.Generation, verdicts []block.V
 
 // Stale lists, in order, the regions that the primary should check: those in which the disk has found
 // bad blocks, or else the recently written ones, whose checksums a crash would make uncertain.
-func (c *Copy) Stale(_ context.Context, g block.Generation) ([]block.ExtentMarks, error) {
-	img, err := c.enter(g)
-	if err != nil {
-		return nil, err
-	}
-	defer c.seat.exit()
-	if damaged := img.Damaged(); len(damaged) > 0 {
-		return damaged, nil
-	}
-	return img.RecentlyStale(), nil
+func (c *Copy) Stale(_ context.Context, g block.Generation) (list []block.ExtentMarks, err error) {
+	err = c.use(g, func(img *image.Image) error {
+		if list = img.Damaged(); len(list) == 0 {
+			list = img.RecentlyStale()
+		}
+		return nil
+	})
+	return list, err
 }
 
 // Checkpoint makes the checksums of all open images durable, one image at a time; see

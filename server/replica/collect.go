@@ -47,9 +47,7 @@ func (s *Store) collectLoop(ctx context.Context, sl *slot) {
 }
 
 // CollectNow runs one garbage collection pass over all disks, and tidies them. Run does both
-// periodically.
-//
-// Deprecated: only the simulator needs it.
+// periodically; the simulator calls CollectNow instead.
 func (s *Store) CollectNow(ctx context.Context) {
 	s.mu.Lock()
 	slots := slices.Clone(s.slots)
@@ -122,9 +120,7 @@ func (s *Store) remove(ctx context.Context, d *image.Disk, id block.VolumeID) er
 // removeReplaced deletes the quarantined image of a live volume once its replacement and the other
 // replicas are in sync.
 func (s *Store) removeReplaced(d *image.Disk, id block.VolumeID) error {
-	s.mu.Lock()
-	st := s.seats[key{d.ID(), id}]
-	s.mu.Unlock()
+	st := s.findSeat(d, id)
 	if st == nil || !st.equal.Load() {
 		return nil
 	}
@@ -165,9 +161,7 @@ func (s *Store) removeStranded(ctx context.Context, d *image.Disk, id block.Volu
 
 // evict permanently closes the replica's fence and waits for operations in flight.
 func (s *Store) evict(ctx context.Context, d *image.Disk, id block.VolumeID) error {
-	s.mu.Lock()
-	st := s.seats[key{d.ID(), id}]
-	s.mu.Unlock()
+	st := s.findSeat(d, id)
 	if st == nil {
 		return nil
 	}

@@ -13,17 +13,14 @@ import (
 // written after upto. The unflushed bits are always cleared. The behind bits are cleared only if
 // equal is set, which means that no replica is out and all were idle and synced.
 func (c *Copy) ClearMarks(_ context.Context, g block.Generation, upto block.Sequence, equal bool) error {
-	img, err := c.enter(g)
-	if err != nil {
-		return err
-	}
-	defer c.seat.exit()
-	kinds := image.Unflushed
-	if equal {
-		kinds |= image.Behind
-		c.seat.equal.Store(true)
-	}
-	return img.ClearMarks(upto, kinds)
+	return c.use(g, func(img *image.Image) error {
+		kinds := image.Unflushed
+		if equal {
+			kinds |= image.Behind
+			c.seat.equal.Store(true)
+		}
+		return img.ClearMarks(upto, kinds)
+	})
 }
 
 // ExpireMarks is ClearMarks for equal replicas that are being written; see image.Image.ExpireMarks.

@@ -73,54 +73,59 @@ func (c *Copy) Standstill() time.Duration { return time.Duration(c.slot.standsti
 //   - ErrUnavailable: ctx ended before older operations, a lease or the image's preload did, and the
 //     fence stays closed; or the primary has since sealed a newer Copy, which remains usable.
 //   - ErrIO: the disk instance has failed.
-func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
+func (c *Copy) Seal(ctx context.Context, by block.Seal) (_ block.Sealed, err error) {
+	defer func() {
+		if err != nil {
+			err = c.wrap("seal", err)
+		}
+	}()
 	g := by.Generation
 	select {
 	case c.seat.sealing <- struct{}{}:
 	case <-ctx.Done():
-		return block.Sealed{}, c.wrap("seal", fmt.Errorf("%w: an earlier seal has not finished: %w", block.ErrUnavailable, ctx.Err()))
+		return block.Sealed{}, fmt.Errorf("%w: an earlier seal has not finished: %w", block.ErrUnavailable, ctx.Err())
 	}
 	defer func() { <-c.seat.sealing }()
 	if err := c.seat.shut(ctx, g, c.number); err != nil {
-		return block.Sealed{}, c.wrap("seal", err)
+		return block.Sealed{}, err
 	}
 	c.seat.equal.Store(false)
 	if err := c.discardBeforeSeal(ctx, by); err != nil {
-		return block.Sealed{}, c.wrap("seal", err)
+		return block.Sealed{}, err
 	}
 	img, err := c.open(by.Size, by.Renew)
 	if err == nil {
 		err = img.Preload(ctx)
 	}
 	if err != nil {
-		return block.Sealed{}, c.wrap("seal", err)
+		return block.Sealed{}, err
 	}
 	var unsettled []block.RunIndex
 	if g >= img.Generation() { // otherwise img.Seal rejects the generation below
 		if unsettled, err = examine(img, by); err != nil {
-			return block.Sealed{}, c.wrap("seal", err)
+			return block.Sealed{}, err
 		}
 		if err = c.outwait(ctx, img.Generation(), by); err == nil && !by.Layouts {
 			err = img.AbandonLayout()
 		}
 		if err != nil {
-			return block.Sealed{}, c.wrap("seal", err)
+			return block.Sealed{}, err
 		}
 	}
 	before, first := img.Content(), g > img.Generation()
 	if err := img.Seal(g, by.Admitted); err != nil {
-		return block.Sealed{}, c.wrap("seal", err)
+		return block.Sealed{}, err
 	}
 	c.store.cfg.Go(img.RemoveCuts) // can be slow
 	if err = img.SetChecksums(by.Checksums); err == nil && first {
 		err = img.MarkDamaged()
 	}
 	if err != nil {
-		return block.Sealed{}, c.wrap("seal", err)
+		return block.Sealed{}, err
 	}
 	if img.Size() < by.Size {
 		if err := img.Grow(by.Size); err != nil {
-			return block.Sealed{}, c.wrap("seal", err)
+			return block.Sealed{}, err
 		}
 	}
 	c.describe(img)
@@ -130,7 +135,7 @@ func (c *Copy) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
 		Layouts: by.Layouts, Stamp: img.Stamp(),
 	}
 	if err := c.disk.Err(); err != nil {
-		return block.Sealed{}, c.wrap("seal", err)
+		return block.Sealed{}, err
 	}
 	t := &ticket{generation: g, img: img}
 	c.ticket.Store(t)

@@ -13,9 +13,7 @@ func (s *Store) redescribe(d *image.Disk) {
 		return
 	}
 	for _, id := range d.Images() {
-		s.mu.Lock()
-		st := s.seats[key{d.ID(), id}]
-		s.mu.Unlock()
+		st := s.findSeat(d, id)
 		if st == nil {
 			continue
 		}

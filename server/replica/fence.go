@@ -52,10 +52,7 @@ func (f *fence) refusal(g block.Generation) error {
 
 func (f *fence) exit() {
 	if f.inFlight.Add(-1) == 0 {
-		select {
-		case f.idle <- struct{}{}:
-		default:
-		}
+		wake(f.idle)
 	}
 }
 

@@ -29,9 +29,7 @@ func (s *Store) closeIdleLoop(ctx context.Context, sl *slot) {
 }
 
 // CloseIdle closes, on all disks, the images that no primary uses and that were not looked up
-// since the previous call. Run does this periodically.
-//
-// Deprecated: only the simulator needs it.
+// since the previous call. Run does this periodically; the simulator calls CloseIdle instead.
 func (s *Store) CloseIdle() {
 	for _, d := range s.online() {
 		s.closeIdle(d)

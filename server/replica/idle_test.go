@@ -12,7 +12,7 @@ import (
 func closes(s *Store, c *Copy) bool {
 	s.CloseIdle()
 	s.CloseIdle()
-	_, err := c.ticket.Load().img.Allocated()
+	_, _, err := c.ticket.Load().img.Unsettled(nil, 0)
 	return errors.Is(err, block.ErrShutdown)
 }
 

@@ -12,21 +12,18 @@ import (
 // StoreLayout durably replaces the replica's layout record; see image.Image.StoreLayout. A nil
 // layout stands for one that was too large to send, and yields ErrTooLarge.
 func (c *Copy) StoreLayout(_ context.Context, g block.Generation, l *block.Layout) error {
-	img, err := c.enter(g)
-	if err != nil {
-		return err
-	}
-	defer c.seat.exit()
-	switch {
-	case l == nil:
-		if err := img.AbandonLayout(); err != nil {
-			return err
+	return c.use(g, func(img *image.Image) error {
+		switch {
+		case l == nil:
+			if err := img.AbandonLayout(); err != nil {
+				return err
+			}
+			return c.wrap("store the layout record of", block.ErrTooLarge)
+		case l.Generation != g:
+			return c.wrap("store the layout record of", fmt.Errorf("%w: it is of generation %d, not %d", block.ErrInvalid, l.Generation, g))
 		}
-		return c.wrap("store the layout record of", block.ErrTooLarge)
-	case l.Generation != g:
-		return c.wrap("store the layout record of", fmt.Errorf("%w: it is of generation %d, not %d", block.ErrInvalid, l.Generation, g))
-	}
-	return img.StoreLayout(l)
+		return img.StoreLayout(l)
+	})
 }
 
 // Finding is what one disk has of one volume.

@@ -9,6 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/clock"
 	"github.com/gabion-storage/gabion/internal/wait"
+	"github.com/gabion-storage/gabion/server/image"
 )
 
 // lease is a read lease that a replica grants to its primary. Until it expires the replica
@@ -32,13 +33,9 @@ func (p *lease) give(to block.Generation, now time.Duration) {
 func (p *lease) end(to block.Generation) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.to != to {
-		return
-	}
-	p.until = 0
-	select {
-	case p.over <- struct{}{}:
-	default:
+	if p.to == to {
+		p.until = 0
+		wake(p.over)
 	}
 }
 
@@ -82,12 +79,10 @@ func (c *Copy) outwait(ctx context.Context, sealed block.Generation, by block.Se
 // Promise grants a read lease: for block.PromiseTime the replica answers no seal of a generation
 // above g. It does not block.
 func (c *Copy) Promise(_ context.Context, g block.Generation) error {
-	if _, err := c.enter(g); err != nil {
-		return err
-	}
-	defer c.seat.exit()
-	c.seat.lease.give(g, c.store.cfg.Clock.Now())
-	return nil
+	return c.use(g, func(*image.Image) error {
+		c.seat.lease.give(g, c.store.cfg.Clock.Now())
+		return nil
+	})
 }
 
 // EndPromise releases the read lease of generation g. The replica need not be open for g, because a

@@ -256,6 +256,13 @@ func (s *Store) seat(k key) *seat {
 	return s.seats[k]
 }
 
+// findSeat returns the seat of a volume on a disk, or nil if it has none.
+func (s *Store) findSeat(d *image.Disk, id block.VolumeID) *seat {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.seats[key{d.ID(), id}]
+}
+
 // CheckUnwritten returns ErrPrecondition if the volume has written data on a local disk that is not
 // among the given members, which means that the metadata was restored from an old backup. Leftovers
 // of an interrupted migration do not count. It returns ErrCorrupt for an unreadable image. It skips
@@ -319,10 +326,10 @@ func (s *Store) Collect() {
 	}
 }
 
-// wake asks a loop for one more pass. It does not block.
-func wake(loop chan<- struct{}) {
+// wake signals a channel of capacity 1. It does not block.
+func wake(waiter chan<- struct{}) {
 	select {
-	case loop <- struct{}{}:
+	case waiter <- struct{}{}:
 	default:
 	}
 }

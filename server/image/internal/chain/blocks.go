@@ -64,8 +64,6 @@ func NewBlocks(r Range) (b Blocks, free func()) {
 
 var zeros = sync.OnceValue(func() []byte { return vfs.AlignedBuffer(maxAhead) })
 
-func isZeros(p []byte) bool { return bytes.Equal(p, zeros()[:len(p)]) }
-
 // ReadFile reads parts of a file in parallel. It describes each block as Unchecked, with its
 // checksum, or as Unreadable if the rest of the device works.
 func ReadFile(d Device, f vfs.File, parts []Blocks) error {

@@ -6,6 +6,7 @@ import (
 	"sort"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
 // Kind says where the content of a range is.
@@ -40,7 +41,7 @@ type entry struct {
 // recordOf returns the record of a block, without its slot.
 func recordOf(off int64, content []byte, found block.Inspected) entry {
 	switch {
-	case found.Condition <= block.Unchecked && isZeros(content):
+	case found.Condition <= block.Unchecked && grid.AllZeros(content):
 		return entry{Range: blockAt(off), Kind: Zeros}
 	case found.Condition == block.Unreadable && !found.Expects:
 		return entry{Range: blockAt(off), Kind: Lost}

@@ -9,7 +9,7 @@ func TestDurableWritesAreBounded(t *testing.T) {
 			t.Fatalf("write %d: the limit is not %d", n, maxPending)
 		}
 	}
-	if q.End(false); q.Congested() || !q.BeginDurable() {
+	if q.EndSync(false); q.Congested() || !q.BeginDurable() {
 		t.Error("a failed write counts as progress, or has kept its place")
 	}
 }

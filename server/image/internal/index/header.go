@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/faultpoint"
 )
 
 // Headers reads and replaces the header of an open index.

@@ -54,12 +54,6 @@ func (x *Index) LostAtOpen() []block.ExtentIndex { return slices.Concat(x.trunca
 // Close closes the file. No operation may be running.
 func (x *Index) Close() { _ = x.file.raw.Close() }
 
-// Allocated returns the space that the file takes, in bytes.
-func (x *Index) Allocated() (int64, error) {
-	info, err := x.file.raw.Stat()
-	return info.Allocated, err
-}
-
 // CheckFile returns an error unless the directory still has the file that was opened.
 func (x *Index) CheckFile(dir vfs.Dir) error { return device.SameFile(dir, FileName, x.file.raw) }
 

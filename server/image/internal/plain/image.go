@@ -152,16 +152,6 @@ func (i *Image) Execute(t block.Transfer) (accepted bool, err error) {
 // Maintain runs a task on the image's files.
 func (i *Image) Maintain(task func(*Image) error) error { return task(i) }
 
-// Allocated returns the space that the data and the checksums take, in bytes.
-func (i *Image) Allocated() (int64, error) {
-	data, err := i.Data.Raw.Stat()
-	if err != nil {
-		return 0, err
-	}
-	pages, err := i.Sums.Allocated()
-	return data.Allocated + pages, err
-}
-
 // Sync makes the finished writes durable.
 func (i *Image) Sync() error {
 	return i.SyncWith(func() error { return i.flush(i.Data.Raw.Datasync) })

@@ -122,9 +122,6 @@ func (l *Logged) SetChecksums(on bool) error {
 // Without checksums, it might copy a bad block that can be read to the others.
 func (l *Logged) CanReconcile(damage chain.Damage) bool { return l.Verifies.Load() || !damage.Mismatch }
 
-// Allocated returns the space that the layer takes, in bytes.
-func (l *Logged) Allocated() (int64, error) { return l.Layer.Allocated() }
-
 // Preload makes the file system read the extent maps of the base.
 func (l *Logged) Preload() {
 	_ = l.History.Borrow(func(b chain.Base) error {

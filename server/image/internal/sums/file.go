@@ -323,16 +323,6 @@ func (s *Sums) Forget(e block.ExtentIndex, legacy bool) error {
 	return s.disk.FailOnIOError(device.OnlyIO((*f).PunchHole(s.Layout.First(e)*index.PageSize, s.Layout.PerExtent*index.PageSize)))
 }
 
-// Allocated returns the space that the file takes, in bytes.
-func (s *Sums) Allocated() (int64, error) {
-	f := s.file.Load()
-	if f == nil {
-		return 0, nil
-	}
-	info, err := (*f).Stat()
-	return info.Allocated, err
-}
-
 // Touch loads pages, which makes the uncertain ones dirty.
 func (s *Sums) Touch(numbers []int64) error {
 	for _, n := range numbers {

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	imagestore "github.com/gabion-storage/gabion/server/image"
+	"github.com/gabion-storage/gabion/server/internal/usage"
 )
 
 // allocatedIn returns the space of the data files, logs and indexes below a directory.
@@ -80,10 +81,20 @@ func TestIndexesOfManyBatches(t *testing.T) {
 		}
 	}
 	l.verify("written")
-	used := l.Used()
+	c, sizes := l.ChainUsage()[0], map[usage.LayerID]int64{}
+	for _, layer := range c.Layers {
+		sizes[layer.ID] = 0
+	}
+	for off := int64(0); off < usage.End; {
+		off = testkit.Must(c.AddSizes(sizes, off))
+	}
+	used := map[block.VolumeID]int64{id(source): testkit.Must(l.StatImage(id(source))).Allocated}
+	for _, layer := range c.Layers {
+		used[layer.Owner] = max(used[layer.Owner], sizes[layer.ID])
+	}
 	for n, blocks := range l.model {
 		if used[id(n)] != int64(len(blocks))*page {
-			t.Errorf("image %d has %d blocks, but Used returns %d bytes", n, len(blocks), used[id(n)])
+			t.Errorf("image %d has %d blocks, but uses %d bytes", n, len(blocks), used[id(n)])
 		}
 	}
 	l.remove(source)
