@@ -114,7 +114,7 @@ func (c *Coverage) checkSums() error {
 	}
 	for _, e := range slices.Sorted(maps.Keys(c.uncertain)) {
 		if r := c.record(e); c.Holds(e) && (r == nil || r.Stale == 0) {
-			return fmt.Errorf("extent %u has uncertain pages, which a crash would make trusted", e)
+			return fmt.Errorf("extent %d has uncertain pages, which a crash would make trusted", e)
 		}
 	}
 	return nil
