@@ -50,7 +50,7 @@ type memMember struct {
 	cutData  []byte    // the beginning of its content
 	cutWhole bool      // FinishCut was called
 
-	posts     bool          // writes are posted, and complete before TryPost returns
+	posts     bool          // writes are posted, and complete before Execute returns
 	submitted bool          // since then
 	slow      bool          // no I/O completes inline
 	gate      chan struct{} // not nil: Write, Read, Sync and Digest wait for it
@@ -282,22 +282,7 @@ func (m *memMember) wait(call string) {
 	}
 }
 
-func (m *memMember) TryWrite(io *block.IO) (bool, error) {
-	m.mu.Lock()
-	frozen := m.frozen
-	m.mu.Unlock()
-	if frozen != nil {
-		<-frozen
-	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.slow || m.gate != nil {
-		return false, nil
-	}
-	return true, m.write(io)
-}
-
-func (m *memMember) TryPost(io *block.IO, c block.Completion) bool {
+func (m *memMember) post(io *block.IO, c block.Completion) bool {
 	posts := false
 	m.set(func() { posts = m.posts && io.Op == block.OpWrite })
 	if posts {
@@ -307,13 +292,22 @@ func (m *memMember) TryPost(io *block.IO, c block.Completion) bool {
 	return posts
 }
 
-func (m *memMember) TryCommit(io *block.IO, c block.Completion) bool { return m.TryPost(io, c) }
+func (m *memMember) Execute(t block.Transfer) (bool, error) {
+	switch io := t.IO; {
+	case t.Wait == block.WaitForNothing:
+		return m.post(io, t.Done), nil
+	case t.Wait == block.WaitForMemory && io.Op == block.OpRead:
+		return m.readCached(io.Generation, io.Data, io.Offset)
+	case io.Op == block.OpRead:
+		return true, m.Read(io.Generation, io.Data, io.Offset)
+	default:
+		return true, m.Write(io)
+	}
+}
 
 func (*memMember) TrySync(block.Generation) bool { return false }
 
 func (m *memMember) Submit(bool) { m.set(func() { m.submitted = true }) }
-
-func (m *memMember) WriteCached(io *block.IO) (bool, error) { return true, m.Write(io) }
 
 func (m *memMember) Write(io *block.IO) error {
 	m.wait("Write")
@@ -345,7 +339,7 @@ func (m *memMember) write(io *block.IO) error {
 	return nil
 }
 
-func (m *memMember) TryRead(g block.Generation, p []byte, off int64) (bool, error) {
+func (m *memMember) readCached(g block.Generation, p []byte, off int64) (bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.slow || m.gate != nil {

@@ -36,9 +36,19 @@ type servedMember struct {
 	queue *iosched.Queue
 }
 
-func (m *servedMember) Start(r iosched.Request, in *iosched.Batch)            { m.queue.Start(r, in) }
-func (m *servedMember) WriteCached(*block.IO) (bool, error)                   { return false, nil }
-func (m *servedMember) TryRead(block.Generation, []byte, int64) (bool, error) { return false, nil }
+func (m *servedMember) Start(r iosched.Request, in *iosched.Batch) { m.queue.Start(r, in) }
+
+func (m *servedMember) Execute(t block.Transfer) (bool, error) {
+	switch {
+	case t.Wait == block.WaitForMemory:
+		return false, nil
+	case t.Wait == block.WaitForAll && t.IO.Op != block.OpRead:
+		return true, m.Write(t.IO)
+	case t.Wait == block.WaitForAll:
+		return true, m.Read(t.IO.Generation, t.IO.Data, t.IO.Offset)
+	}
+	return m.memMember.Execute(t)
+}
 
 var linkCluster = block.ClusterID{UUID: id(0x77)}
 

@@ -125,7 +125,7 @@ func TestReportedBeforeItWaits(t *testing.T) {
 	c.must(c.wait().Err)
 }
 
-// A posted IO may complete and be reused before TryPost returns. Its disk must still get a Submit.
+// A posted IO may complete and be reused before Execute returns. Its disk must still get a Submit.
 func TestPostedAndAnsweredAtOnce(t *testing.T) {
 	r := newRig(t, nil)
 	c := r.open("")

@@ -74,7 +74,7 @@ func (s *Server) openDisks(ctx context.Context) (err error) {
 		MayFormat: s.disks.checkMount, TypeOf: s.diskType,
 		Relatives: func(id block.VolumeID) []block.VolumeID { return s.machine.View().Relatives(id) },
 		Damaged:   s.control.reportDamagedSnapshots, ImageDamaged: s.control.reportDamagedReplica,
-		Snapshots: registry,
+		Lineage: registry.Lineage,
 	})
 	if err != nil {
 		return err

@@ -200,7 +200,7 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 		Mode: d.host.mode, Boot: d.host.boot, Process: process, Registry: registry{d.host.server.cell}, Log: slog.New(slog.DiscardHandler),
 		Changed: func(block.DiskID) {}, Space: func() {}, Clock: promises{d.host.world}, ChecksumCache: d.host.server.switches.checksumCache,
 		Relatives: func(id block.VolumeID) []block.VolumeID { return d.host.server.cell.state.View().Relatives(id) },
-		Snapshots: adapt.LocalRegistry{View: d.host.server.cell.state.View},
+		Lineage:   adapt.LocalRegistry{View: d.host.server.cell.state.View}.Lineage,
 		Go:        d.posted.spawn,
 	})
 	if err != nil {

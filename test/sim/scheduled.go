@@ -42,21 +42,21 @@ func (s *scheduled) spawn(worker func()) {
 // filled the disk, because the loop that refreshes it does not run here.
 func (s *scheduled) TryReserve(io *block.IO) bool { return s.Reserve(io) == nil }
 
-// TryPost implements iosched.Replica. The sync of a commit stays a separate event, so that faults can
+// Execute implements iosched.Replica. The sync of a commit stays a separate event, so that faults can
 // fall between the two.
-func (s *scheduled) TryPost(io *block.IO, c block.Completion) bool {
-	p, volume := s.handle.disk.posted, s.handle.volume
-	post := s.Copy.TryPost
-	if s.commit && p.chance(75) {
-		post = s.Copy.TryCommit
+func (s *scheduled) Execute(t block.Transfer) (bool, error) {
+	if t.Wait != block.WaitForNothing {
+		return s.Copy.Execute(t)
 	}
-	if !post(io, &posting{Completion: c, on: p, volume: volume}) {
-		return false
+	p, volume, io := s.handle.disk.posted, s.handle.volume, t.IO
+	t.Commit, t.Done = s.commit && p.chance(75), &posting{Completion: t.Done, on: p, volume: volume}
+	if accepted, err := s.Copy.Execute(t); !accepted {
+		return false, err
 	}
 	p.count("posted: %s", io.Op)
 	p.meet(volume, "another operation")
 	p.running[volume]++
-	return true
+	return true, nil
 }
 
 // Submit implements iosched.Replica. It sometimes waits, as the readers of connections do.

@@ -134,10 +134,9 @@ func TestRegistryAsksTheLeaderAboutReverts(t *testing.T) {
 		want     block.Generation
 		err      error
 	}{
-		"reverted":                   {Metadata{API: leaderSays{layout: reverted}}, 5, nil},
-		"never reverted":             {Metadata{API: leaderSays{}}, 0, nil},
-		"the call fails":             {Metadata{API: leaderSays{err: block.ErrUnavailable}}, 0, block.ErrUnavailable},
-		"a registry without reverts": {struct{ replica.Registry }{}, 0, nil},
+		"reverted":       {Metadata{API: leaderSays{layout: reverted}}, 5, nil},
+		"never reverted": {Metadata{API: leaderSays{}}, 0, nil},
+		"the call fails": {Metadata{API: leaderSays{err: block.ErrUnavailable}}, 0, block.ErrUnavailable},
 	} {
 		registry := LocalRegistry{Registry: c.registry} // without a view to consult
 		if got, err := registry.RevertedIn(t.Context(), block.VolumeID{}); got != c.want || !errors.Is(err, c.err) {

@@ -150,19 +150,9 @@ func (r LocalRegistry) Standing(ctx context.Context, id block.VolumeID, disk blo
 	return r.Registry.Standing(ctx, id, disk)
 }
 
-var _ replica.RevertRegistry = LocalRegistry{}
-
-// RevertedIn implements replica.RevertRegistry.
+// RevertedIn implements replica.Registry. LocalRegistry passes the call on, because a server that was
+// down during the revert has not applied it yet.
 func (m Metadata) RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error) {
 	r, err := m.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id.String()}, OrDeleted: true})
 	return block.Generation(r.GetVolume().GetRevert().GetGeneration()), err
-}
-
-// RevertedIn implements replica.RevertRegistry. The local view cannot answer: a server that was
-// down during the revert has not applied it yet.
-func (r LocalRegistry) RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error) {
-	if registry, ok := r.Registry.(replica.RevertRegistry); ok {
-		return registry.RevertedIn(ctx, id)
-	}
-	return 0, nil
 }
