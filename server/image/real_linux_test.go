@@ -304,18 +304,9 @@ func realFull(t *testing.T, d *Disk) {
 	testkit.Check(t, d.Purge(volA))
 }
 
-// realCuts: volumes share blocks, and are deleted in any order.
+// realCuts: clones share blocks or copy them, and are deleted in any order.
 func realCuts(t *testing.T, d *Disk) {
-	if !d.Reflink() {
-		i := newImage(t, d, volA, extent)
-		err := i.Cut(into(i, volB, 1))
-		want(t, err, block.ErrUnsupported)
-		if !strings.Contains(err.Error(), "XFS") {
-			t.Errorf("no remedy: %v", err)
-		}
-	} else {
-		cutUnderWrites(t, d, 5)
-	}
+	cutUnderWrites(t, d, 5)
 	for _, id := range d.Images() {
 		testkit.Check(t, d.Quarantine(id, "test"))
 		testkit.Check(t, d.Purge(id))

@@ -14,7 +14,7 @@ import (
 type Coverage struct {
 	*table
 	layout  PageLayout
-	keeper  Keeper
+	keeper  Keeper      // set by Register
 	summing atomic.Bool // writes keep head.sum up to date; changed under mu
 
 	// Guarded by mu.

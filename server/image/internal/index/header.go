@@ -12,7 +12,6 @@ import (
 type Headers struct {
 	file     *file
 	coverage *Coverage
-	keeper   Keeper
 
 	headerSlots              // guarded by the file's turn
 	size        atomic.Int64 // mirrors the header, like generation
@@ -98,7 +97,7 @@ func (hs *Headers) RaiseStamp(s block.Stamp, admitted block.Generation) error {
 
 // write replaces the header, durably. Called with turn held.
 func (hs *Headers) write(h Header) error {
-	h.Counter, h.Pairing = hs.header.Counter+1, hs.keeper.PairingFor(h)
+	h.Counter, h.Pairing = hs.header.Counter+1, hs.coverage.keeper.PairingFor(h)
 	if err := hs.file.disk.Fault.Hit(faultpoint.DiskRecord, hs.file.name); err != nil {
 		return hs.file.disk.FailUnlessFull(err)
 	}

@@ -51,7 +51,7 @@ type Change struct {
 
 // Register sets the hooks, before the first change of the index.
 func (x *Index) Register(s Storage, k Keeper) {
-	x.storage, x.keeper, x.Headers.keeper, x.Coverage.keeper = s, k, k, k
+	x.storage, x.Coverage.keeper = s, k
 }
 
 // IsSaved reports whether an access is known to change nothing that a snapshot needs.
@@ -60,9 +60,9 @@ func (x *Index) IsSaved(a *Access) bool {
 	case a.Amends:
 		return true
 	case a.Only == nil:
-		return x.keeper.Saved(grid.WholeBlocks(a.Off, a.Length))
+		return x.Coverage.keeper.Saved(grid.WholeBlocks(a.Off, a.Length))
 	}
-	return !slices.ContainsFunc(*a.Only, func(r grid.Range) bool { return !x.keeper.Saved(r) })
+	return !slices.ContainsFunc(*a.Only, func(r grid.Range) bool { return !x.Coverage.keeper.Saved(r) })
 }
 
 // Change returns what the access changes.

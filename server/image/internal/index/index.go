@@ -14,13 +14,11 @@ import (
 //
 // Locks, in order: moves, the file's turn, the table's mu.
 type Index struct {
-	*table
+	table
 	Parts
-	disk    *device.Device
-	name    string // of the image's directory
-	file    *file
-	storage Storage // set by Register, like keeper
-	keeper  Keeper
+	file    file
+	count   WriteCount
+	storage Storage // set by Register
 
 	// moves serializes checkpoints, removing extents and making them present again. Other
 	// goroutines can acquire the file's turn between the steps of its holder.
@@ -51,10 +49,9 @@ type Parts struct {
 
 // newIndex returns an index without a file, a header or records.
 func newIndex(d *device.Device, name string) *Index {
-	t, f := &table{Geometry: d.Geometry}, &file{disk: d, name: name, turn: device.NewTurn()}
-	x := &Index{table: t, disk: d, name: name, file: f, moves: device.NewTurn()}
-	x.idle.L = &t.mu
-	x.WriteCount = new(WriteCount)
+	x := &Index{table: table{Geometry: d.Geometry}, file: file{disk: d, name: name, turn: device.NewTurn()}, moves: device.NewTurn()}
+	t, f := &x.table, &x.file
+	x.idle.L, x.WriteCount = &t.mu, &x.count
 	x.WriteCount.NoteWrite()
 	x.Coverage = &Coverage{table: t, layout: NewPageLayout(d.Geometry), trace: d.NewTrace()}
 	x.Headers = &Headers{file: f, coverage: x.Coverage}
@@ -134,7 +131,7 @@ func (x *Index) Seal(g, admitted block.Generation, accepted func()) error {
 	defer x.file.turn.Unlock()
 	h := x.Headers.header
 	if g < h.Generation {
-		return fmt.Errorf("seal volume %s at generation %d: %w: disk %s has seen %d", x.name, g, block.ErrStale, x.disk.Name, h.Generation)
+		return fmt.Errorf("seal volume %s at generation %d: %w: disk %s has seen %d", x.file.name, g, block.ErrStale, x.file.disk.Name, h.Generation)
 	}
 	accepted()
 	if g == h.Generation {
@@ -144,7 +141,7 @@ func (x *Index) Seal(g, admitted block.Generation, accepted func()) error {
 		h.Content = g
 	}
 	if err := x.Headers.write(h); err != nil {
-		return fmt.Errorf("seal volume %s: %w", x.name, err)
+		return fmt.Errorf("seal volume %s: %w", x.file.name, err)
 	}
 	x.DirtyBits.sealed()
 	x.Headers.generation.Store(uint64(g))

@@ -17,7 +17,7 @@ func (x *Index) CheckInvariants() error {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if err := cmp.Or(x.checkGroups(), x.DirtyBits.checkQueue(), x.Captures.checkCapture(), x.Coverage.checkSums()); err != nil {
-		return fmt.Errorf("index of %s: %w", x.name, err)
+		return fmt.Errorf("index of %s: %w", x.file.name, err)
 	}
 	return nil
 }

@@ -85,7 +85,7 @@ func (hs *Headers) StorePairing(raise uint64, writable bool) (revision uint64, e
 	hs.file.turn.Lock()
 	defer hs.file.turn.Unlock()
 	next := hs.header
-	if next.Pairing.Revision += raise; writable && hs.keeper.PairingFor(next) != hs.header.Pairing {
+	if next.Pairing.Revision += raise; writable && hs.coverage.keeper.PairingFor(next) != hs.header.Pairing {
 		err = hs.write(next)
 	}
 	return hs.header.Pairing.Revision, err

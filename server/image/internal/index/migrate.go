@@ -100,13 +100,13 @@ func (x *Index) giveUp(g block.Generation, runs []block.RunIndex, force bool) (l
 	}
 	for _, e := range extents {
 		if err := x.loadInTurn(e); err != nil {
-			return nil, x.disk.FailUnlessFull(err)
+			return nil, x.file.disk.FailUnlessFull(err)
 		}
 		x.mu.Lock()
 		r := *x.record(e)
 		x.mu.Unlock()
 		if !force && r.Flags&(Present|Written|Arriving) == Present|Written {
-			return nil, fmt.Errorf("%w: extent %d was written on disk %s and is not migrating", block.ErrPrecondition, e, x.disk.Name)
+			return nil, fmt.Errorf("%w: extent %d was written on disk %s and is not migrating", block.ErrPrecondition, e, x.file.disk.Name)
 		}
 		if r.Flags != 0 || r.damaged {
 			left = append(left, e)
@@ -115,7 +115,7 @@ func (x *Index) giveUp(g block.Generation, runs []block.RunIndex, force bool) (l
 	if err := x.deallocate(left); err != nil {
 		return nil, err
 	}
-	keeping := x.keeper.HasSnapshots()
+	keeping := x.Coverage.keeper.HasSnapshots()
 	return left, x.rewrite(left, func(s *Slot) {
 		if keeping && x.Holds(s.Extent) {
 			s.Flags, s.Unflushed = s.Flags&(Written|Summed)|Kept|Arriving, 0
@@ -156,7 +156,7 @@ func (x *Index) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 		}
 	})
 	if err != nil {
-		return nil, nil, fmt.Errorf("volume %s: %w", x.name, x.disk.FailUnlessFull(err))
+		return nil, nil, fmt.Errorf("volume %s: %w", x.file.name, x.file.disk.FailUnlessFull(err))
 	}
 	runs = append(runs, slices.DeleteFunc(slices.Compact(unwritten), x.storage.TakesNoSpace)...)
 	slices.Sort(runs)

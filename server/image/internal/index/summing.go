@@ -17,7 +17,7 @@ func (x *Index) SetSumming(on bool) error {
 	defer x.file.turn.Unlock()
 	if on {
 		if err := x.Headers.announceSums(); err != nil {
-			return fmt.Errorf("enable checksums of volume %s: %w", x.name, err)
+			return fmt.Errorf("enable checksums of volume %s: %w", x.file.name, err)
 		}
 	}
 	x.mu.Lock()
@@ -42,7 +42,7 @@ func (x *Index) KeepSums() error {
 // uncover prepares an extent for writes without checksums. It discards those that the extent has,
 // unless snapshots share them.
 func (x *Index) uncover(e block.ExtentIndex) error {
-	if x.keeper.HasSnapshots() {
+	if x.Coverage.keeper.HasSnapshots() {
 		return x.KeepSums()
 	}
 	x.moves.Lock()

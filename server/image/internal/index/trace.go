@@ -16,7 +16,7 @@ func (x *Index) Remains() *device.Remains {
 	if !x.Headers.header.Sealed() {
 		return nil
 	}
-	return x.Coverage.trace.Predecessor(x.name, x.Headers.header.Counter)
+	return x.Coverage.trace.Predecessor(x.file.name, x.Headers.header.Counter)
 }
 
 // NoteFiles records the stamp of the image's files. It must precede Remains.
@@ -56,10 +56,10 @@ func (x *Index) StartTrace() {
 	for e := range x.Coverage.uncertain {
 		x.Coverage.traceExtent(e)
 	}
-	if x.Coverage.trace.Start(x.name, counter); stale {
+	if x.Coverage.trace.Start(x.file.name, counter); stale {
 		x.Coverage.trace.Publish()
 	}
-	x.disk.DropRemains(func(image string) bool { return image == x.name })
+	x.file.disk.DropRemains(func(image string) bool { return image == x.file.name })
 }
 
 // EndTrace must precede the discarding of the dirty pages at a close. It leaves the trace to the next

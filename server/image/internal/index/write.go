@@ -10,7 +10,7 @@ func (x *Index) rewrite(extents []block.ExtentIndex, change func(*Slot)) error {
 	slots := make([]Slot, len(extents))
 	for n, e := range extents {
 		if err := x.loadInTurn(e); err != nil {
-			return x.disk.FailUnlessFull(err)
+			return x.file.disk.FailUnlessFull(err)
 		}
 		x.mu.Lock()
 		slots[n] = x.record(e).Slot
@@ -30,7 +30,7 @@ func (x *Index) deallocate(extents []block.ExtentIndex) error {
 	var slots []Slot
 	for _, e := range extents {
 		if err := x.loadInTurn(e); err != nil {
-			return x.disk.FailUnlessFull(err)
+			return x.file.disk.FailUnlessFull(err)
 		}
 		x.mu.Lock()
 		if r := x.record(e); r.Flags&(Present|Written) == Present {

@@ -16,13 +16,13 @@ import (
 
 // Handle is the part of an open image that does not depend on how its content is stored.
 type Handle struct {
-	Disk        *device.Device
-	Images      Catalog
-	Entry       *Entry // of the volume, even if the image is a retired base
-	ID          block.VolumeID
-	Name        string // of its directory: the volume's id as text, unless it is a retired base
-	Index       *index.Index
-	index.Parts // of Index
+	Disk         *device.Device
+	Images       Catalog
+	Entry        *Entry // of the volume, even if the image is a retired base
+	ID           block.VolumeID
+	Name         string // of its directory: the volume's id as text, unless it is a retired base
+	Index        *index.Index
+	*index.Parts // of Index
 
 	Borrowed atomic.Bool // a snapshot has used it since the disk last looked for idle images
 
@@ -57,7 +57,7 @@ func Open(d *device.Device, images Catalog, id block.VolumeID, name string, dir 
 	if v.Index, err = index.Open(d, dir, id, name); err != nil {
 		return nil, err
 	}
-	v.Parts = v.Index.Parts
+	v.Parts = &v.Index.Parts
 	return v, nil
 }
 
