@@ -68,7 +68,7 @@ func overPipes(t testing.TB, r *rig) *linkDisks {
 }
 
 func linkBy(t testing.TB, r *rig, ln net.Listener, dial func(context.Context) (net.Conn, error)) *linkDisks {
-	srv := link.New(link.Config{Cluster: linkCluster, Log: slog.New(slog.DiscardHandler), Open: func(ctx context.Context, h link.Hello) (link.Copy, error) {
+	srv := link.New(link.Config{Cluster: linkCluster, Log: slog.New(slog.DiscardHandler), Open: func(ctx context.Context, h link.Hello) (member.Local, error) {
 		m, err := r.disks.Member(ctx, core.VolumeInfo{}, h.Disk)
 		if err != nil {
 			return nil, err

@@ -114,8 +114,8 @@ func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID,
 }
 
 // localReplicaOpener returns the function that opens local replicas for remote primaries.
-func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) (link.Copy, error) {
-	return func(_ context.Context, h link.Hello) (link.Copy, error) {
+func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) (member.Local, error) {
+	return func(_ context.Context, h link.Hello) (member.Local, error) {
 		cp, err := store.Copy(image.Description{ID: h.Volume, Name: h.Name, Size: h.Size, Version: h.Version, Policy: maps.Clone(h.Policy)}, h.Disk)
 		if err != nil {
 			return nil, err

@@ -40,7 +40,7 @@ func rounds(tb testing.TB, m *memCopy, op block.Op, size int64, depth int) func(
 	return func() {
 		b.left.Store(int64(depth))
 		for i := range ios {
-			c.Post(&ios[i], b)
+			c.start(&ios[i], b)
 		}
 		<-b.wake
 	}
@@ -107,7 +107,7 @@ func (a *again) Settle() {
 		case n == 0:
 			close(s.end)
 		case n > 0:
-			s.c.Post(&a.io, a)
+			s.c.start(&a.io, a)
 		}
 	}
 }
@@ -134,7 +134,7 @@ func measure(b *testing.B, c *Client, op block.Op, size int64, depth int) {
 	s.left.Store(int64(b.N))
 	for i := range depth {
 		a := &again{s: s, io: block.IO{Op: op, Generation: 1, Offset: int64(i) * size, Length: size, Data: make([]byte, size)}}
-		s.c.Post(&a.io, a)
+		s.c.start(&a.io, a)
 	}
 	<-s.end
 	b.StopTimer()

@@ -39,12 +39,12 @@ func TestBrokenConnection(t *testing.T) {
 			done := make([]*posted, 2000) // more than the window takes
 			for i := range done {
 				done[i] = newPosted()
-				c.Post(&block.IO{Op: block.OpWrite, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done[i])
+				c.start(&block.IO{Op: block.OpWrite, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done[i])
 			}
 			end(c, s)
 			c.Close()
 			late := newPosted()
-			c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, late)
+			c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, late)
 			c.Close()
 			for i, d := range append(done, late) {
 				if d.told != 1 || !errors.Is(d.err, block.ErrUnavailable) {
@@ -69,7 +69,7 @@ func TestServerEndsWhatItBegan(t *testing.T) {
 		defer c.Close()
 		done := newPosted()
 		for range 100 {
-			c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, done)
+			c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, done)
 		}
 		synctest.Wait()
 		if m.running != iosched.MaxWorkers || m.credits != 100 {
@@ -102,7 +102,7 @@ func TestServerEndsWhatWasPosted(t *testing.T) {
 		done := newPosted()
 		for i := range 100 {
 			op := []block.Op{block.OpRead, block.OpWrite}[i%2]
-			c.Post(&block.IO{Op: op, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done)
+			c.start(&block.IO{Op: op, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done)
 		}
 		synctest.Wait()
 		c.Close()
@@ -247,7 +247,7 @@ func TestSlowIsNotDead(t *testing.T) {
 			done := newPosted()
 			const n = maxRequests + 100
 			for range n {
-				c.Post(&block.IO{Op: block.OpWrite, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done)
+				c.start(&block.IO{Op: block.OpWrite, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done)
 			}
 			time.Sleep(10 * time.Minute)
 			testkit.Check(t, c.Err())
@@ -324,12 +324,12 @@ func TestDataIsNotNeededAfterComplete(t *testing.T) {
 		a, b := net.Pipe()
 		go func() {
 			_, _ = receive(b)
-			_ = answer(b, newestVersion, nil)
+			_ = answer(b, nil)
 		}()
 		c, err := new(Dialer).Connect(context.Background(), a, hello)
 		testkit.Check(t, err)
 		done := newPosted()
-		c.Post(&block.IO{Op: block.OpWrite, Generation: 1, Length: 1 << 20, Data: make([]byte, 1<<20)}, done)
+		c.start(&block.IO{Op: block.OpWrite, Generation: 1, Length: 1 << 20, Data: make([]byte, 1<<20)}, done)
 		p := make([]byte, requestSize)
 		_, err = b.Read(p)
 		testkit.Check(t, err)

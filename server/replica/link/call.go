@@ -2,6 +2,7 @@ package link
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -66,36 +67,19 @@ func (c *Client) closeIfLate(ctx context.Context, err error) error {
 	return err
 }
 
-// needs returns ErrUnsupported if the server's protocol is older than a version.
-func (c *Client) needs(version uint16, purpose string) error {
-	if c.version < version {
-		return fmt.Errorf("%w: the server of disk %s is too old %s: upgrade it", block.ErrUnsupported, c.hello.Disk, purpose)
-	}
-	return nil
-}
-
-// Disk returns the disk that holds the replica.
-func (c *Client) Disk() block.DiskID { return c.hello.Disk }
-
 // Seal seals the replica, and may be called once per Client. If ctx ends first the connection is
 // closed, because the replica's generation is then unknown.
 func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
-	r := request{op: opSeal, generation: by.Generation, number: uint64(by.Admitted), length: by.Size}
-	if c.version >= moveVersion {
-		r.offset = int64(by.Moved)
-	}
-	if err := c.knowsChecksums(); by.Checksums && err != nil {
-		return block.Sealed{}, err
-	}
-	r.flags = uint8(bit(by.Renew, flagRenew) | bit(by.Heir, flagHeir) | bit(by.Checksums, flagChecksums))
-	r.flags |= uint8(bit(by.Layouts && c.version >= layoutVersion, flagLayouts))
-	payload := appendStamp(putRuns(by.Born), by.Stamp, c.version)
-	r.payload = len(payload)
-	answer, err := c.do(ctx, r, payload)
+	payload := le.AppendUint64(putRuns(by.Born), uint64(by.Stamp))
+	flags := bit(by.Renew, flagRenew) | bit(by.Heir, flagHeir) | bit(by.Checksums, flagChecksums) | bit(by.Layouts, flagLayouts)
+	answer, err := c.do(ctx, request{
+		op: opSeal, flags: uint8(flags), generation: by.Generation, number: uint64(by.Admitted),
+		offset: int64(by.Moved), length: by.Size, payload: len(payload),
+	}, payload)
 	if err != nil {
 		return block.Sealed{}, c.closeIfLate(ctx, err)
 	}
-	s, err := decodeStampedSealed(answer, c.version)
+	s, err := decodeSealed(answer)
 	if err != nil {
 		c.fail(err)
 	}
@@ -103,20 +87,15 @@ func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) 
 }
 
 // Promise requests a read lease: for block.PromiseTime from the request's arrival, the replica
-// answers no seal of a generation above g. ErrUnsupported: the server is too old for leases.
+// answers no seal of a generation above g.
 func (c *Client) Promise(ctx context.Context, g block.Generation) error {
-	if err := c.needs(promiseVersion, "for read leases"); err != nil {
-		return err
-	}
 	return c.run(ctx, request{op: opPromise, generation: g}, nil)
 }
 
 // EndPromise releases the read lease of generation g, ahead of any later request. It does not
 // block.
 func (c *Client) EndPromise(g block.Generation) {
-	if c.version >= promiseVersion {
-		c.post(request{op: opEndPromise, generation: g}, nil, &waiter{done: make(chan struct{}, 1)})
-	}
+	c.post(request{op: opEndPromise, generation: g}, nil, c.dialer.waiter())
 }
 
 // Birth durably allocates the extent groups, zero-filled.
@@ -130,41 +109,31 @@ func (c *Client) Restore(ctx context.Context, g block.Generation, runs []block.R
 }
 
 // Arrive durably allocates zero-filled extent groups as migration targets, which the disk does not
-// own yet. ErrUnsupported: the server is too old for migration. If ctx ends first the connection is
-// closed, because a late Arrive would discard later writes.
+// own yet. If ctx ends first the connection is closed, because a late Arrive would discard later
+// writes.
 func (c *Client) Arrive(ctx context.Context, g block.Generation, runs []block.RunIndex) error {
 	return c.move(ctx, request{op: opArrive, generation: g}, runs)
 }
 
-// Settle durably keeps the extent groups in here and removes those in gone. It handles older
-// servers and cancellation like Arrive.
+// Settle durably keeps the extent groups in here and removes those in gone. It handles cancellation
+// like Arrive.
 func (c *Client) Settle(ctx context.Context, g block.Generation, here, gone []block.RunIndex) error {
 	return c.move(ctx, request{op: opSettle, generation: g, number: uint64(len(here))}, slices.Concat(here, gone))
 }
 
 func (c *Client) move(ctx context.Context, r request, runs []block.RunIndex) error {
-	if err := c.needs(moveVersion, "to migrate extent groups"); err != nil {
-		return err
-	}
 	r.payload = 4 * len(runs)
 	return c.closeIfLate(ctx, c.run(ctx, r, putRuns(runs)))
 }
 
-// Cut starts a snapshot or clone of the current contents of cut.Runs. ErrUnsupported: the server is
-// too old for clones. If ctx ends first the connection is closed, because a late Cut would capture
-// the wrong point in time.
+// Cut starts a snapshot or clone of the current contents of cut.Runs. If ctx ends first the
+// connection is closed, because a late Cut would capture the wrong point in time.
 func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) error {
-	if err := c.supportsClones(); err != nil {
-		return err
-	}
 	if len(cut.Name) > maxName {
 		return fmt.Errorf("%w: a name of %d bytes", block.ErrTooLarge, len(cut.Name))
 	}
-	payload, flags := putClone(cut), uint8(0)
-	if c.version >= layoutVersion {
-		payload, flags = putCloneDescription(payload, cut.Description), flagDescribed|uint8(bit(cut.Snapshot, flagSnapshot))
-	}
-	flags |= uint8(bit(cut.Identical, flagIdentical))
+	payload := putClone(cut)
+	flags := uint8(flagDescribed | bit(cut.Snapshot, flagSnapshot) | bit(cut.Identical, flagIdentical))
 	return c.closeIfLate(ctx, c.run(ctx, request{
 		op: opCut, flags: flags, generation: g, number: uint64(cut.Generation), offset: int64(len(cut.Name)), length: cut.Size, payload: len(payload),
 	}, payload))
@@ -172,20 +141,13 @@ func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) err
 
 // FinishCut returns when the new volume is complete and durable, which may take minutes.
 func (c *Client) FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error {
-	if err := c.supportsClones(); err != nil {
-		return err
-	}
 	return c.run(ctx, request{op: opFinishCut, generation: g, payload: volumeSize}, volume.UUID[:])
 }
 
 // EndCut aborts the clone that Cut started. It does not block.
 func (c *Client) EndCut(g block.Generation, volume block.VolumeID) {
-	if c.supportsClones() == nil {
-		c.post(request{op: opEndCut, generation: g, payload: volumeSize}, volume.UUID[:], &waiter{done: make(chan struct{}, 1)})
-	}
+	c.post(request{op: opEndCut, generation: g, payload: volumeSize}, volume.UUID[:], c.dialer.waiter())
 }
-
-func (c *Client) supportsClones() error { return c.needs(cloneVersion, "for snapshots and clones") }
 
 // Grow makes the image at least size bytes long, durably.
 func (c *Client) Grow(ctx context.Context, g block.Generation, size int64) error {
@@ -201,6 +163,27 @@ func (c *Client) Sync(ctx context.Context, g block.Generation) error {
 // It clears the behind bits only if equal is set.
 func (c *Client) ClearMarks(ctx context.Context, g block.Generation, upto block.Sequence, equal bool) error {
 	return c.run(ctx, request{op: opClearMarks, flags: uint8(bit(equal, flagEqual)), generation: g, number: uint64(upto)}, nil)
+}
+
+// ExpireMarks is ClearMarks for equal replicas that are being written. The replica may keep the bits
+// on its disk, so that later writes find them set.
+func (c *Client) ExpireMarks(ctx context.Context, g block.Generation, upto block.Sequence) error {
+	return c.run(ctx, request{op: opClearMarks, flags: flagEqual | flagExpire, generation: g, number: uint64(upto)}, nil)
+}
+
+// StoreStamp durably raises the replica's stamp.
+func (c *Client) StoreStamp(ctx context.Context, g block.Generation, s block.Stamp) error {
+	return c.run(ctx, request{op: opStoreStamp, generation: g, number: uint64(s)}, nil)
+}
+
+// StoreLayout durably replaces the replica's layout record. A record beyond the limits is sent as an
+// empty one, so that the replica gives up its old record and answers ErrTooLarge.
+func (c *Client) StoreLayout(ctx context.Context, g block.Generation, l *block.Layout) error {
+	record, err := l.Encode()
+	if err != nil && !errors.Is(err, block.ErrTooLarge) {
+		return err
+	}
+	return c.run(ctx, request{op: opStoreLayout, generation: g, payload: len(record)}, record)
 }
 
 // Marks returns the extents with regions marked behind, in order. ErrTooLarge: there are 2.8
@@ -241,39 +224,4 @@ func (c *Client) Status(dst []block.Status, off, length int64, limit int) ([]blo
 		return dst, err
 	}
 	return decodeStatus(answer, dst)
-}
-
-// Reserve always succeeds. The server reserves space just before it writes, and the write itself
-// reports ErrNoSpace.
-func (c *Client) Reserve(*block.IO) error { return nil }
-
-// Release does nothing; see Reserve.
-func (c *Client) Release(*block.IO) {}
-
-// TryWrite does nothing: every write has to wait for the network.
-func (c *Client) TryWrite(*block.IO) (done bool, err error) { return false, nil }
-
-// TryPost always returns false; use Post.
-func (c *Client) TryPost(*block.IO, block.Completion) bool { return false }
-
-// WriteCached does nothing, like TryWrite.
-func (c *Client) WriteCached(*block.IO) (done bool, err error) { return false, nil }
-
-// Write executes io and waits for it; see Post. ErrNoSpace: every 4 KiB block of the range is
-// wholly old or wholly new.
-func (c *Client) Write(io *block.IO) error {
-	w := c.dialer.waiter()
-	c.Post(io, w)
-	<-w.done
-	_, err := c.dialer.outcome(w)
-	return err
-}
-
-// TryRead does nothing, like TryWrite.
-func (c *Client) TryRead(block.Generation, []byte, int64) (done bool, err error) { return false, nil }
-
-// Read fills p from off. The range must lie in committed extent groups.
-func (c *Client) Read(g block.Generation, p []byte, off int64) error {
-	_, err := c.do(context.Background(), request{op: opRead, generation: g, offset: off, length: int64(len(p))}, p)
-	return err
 }

@@ -8,14 +8,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// Verifier is a Copy that has block checksums. Its methods have the meaning of those of
-// replica.Copy.
-type Verifier interface {
-	Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error
-	Resolve(ctx context.Context, g block.Generation, verdicts []block.Verdict) error
-	Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
-}
-
 const (
 	inspectedSize = 17 // bytes that describe a block
 	verdictSize   = 13 // bytes of a verdict
@@ -24,15 +16,15 @@ const (
 	expectsBit = 0x80 // in the condition's byte
 )
 
-// Inspect describes each block of a range in found. ErrUnsupported: the server is too old.
+// Inspect describes each block of a range in found.
 func (c *Client) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
-	if !q.Skip.Empty() && c.version >= siblingVersion {
+	if !q.Skip.Empty() {
 		return c.Fetch(ctx, q, found, nil)
 	}
 	if int64(len(found))*block.ChecksumBlock != q.Length {
 		return fmt.Errorf("%w: room for %d blocks, but %d bytes to inspect", block.ErrInvalid, len(found), q.Length)
 	}
-	answer, err := c.verify(ctx, request{
+	answer, err := c.do(ctx, request{
 		op: opInspect, flags: uint8(bit(q.Uncached, flagUncached)), generation: q.Generation, number: q.Seed,
 		offset: q.Offset, length: q.Length,
 	}, nil)
@@ -49,29 +41,19 @@ func (c *Client) Resolve(ctx context.Context, g block.Generation, verdicts []blo
 		return err
 	}
 	payload := putVerdicts(verdicts)
-	_, err := c.verify(ctx, request{op: opResolve, generation: g, payload: len(payload)}, payload)
-	return c.closeIfLate(ctx, err)
+	return c.closeIfLate(ctx, c.run(ctx, request{op: opResolve, generation: g, payload: len(payload)}, payload))
 }
 
 // Stale lists the regions whose checksums a crash would make uncertain now.
 func (c *Client) Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error) {
-	answer, err := c.verify(ctx, request{op: opStale, generation: g}, nil)
+	answer, err := c.do(ctx, request{op: opStale, generation: g}, nil)
 	if err != nil {
 		return nil, err
 	}
 	return decodeMarks(answer)
 }
 
-func (c *Client) verify(ctx context.Context, r request, payload []byte) ([]byte, error) {
-	if err := c.knowsChecksums(); err != nil {
-		return nil, err
-	}
-	return c.do(ctx, r, payload)
-}
-
-func (c *Client) knowsChecksums() error { return c.needs(checksumVersion, "for checksums") }
-
-// verify executes the operations of a Verifier.
+// verify executes the operations on block checksums.
 func (c *conn) verify(j *job) (answer []byte, err error) {
 	switch j.op {
 	case opInspect:

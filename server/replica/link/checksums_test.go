@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"testing"
 
@@ -81,25 +80,6 @@ func TestChecksumCalls(t *testing.T) {
 		}
 	}
 	testkit.Check(t, c.Sync(t.Context(), 2))
-}
-
-func TestOlderServerHasNoChecksums(t *testing.T) {
-	a, b := net.Pipe()
-	go func() {
-		_, _ = receive(b)
-		_ = answer(b, checksumVersion-1, nil)
-	}()
-	c, err := new(Dialer).Connect(t.Context(), a, hello)
-	testkit.Check(t, err)
-	defer c.Close()
-	_, sealErr := c.Seal(t.Context(), block.Seal{Generation: 1, Checksums: true})
-	_, staleErr := c.Stale(t.Context(), 1)
-	inspectErr := c.Inspect(t.Context(), block.Inspection{Length: 4096}, make([]block.Inspected, 1))
-	for _, err := range []error{sealErr, staleErr, inspectErr, c.Resolve(t.Context(), 1, nil)} {
-		if !errors.Is(err, block.ErrUnsupported) {
-			t.Errorf("got %v", err)
-		}
-	}
 }
 
 func FuzzChecksumPayloads(f *testing.F) {

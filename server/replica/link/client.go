@@ -9,10 +9,11 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
-// Client is a primary's handle to a replica on another node: one connection, sealed once. It
-// satisfies the primary's Member and Poster, and is safe for concurrent use.
+// Client is a primary's handle to a replica on another node: one connection, sealed once. It is
+// safe for concurrent use.
 //
 // While a reply is due, the server must send a frame on some connection every 1.5 s. A ping reply
 // counts, and never waits for a disk. After a timeout, a close or a protocol error, all pending and
@@ -22,7 +23,6 @@ type Client struct {
 	peer    *peer
 	conn    net.Conn // the socket
 	hello   Hello
-	version uint16          // of the protocol
 	ctx     context.Context // ends with the connection
 	cancel  context.CancelFunc
 	channel atomic.Pointer[channel] // on a trunk, or nil
@@ -65,6 +65,8 @@ type Client struct {
 	watch
 }
 
+var _ member.Replica = (*Client)(nil)
+
 // op tracks a request from post until its completion.
 type op struct {
 	request
@@ -104,8 +106,8 @@ func (l *opList) pop() *op {
 	return o
 }
 
-func newClient(d *Dialer, conn, stream net.Conn, h Hello, version uint16, p *peer) *Client {
-	c := &Client{dialer: d, peer: p, conn: conn, stream: stream, hello: h, version: version, running: 1}
+func newClient(d *Dialer, conn, stream net.Conn, h Hello, p *peer) *Client {
+	c := &Client{dialer: d, peer: p, conn: conn, stream: stream, hello: h, running: 1}
 	c.in = input{pools: &d.pools, count: &d.received, wait: func() error { c.endBatch(); return nil }, peer: &p.reads}
 	c.in.use(stream)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
@@ -119,6 +121,12 @@ func newClient(d *Dialer, conn, stream net.Conn, h Hello, version uint16, p *pee
 	go c.read()
 	return c
 }
+
+// Disk returns the disk that holds the replica.
+func (c *Client) Disk() block.DiskID { return c.hello.Disk }
+
+// Remote implements member.Connection.
+func (c *Client) Remote() bool { return true }
 
 // Close closes the connection and waits until all outstanding requests have completed with
 // ErrUnavailable. A Completion must not call it.

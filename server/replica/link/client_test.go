@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // Every call arrives as it was made, and its answer comes back as it was given.
@@ -132,7 +133,7 @@ func TestTheLargestPayload(t *testing.T) {
 	p := bytes.Repeat([]byte("gabion"), block.MaxPayload/6+1)[:block.MaxPayload]
 	done := newPosted()
 	for i := range 5 { // more than the window takes
-		c.Post(&block.IO{Op: block.OpWrite, Generation: 1, Offset: int64(i%2) * block.MaxPayload, Length: block.MaxPayload, Data: p}, done)
+		c.start(&block.IO{Op: block.OpWrite, Generation: 1, Offset: int64(i%2) * block.MaxPayload, Length: block.MaxPayload, Data: p}, done)
 	}
 	for n := 0; n < 5; {
 		testkit.Check(t, <-done.wake)
@@ -245,7 +246,7 @@ func TestRefusedHellos(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	s.cfg.Open = func(context.Context, Hello) (Copy, error) {
+	s.cfg.Open = func(context.Context, Hello) (member.Local, error) {
 		return nil, fmt.Errorf("%w: the disk is away", block.ErrUnavailable)
 	}
 	if _, err := new(Dialer).Dial(t.Context(), addr, hello); !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), "the disk is away") {
@@ -260,20 +261,4 @@ func TestSealOfTheLargestVolumeAfterAMove(t *testing.T) {
 	c := dial(t, newCopy())
 	_, err := c.Seal(t.Context(), block.Seal{Generation: 5, Size: block.MaxVolumeSize, Moved: 4})
 	testkit.Check(t, err)
-}
-
-// Clone requests are not sent to an older server that does not support them.
-func TestCutBehindAnOlderServer(t *testing.T) {
-	m := newCopy()
-	c := dial(t, m)
-	c.version = cloneVersion - 1
-	c.EndCut(1, hello.Volume)
-	for _, err := range []error{c.Cut(t.Context(), 1, block.Cut{}), c.FinishCut(t.Context(), 1, hello.Volume)} {
-		if !errors.Is(err, block.ErrUnsupported) {
-			t.Error(err)
-		}
-	}
-	if len(m.calls) > 0 {
-		t.Errorf("it was asked for %q", m.calls)
-	}
 }

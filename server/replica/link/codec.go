@@ -2,6 +2,7 @@ package link
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -26,36 +27,38 @@ func decodeRuns(p []byte) []block.RunIndex {
 	return runs
 }
 
-// putClone encodes the fields of a clone request that are not in the header.
+// putClone encodes the fields of a clone request that are not in the header. The description comes
+// last, as whole words: its text, padding, and the text's length.
 func putClone(c block.Cut) []byte {
-	p := make([]byte, 0, volumeSize+len(c.Name)+4*len(c.Runs))
-	p = append(p, c.Volume.UUID[:]...)
-	p = append(p, c.Name...)
-	return append(p, putRuns(c.Runs)...)
+	p := slices.Concat(c.Volume.UUID[:], []byte(c.Name), putRuns(c.Runs), []byte(c.Description), make([]byte, -len(c.Description)&3))
+	return le.AppendUint32(p, uint32(len(c.Description)))
 }
 
 // decodeClone reads a request that check has accepted.
-func decodeClone(r *request, p []byte) (c block.Cut, err error) {
-	c = block.Cut{
-		Volume: decodeVolume(p), Name: string(p[volumeSize:][:r.offset]), Size: r.length,
-		Generation: block.Generation(r.number), Snapshot: r.flags&flagSnapshot != 0, Identical: r.flags&flagIdentical != 0,
+func decodeClone(r *request, p []byte) (block.Cut, error) {
+	words := p[volumeSize+r.offset : len(p)-4]
+	length := int64(le.Uint32(p[len(p)-4:]))
+	description := int64(len(words)) - (length+3)&^3
+	if description < 0 {
+		return block.Cut{}, errPayload
 	}
-	runs := p[volumeSize+r.offset:]
-	if r.flags&flagDescribed != 0 {
-		runs, c.Description, err = decodeCloneDescription(runs)
-	}
-	c.Runs = decodeRuns(runs)
-	return c, err
+	return block.Cut{
+		Volume: decodeVolume(p), Name: string(p[volumeSize:][:r.offset]), Size: r.length, Generation: block.Generation(r.number),
+		Runs: decodeRuns(words[:description]), Description: string(words[description:][:length]),
+		Snapshot: r.flags&flagSnapshot != 0, Identical: r.flags&flagIdentical != 0,
+	}, nil
 }
 
 func decodeVolume(p []byte) block.VolumeID { return block.VolumeID{UUID: block.UUID(p[:volumeSize])} }
 
-const sealedSize = 60 // bytes before the lost extents
+const (
+	sealedSize = 60 // bytes of a seal's reply before the lost extents
+	stampSize  = 8  // bytes at the end of a seal and of its reply
+)
 
-// putSealed encodes a seal reply. The count of unsettled extent groups shares a word with the
-// flags, so a reply without any is identical to that of versions before moveVersion.
+// putSealed encodes a seal reply. The count of unsettled extent groups shares a word with the flags.
 func putSealed(s block.Sealed) []byte {
-	p := make([]byte, 0, sealedSize+4*(len(s.Lost)+len(s.Unsettled)))
+	p := make([]byte, 0, sealedSize+4*(len(s.Lost)+len(s.Unsettled))+stampSize)
 	p = append(p, s.Incarnation.Boot[:]...)
 	p = append(p, s.Incarnation.Process[:]...)
 	p = append(p, s.Incarnation.Instance[:]...)
@@ -64,11 +67,11 @@ func putSealed(s block.Sealed) []byte {
 	for _, e := range s.Lost {
 		p = le.AppendUint32(p, uint32(e))
 	}
-	return append(p, putRuns(s.Unsettled)...)
+	return le.AppendUint64(append(p, putRuns(s.Unsettled)...), uint64(s.Stamp))
 }
 
 func decodeSealed(p []byte) (s block.Sealed, err error) {
-	if len(p) < sealedSize || len(p)%4 != 0 {
+	if len(p) < sealedSize+stampSize || len(p)%4 != 0 {
 		return s, errPayload
 	}
 	copy(s.Incarnation.Boot[:], p[0:])
@@ -77,7 +80,7 @@ func decodeSealed(p []byte) (s block.Sealed, err error) {
 	s.Generation = block.Generation(le.Uint64(p[48:]))
 	flags := le.Uint32(p[56:])
 	s.Unflushed, s.Suspect, s.Layouts = flags&1 != 0, flags&2 != 0, flags&4 != 0
-	p = p[sealedSize:]
+	p, s.Stamp = splitStamp(p[sealedSize:])
 	lost := len(p) - 4*int(flags>>8)
 	if lost < 0 {
 		return s, errPayload
@@ -89,6 +92,12 @@ func decodeSealed(p []byte) (s block.Sealed, err error) {
 		s.Lost = append(s.Lost, block.ExtentIndex(le.Uint32(p)))
 	}
 	return s, nil
+}
+
+// splitStamp separates the stamp at the end of p.
+func splitStamp(p []byte) (rest []byte, s block.Stamp) {
+	n := len(p) - stampSize
+	return p[:n], block.Stamp(le.Uint64(p[n:]))
 }
 
 func putMarks(marks []block.ExtentMarks) []byte {

@@ -20,17 +20,16 @@ import (
 // conn is a Server's side of one connection. Its reader starts the requests, and never waits for a
 // disk without a replacement (see turn), so that pings are answered even if the disk hangs.
 type conn struct {
-	srv     *Server
-	nc      net.Conn // the socket
-	entry   *socket.Entry
-	ctx     context.Context // ends with the connection
-	cancel  context.CancelFunc
-	volume  string // for faults and the log
-	disk    string
-	copy    member.Local
-	memory  *budget.Conn // set with copy
-	version uint16       // of the protocol
-	name    linkName     // guarded by the Server's mu
+	srv    *Server
+	nc     net.Conn // the socket
+	entry  *socket.Entry
+	ctx    context.Context // ends with the connection
+	cancel context.CancelFunc
+	volume string // for faults and the log
+	disk   string
+	copy   member.Local
+	memory *budget.Conn // set with copy
+	name   linkName     // guarded by the Server's mu
 
 	// Owned by the reader goroutine.
 	in        input
@@ -113,7 +112,7 @@ func (c *conn) readOn(err error) {
 
 // handshake gets the stream from start, and exchanges greetings on it. It calls accept only for an
 // admitted client of this cluster.
-func (c *conn) handshake(start func() (net.Conn, error), accept func(h Hello, version uint16) error) error {
+func (c *conn) handshake(start func() (net.Conn, error), accept func(Hello) error) error {
 	if err := c.nc.SetDeadline(time.Now().Add(handshakeTime)); err != nil {
 		return err
 	}
@@ -123,14 +122,14 @@ func (c *conn) handshake(start func() (net.Conn, error), accept func(h Hello, ve
 	}
 	c.stream = stream
 	c.in.use(stream)
-	h, version, refusal := welcome(stream)
+	h, refusal := welcome(stream)
 	if refusal == nil {
 		refusal = c.authorize(h)
 	}
 	if refusal == nil {
-		refusal = accept(h, version)
+		refusal = accept(h)
 	}
-	return cmp.Or(answer(stream, version, refusal), refusal, c.nc.SetDeadline(time.Time{}))
+	return cmp.Or(answer(stream, refusal), refusal, c.nc.SetDeadline(time.Time{}))
 }
 
 func (c *conn) authorize(h Hello) error {
@@ -144,10 +143,10 @@ func (c *conn) authorize(h Hello) error {
 }
 
 // open finds the replica that the client requests.
-func (c *conn) open(h Hello, version uint16) error {
+func (c *conn) open(h Hello) error {
 	ctx, cancel := context.WithTimeout(c.ctx, handshakeTime)
 	defer cancel()
-	c.volume, c.disk, c.version = h.Volume.String(), h.Disk.String(), version
+	c.volume, c.disk = h.Volume.String(), h.Disk.String()
 	c.srv.leadsTo(c, h.Disk)
 	replica, err := c.srv.cfg.Open(ctx, h)
 	if err == nil {

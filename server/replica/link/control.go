@@ -1,6 +1,7 @@
 package link
 
 import (
+	"errors"
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -67,19 +68,13 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 }
 
 func (c *conn) seal(j *job) ([]byte, error) {
-	runs, stamp, err := splitStamp(j.io.Data, c.version)
-	if err != nil {
-		return nil, err
-	}
+	runs, stamp := splitStamp(j.io.Data)
 	s, err := c.copy.Seal(c.ctx, block.Seal{
 		Generation: j.generation, Admitted: block.Generation(j.number), Heir: j.flags&flagHeir != 0,
 		Size: j.length, Born: decodeRuns(runs), Moved: block.Generation(j.offset), Renew: j.flags&flagRenew != 0,
 		Checksums: j.flags&flagChecksums != 0, Layouts: j.flags&flagLayouts != 0, Stamp: stamp,
 	})
-	if c.version < moveVersion {
-		s.Unsettled = nil
-	}
-	return appendStamp(putSealed(s), s.Stamp, c.version), err
+	return putSealed(s), err
 }
 
 func (c *conn) clone(j *job) error {
@@ -88,4 +83,20 @@ func (c *conn) clone(j *job) error {
 		return err
 	}
 	return c.copy.Cut(c.ctx, j.generation, clone)
+}
+
+func (c *conn) clearMarks(j *job) error {
+	upto, equal := block.Sequence(j.number), j.flags&flagEqual != 0
+	if equal && j.flags&flagExpire != 0 {
+		return c.copy.ExpireMarks(c.ctx, j.generation, upto)
+	}
+	return c.copy.ClearMarks(c.ctx, j.generation, upto, equal)
+}
+
+func (c *conn) storeLayout(j *job) error {
+	l, err := block.DecodeLayout(j.io.Data)
+	if j.payload > 0 && errors.Is(err, block.ErrCorrupt) {
+		return err
+	}
+	return c.copy.StoreLayout(c.ctx, j.generation, l) // nil if it is empty or of a newer version
 }

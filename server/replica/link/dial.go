@@ -115,7 +115,7 @@ func (d *Dialer) secure(ctx context.Context, dialed net.Conn) (conn, stream net.
 
 func (d *Dialer) connect(ctx context.Context, conn, stream net.Conn, h Hello, p *peer) (*Client, error) {
 	stop := context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })
-	version, err := greet(stream, h)
+	err := greet(stream, h)
 	if !stop() {
 		err = fmt.Errorf("%w: %w", block.ErrUnavailable, ctx.Err())
 	}
@@ -124,7 +124,7 @@ func (d *Dialer) connect(ctx context.Context, conn, stream net.Conn, h Hello, p 
 		return nil, fmt.Errorf("connect to volume %s on disk %s at %s: %w", h.Volume, h.Disk, conn.RemoteAddr(), err)
 	}
 	p.reads.Add(1)
-	return newClient(d, conn, stream, h, version, p), nil
+	return newClient(d, conn, stream, h, p), nil
 }
 
 // prepare sets a TCP connection's options and wraps it for cheaper system calls. It returns other

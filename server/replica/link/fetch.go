@@ -9,11 +9,8 @@ import (
 )
 
 // Fetch is Inspect, and also copies the described blocks to their places in data, unless that is
-// nil. ErrUnsupported: the server is too old.
+// nil.
 func (c *Client) Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
-	if err := c.needs(siblingVersion, "to return inspected blocks"); err != nil {
-		return err
-	}
 	if q.Length > block.MaxFill || int64(len(found))*block.ChecksumBlock != q.Length || data != nil && int64(len(data)) != q.Length {
 		return fmt.Errorf("%w: room for %d blocks and %d bytes, but %d bytes to fetch", block.ErrInvalid, len(found), len(data), q.Length)
 	}

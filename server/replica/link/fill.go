@@ -9,20 +9,9 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// Filler is a Copy that supports fills. Its methods have the meaning of those of replica.Copy.
-type Filler interface {
-	Fill(f *block.Fill) (written block.BlockSet, err error)
-	Offer(f *block.Fill, seed uint64, sums []uint64) (missing block.BlockSet, err error)
-	IsHole(g block.Generation, off, length int64) (bool, error)
-}
-
 // Fill executes f and returns the blocks that the replica had to write. Unless the previous fill
 // needed all its data, it offers checksums first and sends only the blocks that the disk lacks.
-// ErrUnsupported: the server is too old, and nothing was sent.
 func (c *Client) Fill(f *block.Fill) (written block.BlockSet, err error) {
-	if err := c.knowsFills(); err != nil {
-		return written, err
-	}
 	if err := f.Validate(); err != nil {
 		return written, err
 	}
@@ -52,18 +41,13 @@ func (c *Client) sendFill(op opcode, f *block.Fill, payload []byte) (block.Block
 	return decodeBlockSet(answer, f.Length)
 }
 
-// IsHole reports whether a range has no allocated data. ErrUnsupported: the server is too old.
+// IsHole reports whether a range has no allocated data.
 func (c *Client) IsHole(g block.Generation, off, length int64) (bool, error) {
-	if err := c.knowsFills(); err != nil {
-		return false, err
-	}
 	answer, err := c.do(context.Background(), request{op: opIsHole, generation: g, offset: off, length: length}, nil)
 	return err == nil && len(answer) == 1 && answer[0] == 1, err
 }
 
-func (c *Client) knowsFills() error { return c.needs(fillVersion, "to share copied blocks") }
-
-// fill executes the operations of a Filler.
+// fill executes a fill, an offer or a query for a hole.
 func (c *conn) fill(j *job) (answer []byte, err error) {
 	f, payload := j.fill(), j.io.Data
 	var blocks block.BlockSet

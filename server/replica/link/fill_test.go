@@ -3,7 +3,6 @@ package link
 import (
 	"bytes"
 	"errors"
-	"net"
 	"slices"
 	"testing"
 
@@ -81,23 +80,6 @@ func TestFillSendsOnlyMissingBlocks(t *testing.T) {
 		if hole, err := c.IsHole(1, off, 4096); err != nil || hole != (off == 0) {
 			t.Errorf("a hole at %d: %v, %v", off, hole, err)
 		}
-	}
-}
-
-func TestFillBehindAnOlderServer(t *testing.T) {
-	a, b := net.Pipe()
-	go func() {
-		_, _ = receive(b)
-		_ = answer(b, fillVersion-1, nil)
-	}()
-	c, err := new(Dialer).Connect(t.Context(), a, hello)
-	testkit.Check(t, err)
-	defer c.Close()
-	if _, err := c.Fill(&block.Fill{Length: block.FillBlock}); !errors.Is(err, block.ErrUnsupported) {
-		t.Errorf("Fill: %v", err)
-	}
-	if _, err := c.IsHole(1, 0, 4096); !errors.Is(err, block.ErrUnsupported) {
-		t.Errorf("IsHole: %v", err)
 	}
 }
 

@@ -51,7 +51,7 @@ const (
 )
 
 const (
-	_          = 1 << iota // retired: durable write
+	_          = 1 << iota // not used
 	flagNoHole             // for opZero
 	flagEqual              // for opClearMarks
 	flagRenew              // for opSeal
@@ -68,7 +68,7 @@ const (
 	flagSnapshot    = flagEqual     // for opCut
 	flagIdentical   = flagRenew     // for opCut
 	flagExpire      = flagHeir      // for opClearMarks, with flagEqual
-	flagDescribed   = flagDirty     // for opCut: the payload ends with a description
+	flagDescribed   = flagDirty     // for opCut, which requires it: the payload ends with a description
 )
 
 const (
@@ -194,13 +194,15 @@ func (r *request) check() error {
 		ok = r.payload <= block.MaxLayoutSize
 	case opTrim, opZero, opIsHole:
 		ok = r.payload == 0 && r.length > 0
-	case opSeal, opBirth, opRestore, opArrive:
+	case opSeal:
+		ok = r.payload%4 == 0 && r.payload <= block.MaxPayload && r.payload >= stampSize
+	case opBirth, opRestore, opArrive:
 		ok = r.payload%4 == 0 && r.payload <= block.MaxPayload
 	case opSettle:
 		ok = r.payload%4 == 0 && r.payload <= block.MaxPayload && r.number <= uint64(r.payload/4)
 	case opCut:
-		runs := int64(r.payload) - volumeSize - r.offset
-		ok = r.payload <= block.MaxPayload && r.offset <= maxName && runs >= 0 && runs%4 == 0
+		words := int64(r.payload) - volumeSize - r.offset
+		ok = r.payload <= block.MaxPayload && r.offset <= maxName && words > 0 && words%4 == 0 && r.flags&flagDescribed != 0
 	case opFinishCut, opEndCut:
 		ok = r.payload == volumeSize
 	case opName, opBind:
@@ -212,7 +214,7 @@ func (r *request) check() error {
 	case opPing, opGrow, opSync, opChainedSync, opClearMarks, opMarks, opPromise, opEndPromise, opStartTLS, opStale, opStoreStamp:
 		ok = r.payload == 0
 	}
-	if !ok || r.channel != 0 && !r.suitsTrunk(newestVersion) {
+	if !ok || r.channel != 0 && !r.suitsTrunk() {
 		return fmt.Errorf("%w: request %d of %d bytes at %d with a payload of %d", block.ErrInvalid, r.op, r.length, r.offset, r.payload)
 	}
 	return nil

@@ -30,28 +30,15 @@ type Hello struct {
 // MaxRelatives limits Hello.Relatives, so that a greeting stays small.
 const MaxRelatives = 256
 
-// Each side first sends a greeting: the magic, its newest and oldest version (the server sends its
-// choice twice), a status (0 from the client), the payload length, and a checksum of header and
-// payload.
+// Each side first sends a greeting: the magic, its newest and oldest version, a status (0 from the
+// client), the payload length, and a checksum of header and payload.
 const (
 	magic     = "GABNLINK"
 	helloSize = 24       // bytes of the header
 	maxHello  = 64 << 10 // maximum payload, in bytes
 
-	newestVersion = 9
-	oldestVersion = 1
-
-	promiseVersion  = 2 // adds read leases, which seals wait for
-	moveVersion     = 3 // adds migration of extent groups, whose leftovers seals report
-	cloneVersion    = 4 // adds snapshots and clones
-	fillVersion     = 5 // adds fills, which share blocks between related volumes
-	tlsVersion      = 5 // adds the upgrade of a plain connection to TLS
-	checksumVersion = 5 // adds block checksums
-	layoutVersion   = 5 // adds layout records
-	chainVersion    = 5 // adds syncs that are chained to a write
-	stampVersion    = 6 // adds stamps
-	trunkVersion    = 8 // adds trunks
-	bypassVersion   = 9 // adds lease requests on trunks
+	// version is the only version of the protocol. Both sides send it as their newest and oldest.
+	version = 9
 )
 
 type greeting struct {
@@ -95,28 +82,28 @@ func receive(conn io.Reader) (g greeting, err error) {
 	return greeting{newest: le.Uint16(p[8:]), oldest: le.Uint16(p[10:]), status: le.Uint16(p[12:]), payload: p[helloSize:]}, nil
 }
 
-// greet is the client's side of the handshake. It returns the version that the server chose.
-func greet(conn net.Conn, h Hello) (version uint16, err error) {
+// greet is the client's side of the handshake.
+func greet(conn net.Conn, h Hello) error {
 	text, err := json.Marshal(h)
 	if err == nil && len(text) > maxHello {
 		err = fmt.Errorf("%w: a description of %d bytes", block.ErrTooLarge, len(text))
 	}
 	if err != nil {
-		return 0, err
+		return err
 	}
-	if err := (greeting{newest: newestVersion, oldest: oldestVersion, payload: text}).send(conn); err != nil {
-		return 0, fmt.Errorf("%w: %v", block.ErrUnavailable, err)
+	if err := (greeting{newest: version, oldest: version, payload: text}).send(conn); err != nil {
+		return fmt.Errorf("%w: %v", block.ErrUnavailable, err)
 	}
 	answer, err := receive(conn)
 	switch {
 	case err != nil:
-		return 0, fmt.Errorf("%w: %v", block.ErrUnavailable, err)
+		return fmt.Errorf("%w: %v", block.ErrUnavailable, err)
 	case answer.status != 0:
-		return 0, refusedError{errorOf(answer.status, answer.payload)}
-	case answer.newest > newestVersion || answer.newest < oldestVersion:
-		return 0, fmt.Errorf("%w: the peer chose unsupported version %d", block.ErrFormat, answer.newest)
+		return refusedError{errorOf(answer.status, answer.payload)}
+	case answer.newest != version:
+		return fmt.Errorf("%w: the peer chose unsupported version %d", block.ErrFormat, answer.newest)
 	}
-	return answer.newest, nil
+	return nil
 }
 
 // refusedError is a server's answer to a greeting. It tells the primary that the server is alive.
@@ -125,34 +112,33 @@ type refusedError struct{ error }
 func (e refusedError) Unwrap() error { return e.error }
 func (refusedError) Refused()        {}
 
-// welcome reads a client's greeting, and returns the requested replica and the newest common
-// version.
-func welcome(conn io.Reader) (h Hello, version uint16, err error) {
+// welcome reads a client's greeting, and returns the requested replica.
+func welcome(conn io.Reader) (h Hello, err error) {
 	g, err := receive(conn)
-	version = min(newestVersion, max(g.newest, oldestVersion))
 	if err != nil {
-		return h, version, err
+		return h, err
 	}
-	if g.oldest > newestVersion || g.newest < oldestVersion {
-		return h, version, fmt.Errorf("%w: the client supports versions %d to %d of the replica protocol, and this server %d to %d; upgrade in smaller steps",
-			block.ErrUnsupported, g.oldest, g.newest, oldestVersion, newestVersion)
+	if g.oldest > version || g.newest < version {
+		return h, fmt.Errorf("%w: the client supports versions %d to %d of the replica protocol, and this server only %d: "+
+			"run the same release on both servers",
+			block.ErrUnsupported, g.oldest, g.newest, version)
 	}
 	if bytes.Equal(g.payload, padding) {
-		return h, version, errPadded
+		return h, errPadded
 	}
 	if err := json.Unmarshal(g.payload, &h); err != nil {
-		return h, version, fmt.Errorf("%w: hello: %w", block.ErrInvalid, err)
+		return h, fmt.Errorf("%w: hello: %w", block.ErrInvalid, err)
 	}
 	if h.Cluster.IsZero() || h.Disk.IsZero() || h.Volume.IsZero() {
-		return h, version, fmt.Errorf("%w: hello without a cluster, a disk or a volume", block.ErrInvalid)
+		return h, fmt.Errorf("%w: hello without a cluster, a disk or a volume", block.ErrInvalid)
 	}
 	h.Relatives = h.Relatives[:min(len(h.Relatives), MaxRelatives)]
 	h.Lineage.Older = h.Lineage.Older[:min(len(h.Lineage.Older), MaxRelatives)]
-	return h, version, block.ValidateSize(h.Size)
+	return h, block.ValidateSize(h.Size)
 }
 
 // answer completes the server's side of the handshake. A nil refusal accepts the client.
-func answer(conn net.Conn, version uint16, refusal error) error {
+func answer(conn net.Conn, refusal error) error {
 	status, text := statusOf(refusal)
 	if errors.Is(refusal, errPadded) {
 		text = string(padding)

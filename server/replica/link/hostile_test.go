@@ -25,7 +25,7 @@ func frame(r request, payload []byte) []byte {
 func raw(tb testing.TB, addr string) net.Conn {
 	conn, err := net.Dial("tcp", addr)
 	testkit.Check(tb, err)
-	_, err = greet(conn, hello)
+	err = greet(conn, hello)
 	testkit.Check(tb, err)
 	tb.Cleanup(func() { _ = conn.Close() })
 	return conn
@@ -52,8 +52,10 @@ func TestHostileClients(t *testing.T) {
 		"endless digest":    frame(request{op: opDigest, cookie: 1, length: maxDigest + 1}, nil),
 		"odd runs":          frame(request{op: opBirth, cookie: 1}, []byte{1, 2, 3}),
 		"more than all":     frame(request{op: opSettle, cookie: 1, number: 2}, []byte{1, 0, 0, 0}),
-		"a name and no id":  frame(request{op: opCut, cookie: 1, offset: 4}, make([]byte, 16)),
-		"a long name":       frame(request{op: opCut, cookie: 1, offset: maxName + 4}, make([]byte, 16+maxName+4)),
+		"a name and no id":  frame(request{op: opCut, flags: flagDescribed, cookie: 1, offset: 4}, make([]byte, 16)),
+		"no description":    frame(request{op: opCut, cookie: 1}, make([]byte, 20)),
+		"no stamp":          frame(request{op: opSeal, cookie: 1}, make([]byte, 4)),
+		"a long name":       frame(request{op: opCut, flags: flagDescribed, cookie: 1, offset: maxName + 4}, make([]byte, 16+maxName+8)),
 		"a short id":        frame(request{op: opEndCut, cookie: 1}, make([]byte, 15)),
 		"unbound channel":   frame(request{op: opSync, cookie: 1, channel: 1}, nil),
 		"long on a channel": frame(request{op: opWrite, cookie: 1, channel: 1, length: 2 * smallSize}, make([]byte, 2*smallSize)),
@@ -115,7 +117,7 @@ func TestHostileServers(t *testing.T) {
 			a, b := net.Pipe()
 			go func() {
 				_, _ = receive(b)
-				_ = answer(b, newestVersion, nil)
+				_ = answer(b, nil)
 				p := make([]byte, requestSize)
 				_, _ = io.ReadFull(b, p)
 				r, _, _ := decodeRequest(p)
@@ -125,7 +127,7 @@ func TestHostileServers(t *testing.T) {
 			c, err := new(Dialer).Connect(context.Background(), a, hello)
 			testkit.Check(t, err)
 			done := newPosted()
-			c.Post(&block.IO{Op: block.OpRead, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done)
+			c.start(&block.IO{Op: block.OpRead, Generation: 1, Length: 4096, Data: make([]byte, 4096)}, done)
 			err = <-done.wake
 			want := block.ErrUnavailable
 			if name == "twice" {
@@ -204,7 +206,7 @@ func FuzzServer(f *testing.F) {
 	f.Add(slices.Concat(frame(request{op: opName, cookie: 1}, name), frame(request{op: opBind, cookie: 2, number: 1}, name),
 		frame(request{op: opRead, cookie: 3, channel: 1, generation: 1, length: 512}, nil)))
 	cut := block.Cut{Name: "copy", Runs: []block.RunIndex{0, 7}}
-	f.Add(frame(request{op: opCut, cookie: 1, generation: 1, offset: 4, length: 4096}, putClone(cut)))
+	f.Add(frame(request{op: opCut, flags: flagDescribed, cookie: 1, generation: 1, offset: 4, length: 4096}, putClone(cut)))
 	f.Add(frame(request{op: opFinishCut, cookie: 1, generation: 1}, make([]byte, volumeSize)))
 	f.Add(frame(request{op: opResolve, cookie: 1, generation: 1}, putVerdicts([]block.Verdict{{Kind: block.Save, Offset: 4096}})))
 	f.Add(frame(request{op: opOffer, cookie: 1, generation: 1, length: 4096}, putOffer(make([]byte, 4096), 7)))
@@ -222,7 +224,7 @@ func FuzzServer(f *testing.F) {
 		s := server(t, m)
 		a, b := net.Pipe()
 		s.accept(b)
-		_, err := greet(a, hello)
+		err := greet(a, hello)
 		testkit.Check(t, err)
 		go func() { _, _ = io.Copy(io.Discard, a) }()
 		_, _ = a.Write(p)
@@ -237,7 +239,7 @@ func FuzzServer(f *testing.F) {
 // FuzzReply sends a client anything in answer to a call.
 func FuzzReply(f *testing.F) {
 	f.Add([]byte{}, uint8(opMarks))
-	f.Add(make([]byte, sealedSize), uint8(opSeal))
+	f.Add(make([]byte, sealedSize+stampSize), uint8(opSeal))
 	f.Add(putSealed(block.Sealed{Lost: []block.ExtentIndex{1, 2}, Unsettled: []block.RunIndex{3}}), uint8(opSeal))
 	f.Fuzz(func(t *testing.T, p []byte, op uint8) {
 		switch opcode(op) {
@@ -245,7 +247,7 @@ func FuzzReply(f *testing.F) {
 			if s, err := decodeSealed(p); err == nil && len(putSealed(s)) != len(p) {
 				t.Error("not the same")
 			}
-			if s, err := decodeStampedSealed(p, stampVersion); err == nil && !bytes.HasSuffix(p, appendStamp(nil, s.Stamp, stampVersion)) {
+			if s, err := decodeSealed(p); err == nil && !bytes.HasSuffix(p, le.AppendUint64(nil, uint64(s.Stamp))) {
 				t.Error("not the same stamp")
 			}
 		case opMarks:
@@ -262,49 +264,35 @@ func FuzzReply(f *testing.F) {
 	})
 }
 
-// A link between servers of two releases supports everything except read leases.
-func TestOlderVersion(t *testing.T) {
-	t.Run("server", func(t *testing.T) {
-		a, b := net.Pipe()
-		go func() {
-			_, _ = receive(b)
-			_ = answer(b, 1, nil)
-		}()
-		c, err := new(Dialer).Connect(t.Context(), a, hello)
-		testkit.Check(t, err)
-		defer c.Close()
-		if err := c.Promise(t.Context(), 1); !errors.Is(err, block.ErrUnsupported) {
-			t.Errorf("a promise: %v", err)
-		}
-		c.EndPromise(1)
-		if err := c.Arrive(t.Context(), 1, nil); !errors.Is(err, block.ErrUnsupported) {
-			t.Errorf("an arrival: %v", err)
-		}
-		if err := c.Settle(t.Context(), 1, nil, nil); !errors.Is(err, block.ErrUnsupported) {
-			t.Errorf("the end of a move: %v", err)
-		}
-	})
-	t.Run("client", func(t *testing.T) {
+func TestServerAcceptsOnlyClientsWithItsVersion(t *testing.T) {
+	text := testkit.Must(json.Marshal(hello))
+	for _, c := range []struct {
+		oldest, newest uint16
+		want           error
+	}{
+		{1, 9, nil}, // release 0.5.0
+		{9, 10, nil},
+		{1, 8, block.ErrUnsupported},
+		{10, 10, block.ErrUnsupported},
+	} {
 		a, b := net.Pipe()
 		server(t, newCopy()).accept(b)
-		text, err := json.Marshal(hello)
-		testkit.Check(t, err)
-		testkit.Check(t, greeting{newest: 1, oldest: 1, payload: text}.send(a))
-		g, err := receive(a)
-		testkit.Check(t, err)
-		if g.status != 0 || g.newest != 1 {
-			t.Errorf("it was answered %+v", g)
-		}
-		_, err = a.Write(frame(request{op: opSeal, cookie: 1, generation: 2, length: hello.Size}, nil))
-		testkit.Check(t, err)
-		p := make([]byte, replySize+sealedSize+8) // two lost extents, and nothing of moves
-		_, err = io.ReadFull(a, p)
-		testkit.Check(t, err)
-		r, _, err := decodeReply(p)
-		testkit.Check(t, err)
-		if s, err := decodeSealed(p[replySize:]); err != nil || r.payload != sealedSize+8 || len(s.Lost) != 2 || s.Unsettled != nil {
-			t.Errorf("%d bytes, %+v, %v", r.payload, s, err)
+		testkit.Check(t, greeting{newest: c.newest, oldest: c.oldest, payload: text}.send(a))
+		g := testkit.Must(receive(a))
+		if err := errorOf(g.status, g.payload); !errors.Is(err, c.want) || g.newest != 9 || g.oldest != 9 {
+			t.Errorf("versions %d to %d: answered with version %d and %v", c.oldest, c.newest, g.newest, err)
 		}
 		_ = a.Close()
-	})
+	}
+}
+
+func TestClientRefusesAnOlderServer(t *testing.T) {
+	a, b := net.Pipe()
+	go func() {
+		_, _ = receive(b)
+		_ = greeting{newest: 8, oldest: 8}.send(b)
+	}()
+	if _, err := new(Dialer).Connect(t.Context(), a, hello); !errors.Is(err, block.ErrFormat) {
+		t.Error(err)
+	}
 }

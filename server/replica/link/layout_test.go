@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"strings"
 	"testing"
@@ -45,26 +44,15 @@ func TestLayoutCalls(t *testing.T) {
 	}
 }
 
-func TestOlderServerHasNoLayouts(t *testing.T) {
-	a, b := net.Pipe()
-	go func() {
-		_, _ = receive(b)
-		_ = answer(b, layoutVersion-1, nil)
-	}()
-	c, err := new(Dialer).Connect(t.Context(), a, hello)
-	testkit.Check(t, err)
-	defer c.Close()
-	if err := c.StoreLayout(t.Context(), 1, &block.Layout{}); !errors.Is(err, block.ErrUnsupported) {
-		t.Errorf("got %v", err)
-	}
-}
-
-func FuzzCutDescription(f *testing.F) {
-	f.Add(putCloneDescription(putRuns([]block.RunIndex{1, 2}), "text"))
+func FuzzCloneDescription(f *testing.F) {
+	f.Add(putClone(block.Cut{Runs: []block.RunIndex{1, 2}, Description: "text"}))
 	f.Fuzz(func(t *testing.T, p []byte) {
-		runs, text, err := decodeCloneDescription(p)
-		if err == nil && len(putCloneDescription(slices.Clone(runs), text)) != len(p) {
-			t.Fatalf("%x was split into %x and %q", p, runs, text)
+		r := &request{op: opCut, flags: flagDescribed, payload: len(p)}
+		if r.check() != nil {
+			return
+		}
+		if c, err := decodeClone(r, p); err == nil && len(putClone(c)) != len(p) {
+			t.Fatalf("%x was decoded as %+v", p, c)
 		}
 	})
 }

@@ -9,16 +9,17 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/iosched"
+	"github.com/gabion-storage/gabion/server/replica/member"
 	"go.uber.org/goleak"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func id(b byte) block.UUID { return block.UUID{0: b, 15: b} }
-
-var _ Copy = (*Client)(nil) // the client implements the interface that the server exports
 
 var hello = Hello{
 	Cluster: block.ClusterID{UUID: id(1)}, Disk: block.DiskID{UUID: id(2)}, Volume: block.VolumeID{UUID: id(3)},
@@ -50,6 +51,24 @@ type memCopy struct {
 }
 
 func newCopy() *memCopy { return &memCopy{data: make([]byte, hello.Size), sealed: 1} }
+
+// handle is one connection's access to a memCopy.
+type handle struct {
+	*memCopy
+	queue *iosched.Queue
+}
+
+func (m *memCopy) open() handle { return handle{m, iosched.New(nil).Queue(m)} }
+
+func (h handle) Start(r iosched.Request, in *iosched.Batch) { h.queue.Start(r, in) }
+
+func (handle) Disk() block.DiskID        { return hello.Disk }
+func (handle) Remote() bool              { return false }
+func (handle) Congested() bool           { return false }
+func (handle) Standstill() time.Duration { return 0 }
+func (handle) Shared() bool              { return false }
+func (handle) Err() error                { return nil }
+func (handle) Close()                    {}
 
 func (m *memCopy) check(off, length int64) error {
 	if off+length > int64(len(m.data)) {
@@ -154,6 +173,11 @@ func (m *memCopy) Grow(_ context.Context, g block.Generation, size int64) error 
 	return nil
 }
 
+func (m *memCopy) StoreStamp(_ context.Context, g block.Generation, s block.Stamp) error {
+	m.note("stamp %d %d", g, s)
+	return nil
+}
+
 func (m *memCopy) Sync(_ context.Context, g block.Generation) error {
 	m.begin()
 	defer m.end()
@@ -211,7 +235,9 @@ func (m *memCopy) Release(*block.IO) {
 	m.credits--
 }
 
-func (m *memCopy) TryWrite(*block.IO) (bool, error) { panic("the scheduler uses WriteCached") }
+func (m *memCopy) TryCommit(io *block.IO, c block.Completion) bool { return m.TryPost(io, c) }
+
+func (*memCopy) TrySync(block.Generation) bool { return false }
 
 func (m *memCopy) WriteCached(io *block.IO) (bool, error) {
 	if !m.cached && (m.slow || m.posts || m.gate != nil) {
@@ -306,11 +332,11 @@ func (m *memCopy) Status(dst []block.Status, off, length int64, limit int) ([]bl
 func server(tb testing.TB, m *memCopy) *Server {
 	s := New(Config{
 		Cluster: hello.Cluster, Log: slog.New(slog.DiscardHandler),
-		Open: func(_ context.Context, h Hello) (Copy, error) {
+		Open: func(_ context.Context, h Hello) (member.Local, error) {
 			m.mu.Lock()
 			defer m.mu.Unlock()
 			m.hello = h
-			return m, nil
+			return m.open(), nil
 		},
 	})
 	tb.Cleanup(func() {
@@ -386,4 +412,9 @@ func (p *posted) Settle() {
 	case p.wake <- p.err:
 	default:
 	}
+}
+
+// start starts a read or a mutation outside a round.
+func (c *Client) start(io *block.IO, done block.Completion) {
+	c.Start(iosched.Request{IO: io, Done: done}, nil)
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/iosched"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 const mib = 1 << 20
@@ -31,7 +32,7 @@ func newNode(t *testing.T) *node {
 	n.disks[goodDisk] = &memCopy{data: make([]byte, block.MaxPayload), sealed: 1}
 	n.disks[hungDisk], _ = hungCopy(t, false)
 	n.cfg.Budget = budget.New(budget.Minimum)
-	n.cfg.Open = func(_ context.Context, h Hello) (Copy, error) { return n.disks[h.Disk.UUID[0]-1], nil }
+	n.cfg.Open = func(_ context.Context, h Hello) (member.Local, error) { return n.disks[h.Disk.UUID[0]-1].open(), nil }
 	return n
 }
 
@@ -54,7 +55,7 @@ func (n *node) link(disk, volume int) *Client {
 // frozen is a primary that sends p, and then neither sends nor reads.
 func (n *node) frozen(volume int, p []byte) {
 	conn, h := n.accepted(goodDisk, volume)
-	testkit.Must(greet(conn, h))
+	testkit.Check(n.t, greet(conn, h))
 	go func() { _, _ = conn.Write(p) }()
 	synctest.Wait()
 }
@@ -63,7 +64,7 @@ var zeros = make([]byte, block.MaxPayload)
 
 func post(c *Client, op block.Op, length, times int) {
 	for range times {
-		c.Post(&block.IO{Op: op, Generation: 1, Length: int64(length), Data: zeros[:length]}, newPosted())
+		c.start(&block.IO{Op: op, Generation: 1, Length: int64(length), Data: zeros[:length]}, newPosted())
 	}
 	synctest.Wait()
 }

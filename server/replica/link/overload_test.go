@@ -15,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // A silent connection lives for as long as its server is heard on others, up to 30 s.
@@ -28,10 +29,10 @@ func TestBusyServerIsNotSilent(t *testing.T) {
 			near, far := net.Pipe()
 			go func() { _, _ = io.Copy(io.Discard, far) }()
 			peer := newPeer()
-			client := newClient(new(Dialer), near, near, hello, newestVersion, peer)
+			client := newClient(new(Dialer), near, near, hello, peer)
 			defer client.Close()
 			began := time.Now()
-			client.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
+			client.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
 			for ; client.Err() == nil; time.Sleep(10 * time.Millisecond) {
 				if waited := time.Since(began); waited < c.heard {
 					if peer.reads.Add(1); waited > 1500*time.Millisecond && !client.Congested() {
@@ -47,7 +48,7 @@ func TestBusyServerIsNotSilent(t *testing.T) {
 }
 
 type congestedCopy struct {
-	*memCopy
+	handle
 	congested atomic.Bool
 }
 
@@ -55,14 +56,14 @@ func (c *congestedCopy) Congested() bool { return c.congested.Load() }
 
 func TestRepliesTellOfCongestion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := &congestedCopy{memCopy: newCopy()}
+		m := &congestedCopy{handle: newCopy().open()}
 		m.gate = make(chan struct{})
 		defer close(m.gate)
 		s := server(t, m.memCopy)
-		s.cfg.Open = func(context.Context, Hello) (Copy, error) { return m, nil }
+		s.cfg.Open = func(context.Context, Hello) (member.Local, error) { return m, nil }
 		c := pipe(t, s)
 		defer c.Close()
-		c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
+		c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
 		for _, want := range []bool{false, true, false} {
 			m.congested.Store(want)
 			if time.Sleep(3 * tickTime); c.Congested() != want {
@@ -77,12 +78,12 @@ func TestDialWithin(t *testing.T) {
 	m, d := newCopy(), new(Dialer)
 	s := server(t, m)
 	var hold atomic.Pointer[func()] // what the next greeting does instead of answering
-	s.cfg.Open = func(ctx context.Context, _ Hello) (Copy, error) {
+	s.cfg.Open = func(ctx context.Context, _ Hello) (member.Local, error) {
 		if f := hold.Swap(nil); f != nil {
 			(*f)()
 			<-ctx.Done()
 		}
-		return m, nil
+		return m.open(), nil
 	}
 	addr := listen(t, s)
 	other, err := d.Dial(t.Context(), addr, hello)
@@ -109,7 +110,7 @@ func TestDeadPathIsNotABusyServer(t *testing.T) {
 		testkit.Check(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
 	}))
 	answer, heard := newPosted(), time.Tick(tickTime/10)
-	c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, answer)
+	c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, answer)
 	for waiting := true; waiting; {
 		select {
 		case <-heard:
@@ -126,7 +127,7 @@ func TestDeadPathIsNotABusyServer(t *testing.T) {
 }
 
 type sharedCopy struct {
-	*memCopy
+	handle
 	shared atomic.Bool
 }
 
@@ -134,14 +135,14 @@ func (c *sharedCopy) Shared() bool { return c.shared.Load() }
 
 func TestRepliesTellOfSharedDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := &sharedCopy{memCopy: newCopy()}
+		m := &sharedCopy{handle: newCopy().open()}
 		m.gate = make(chan struct{})
 		defer close(m.gate)
 		s := server(t, m.memCopy)
-		s.cfg.Open = func(context.Context, Hello) (Copy, error) { return m, nil }
+		s.cfg.Open = func(context.Context, Hello) (member.Local, error) { return m, nil }
 		c := pipe(t, s)
 		defer c.Close()
-		c.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
+		c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
 		for _, want := range []bool{false, true, false} {
 			m.shared.Store(want)
 			if time.Sleep(3 * tickTime); c.Shared() != want {

@@ -40,8 +40,7 @@ func (e *MTUError) Error() string {
 
 // Probe returns nil if the server at addr answers a large greeting before ctx ends, or if it or the
 // path is only busy: it answers a small greeting, or accepts the connection and answers on others
-// meanwhile. The greetings name no replica, so servers of every version refuse them without touching
-// a disk.
+// meanwhile. The greetings name no replica, so the server refuses them without touching a disk.
 func (d *Dialer) Probe(ctx context.Context, addr string) error {
 	p := d.peer(addr)
 	before := p.reads.Load()
@@ -130,7 +129,7 @@ func (d *Dialer) greetOnce(ctx context.Context, dialed net.Conn, payload []byte)
 	}
 	defer func() { _ = stream.Close() }()
 	defer context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })()
-	err = greeting{newest: newestVersion, oldest: oldestVersion, payload: payload}.send(stream)
+	err = greeting{newest: version, oldest: version, payload: payload}.send(stream)
 	if err == nil {
 		_, err = receive(stream)
 	}

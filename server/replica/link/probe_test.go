@@ -23,7 +23,7 @@ func probedServer(t *testing.T, drops func(smallPackets, padded bool) bool) stri
 		var segment int
 		testkit.Must(conn.SyscallConn()).Control(func(fd uintptr) { segment, _ = unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_MAXSEG) })
 		if g, err := receive(conn); err == nil && !drops(segment <= 1240, len(g.payload) > 9000) {
-			answer(conn, newestVersion, errEnded)
+			answer(conn, errEnded)
 		}
 		io.Copy(io.Discard, conn)
 	}
@@ -66,7 +66,7 @@ func TestProbeTellsAnMTUMismatchFromASlowPath(t *testing.T) {
 func TestLargeGreetingGetsALargeRefusal(t *testing.T) {
 	conn := testkit.Must(net.Dial("tcp", listen(t, server(t, nil)))) // opening a replica would panic
 	defer conn.Close()
-	testkit.Check(t, greeting{newest: newestVersion, oldest: oldestVersion, payload: padding}.send(conn))
+	testkit.Check(t, greeting{newest: version, oldest: version, payload: padding}.send(conn))
 	if g := testkit.Must(receive(conn)); g.status == 0 || len(g.payload) <= 9000 {
 		t.Errorf("the answer has status %d and %d bytes", g.status, len(g.payload))
 	}

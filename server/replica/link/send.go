@@ -41,7 +41,7 @@ func (c *Client) takeRole() bool {
 	return true
 }
 
-// Submit sends the queued requests without blocking. Post does not need it.
+// Submit implements round.Queue: it sends the queued requests without blocking.
 func (c *Client) Submit(bool) {
 	c.mu.Lock()
 	c.sendInline()

@@ -18,16 +18,12 @@ import (
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
-// Copy is a Server's interface to a replica. Its methods have the meaning of those in the primary's
-// Member, and use the ticket of this Copy's last Seal. Promise does not block.
-type Copy interface{ member.Local }
-
 // Config configures a Server.
 type Config struct {
 	Cluster block.ClusterID
 	// Open finds the requested replica without writing anything. It is called once per connection
-	// and must return a separate Copy each time, because fence tickets belong to a Copy.
-	Open func(ctx context.Context, h Hello) (Copy, error)
+	// and must return a separate handle each time, because a handle holds the fence ticket of its seal.
+	Open func(ctx context.Context, h Hello) (member.Local, error)
 	Log  *slog.Logger
 	// Fault delays or fails requests at "link.request", with the volume's id; nil in production.
 	Fault *fault.Set

@@ -15,7 +15,7 @@ func TestSettledBesideACall(t *testing.T) {
 	c := dial(t, m)
 	for i := range 5000 {
 		p := newPosted()
-		c.Post(&block.IO{Op: block.OpWrite, Generation: 1, Length: 512, Data: make([]byte, 512)}, p)
+		c.start(&block.IO{Op: block.OpWrite, Generation: 1, Length: 512, Data: make([]byte, 512)}, p)
 		testkit.Check(t, c.Sync(t.Context(), 1))
 		select {
 		case <-p.wake:

@@ -7,11 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-const (
-	siblingVersion = 7 // adds comparisons and fetches
-
-	comparisonSize = 81 // bytes of a comparisonHeader
-)
+const comparisonSize = 81 // bytes of a comparisonHeader
 
 // comparisonHeader has the fields of a block.Comparison that precede the bitmaps in its payload.
 type comparisonHeader struct {
@@ -23,11 +19,8 @@ type comparisonHeader struct {
 }
 
 // Compare executes q, and adds its result to blocks. If ctx ends first the connection is closed,
-// because a late adoption could undo a fill. ErrUnsupported: the server is too old.
+// because a late adoption could undo a fill.
 func (c *Client) Compare(ctx context.Context, q block.Comparison, blocks []block.BlockSet) error {
-	if err := c.needs(siblingVersion, "to compare snapshots"); err != nil {
-		return err
-	}
 	if err := q.Validate(len(blocks)); err != nil {
 		return err
 	}

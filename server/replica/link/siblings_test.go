@@ -3,9 +3,7 @@ package link
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"testing"
 
@@ -51,25 +49,6 @@ func TestFetchAndCompare(t *testing.T) {
 	defer m.mu.Unlock()
 	if !slices.Equal(blocks, []block.BlockSet{{3: 1 << 63}, {1}}) || !slices.Equal(m.calls[1:], want) {
 		t.Errorf("got %v; the copy saw %q", blocks, m.calls)
-	}
-}
-
-func TestServerWithoutComparisons(t *testing.T) {
-	a, b := net.Pipe()
-	go func() {
-		_, _ = receive(b)
-		_ = answer(b, siblingVersion-1, nil)
-	}()
-	c, err := new(Dialer).Connect(t.Context(), a, hello)
-	testkit.Check(t, err)
-	defer c.Close()
-	for _, err := range []error{
-		c.Fetch(t.Context(), block.Inspection{Length: 4096}, make([]block.Inspected, 1), nil),
-		c.Compare(t.Context(), block.Comparison{Length: 4096}, make([]block.BlockSet, 1)),
-	} {
-		if !errors.Is(err, block.ErrUnsupported) {
-			t.Errorf("got %v", err)
-		}
 	}
 }
 

@@ -1,40 +1,24 @@
 package link
 
 import (
-	"time"
+	"context"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/server/iosched"
-	"github.com/gabion-storage/gabion/server/replica/member"
 )
-
-var _ member.Replica = (*Client)(nil)
-
-// Remote is true.
-func (*Client) Remote() bool { return true }
-
-// TryReserve always succeeds, like Reserve.
-func (*Client) TryReserve(*block.IO) bool { return true }
-
-// Standstill is 0, because only a disk's own server has its probe.
-func (*Client) Standstill() time.Duration { return 0 }
 
 // Start starts a read, a mutation or a sync. At most, it writes one short frame to the socket itself.
 // In a round of an event loop, small requests share a connection with those of other volumes.
 //
 // The completions arrive on another goroutine, possibly before Start returns. Two goroutines may
-// complete and settle batches concurrently.
+// complete and settle batches concurrently. The caller must not touch the data before its completion.
 func (c *Client) Start(r iosched.Request, in *iosched.Batch) {
 	if r.IO.Op == block.OpFlush {
-		c.startSync(in.Round(), r.IO.Generation, r.Done)
+		c.enqueueIn(in.Round(), nil, submission{request{op: opSync, generation: r.IO.Generation}, nil, r.Done})
 	} else {
 		c.startTransfer(in.Round(), r.IO, r.Done, r.Synced)
 	}
-}
-
-func (c *Client) startSync(in *round.Round, g block.Generation, done block.Completion) {
-	c.enqueueIn(in, nil, submission{request{op: opSync, generation: g}, nil, done})
 }
 
 // startTransfer chains a sync to the transfer, unless synced is nil.
@@ -46,7 +30,7 @@ func (c *Client) startTransfer(in *round.Round, io *block.IO, done, synced block
 	}
 	r.flags |= flagSyncFollows
 	sync := request{op: opChainedSync, generation: r.generation}
-	c.enqueueIn(in, c.checkChain(&r), submission{r, data, done}, submission{sync, nil, synced})
+	c.enqueueIn(in, r.checkChain(), submission{r, data, done}, submission{sync, nil, synced})
 }
 
 // requestFor returns the request for io, and its payload or read buffer.
@@ -69,30 +53,28 @@ func requestFor(io *block.IO) (request, []byte) {
 	return r, data
 }
 
-// Post is Start for a read, write, trim or zero operation. The caller must not touch io.Data until
-// done is completed.
-func (c *Client) Post(io *block.IO, done block.Completion) { c.PostIn(nil, io, done) }
+// Reserve always succeeds. The server reserves space just before it writes, and the write itself
+// reports ErrNoSpace.
+func (c *Client) Reserve(*block.IO) error { return nil }
 
-// PostSync is Start for a sync.
-func (c *Client) PostSync(g block.Generation, done block.Completion) { c.PostSyncIn(nil, g, done) }
+// TryReserve always succeeds; see Reserve.
+func (c *Client) TryReserve(*block.IO) bool { return true }
 
-// PostThenSync is Start for a write, and a sync that the replica begins when the write has succeeded
-// or failed.
-func (c *Client) PostThenSync(io *block.IO, written, synced block.Completion) {
-	c.PostThenSyncIn(nil, io, written, synced)
+// Release does nothing; see Reserve.
+func (c *Client) Release(*block.IO) {}
+
+// Write executes io and waits for it. ErrNoSpace: every 4 KiB block of the range is
+// wholly old or wholly new.
+func (c *Client) Write(io *block.IO) error {
+	w := c.dialer.waiter()
+	c.startTransfer(nil, io, w, nil)
+	<-w.done
+	_, err := c.dialer.outcome(w)
+	return err
 }
 
-// PostIn is Post in a round, unless in is nil.
-func (c *Client) PostIn(in *round.Round, io *block.IO, done block.Completion) {
-	c.startTransfer(in, io, done, nil)
-}
-
-// PostSyncIn is PostSync in a round, unless in is nil.
-func (c *Client) PostSyncIn(in *round.Round, g block.Generation, done block.Completion) {
-	c.startSync(in, g, done)
-}
-
-// PostThenSyncIn is PostThenSync in a round, unless in is nil.
-func (c *Client) PostThenSyncIn(in *round.Round, io *block.IO, written, synced block.Completion) {
-	c.startTransfer(in, io, written, synced)
+// Read fills p from off. The range must lie in committed extent groups.
+func (c *Client) Read(g block.Generation, p []byte, off int64) error {
+	_, err := c.do(context.Background(), request{op: opRead, generation: g, offset: off, length: int64(len(p))}, p)
+	return err
 }

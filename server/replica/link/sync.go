@@ -9,13 +9,10 @@ import (
 // A chained sync is sent together with a write, and begins when that write has ended. Each of the
 // two requests has its own reply.
 
-// ChainsSyncs reports whether the server's release can chain a sync to a write.
-func (c *Client) ChainsSyncs() bool { return c.version >= chainVersion }
-
 // checkChain is check for a request that a chained sync follows.
-func (c *Client) checkChain(r *request) error {
-	if r.op != opWrite || !c.ChainsSyncs() {
-		return fmt.Errorf("%w: the server of disk %s cannot chain a sync to this request", block.ErrUnsupported, c.hello.Disk)
+func (r *request) checkChain() error {
+	if r.op != opWrite {
+		return fmt.Errorf("%w: a sync can be chained only to a write", block.ErrUnsupported)
 	}
 	return r.check()
 }

@@ -27,7 +27,7 @@ func TestChainedSync(t *testing.T) {
 			m.gate = make(chan struct{})
 			c := pipe(t, server(t, m))
 			w, written, synced := writeOf(size), newPosted(), newPosted()
-			c.PostThenSync(w, written, synced)
+			c.startTransfer(nil, w, written, synced)
 			synctest.Wait()
 			if m.running != 1 {
 				t.Errorf("%d operations run while the write hangs", m.running)
@@ -53,7 +53,7 @@ func TestChainedSyncOfARefusedWrite(t *testing.T) {
 	m := newCopy()
 	m.full = true
 	written, synced := &waiter{done: make(chan struct{}, 1)}, &waiter{done: make(chan struct{}, 1)}
-	dial(t, m).PostThenSync(writeOf(4096), written, synced)
+	dial(t, m).startTransfer(nil, writeOf(4096), written, synced)
 	<-written.done
 	<-synced.done
 	if !errors.Is(written.err, block.ErrNoSpace) || synced.err != nil || !slices.Equal(m.calls, []string{"sync 1"}) {
@@ -66,7 +66,7 @@ func TestWriteWithoutItsChainedSyncKeepsNoCredit(t *testing.T) {
 	s := server(t, m)
 	a, b := net.Pipe()
 	s.accept(b)
-	_, err := greet(a, hello)
+	err := greet(a, hello)
 	testkit.Check(t, err)
 	_, err = a.Write(frame(request{op: opWrite, flags: flagSyncFollows, cookie: 1, generation: 1, length: 1}, []byte{7}))
 	testkit.Check(t, err)
@@ -74,22 +74,6 @@ func TestWriteWithoutItsChainedSyncKeepsNoCredit(t *testing.T) {
 	testkit.Check(t, s.Shutdown(t.Context()))
 	if m.credits != 0 || m.data[0] != 0 {
 		t.Errorf("%d credits are held, and the data is %d", m.credits, m.data[0])
-	}
-}
-
-func TestOlderServerChainsNoSyncs(t *testing.T) {
-	a, b := net.Pipe()
-	go func() {
-		_, _ = receive(b)
-		_ = answer(b, chainVersion-1, nil)
-	}()
-	c, err := new(Dialer).Connect(t.Context(), a, hello)
-	testkit.Check(t, err)
-	defer c.Close()
-	written, synced := newPosted(), newPosted()
-	c.PostThenSync(writeOf(4096), written, synced)
-	if c.ChainsSyncs() || !errors.Is(<-written.wake, block.ErrUnsupported) || !errors.Is(<-synced.wake, block.ErrUnsupported) {
-		t.Error("a sync was chained")
 	}
 }
 
@@ -102,7 +86,7 @@ func TestBlockedReaderIsReplaced(t *testing.T) {
 		a, b := net.Pipe()
 		defer a.Close()
 		server(t, m).accept(b)
-		_, err := greet(a, hello)
+		err := greet(a, hello)
 		testkit.Check(t, err)
 		write := func(cookie uint64) []byte {
 			return frame(request{op: opWrite, cookie: cookie, generation: 1, offset: int64(cookie), length: 1}, []byte{7})

@@ -3,7 +3,6 @@ package link
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net"
 
@@ -60,10 +59,6 @@ func (c *Client) followPolicy() (stop func()) {
 
 // requestTLS queues the last plain request. The reader acts on its reply.
 func (c *Client) requestTLS(ctx context.Context) {
-	if c.version < tlsVersion {
-		c.fail(errors.New("the server is too old for TLS: upgrade it"))
-		return
-	}
 	if c.peer.upgrades.await(ctx) != nil {
 		return
 	}
@@ -110,7 +105,7 @@ func (c *Client) startTLS(refusal error) error {
 		return err
 	}
 	c.in.use(stream)
-	if _, err := greet(stream, c.hello); err != nil {
+	if err := greet(stream, c.hello); err != nil {
 		return err
 	}
 	c.mu.Lock()
@@ -147,8 +142,8 @@ func (c *conn) startTLS(cookie uint64) error {
 }
 
 // confirm checks that a repeated greeting names the same replica as the first.
-func (c *conn) confirm(h Hello, version uint16) error {
-	if h.Volume.String() != c.volume || h.Disk.String() != c.disk || version != c.version {
+func (c *conn) confirm(h Hello) error {
+	if h.Volume.String() != c.volume || h.Disk.String() != c.disk {
 		return fmt.Errorf("%w: the greetings before and after the TLS handshake differ", block.ErrInvalid)
 	}
 	return nil

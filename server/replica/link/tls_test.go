@@ -87,7 +87,7 @@ func TestUpgradeDoesNotWaitForTrafficOrDisks(t *testing.T) {
 	defer release()
 	g := newGuarded(t, m, tlstest.Preparing, tlstest.Preparing)
 	idle, hung, write := g.dial(t), g.dial(t), newPosted()
-	hung.Post(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, write)
+	hung.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, write)
 	before, _ := g.guard.Plain()
 	g.dialing.Set(tlstest.Optional)
 	testkit.Eventually(t, 30*time.Second, "the upgrades", func() bool { return session(idle) != nil && session(hung) != nil })

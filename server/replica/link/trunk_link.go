@@ -16,7 +16,7 @@ const rebindTime = time.Second
 
 // enqueueIn is enqueue that prefers the trunk in a round, and while the link has a backlog.
 func (c *Client) enqueueIn(in *round.Round, err error, list ...submission) {
-	if (in != nil || c.backlogged.Load()) && err == nil && list[0].suitsTrunk(c.version) {
+	if (in != nil || c.backlogged.Load()) && err == nil && list[0].suitsTrunk() {
 		switch ch := c.channel.Load(); {
 		case ch != nil && in != nil && in.Loop != ch.trunk.key.loop:
 			ch.retire()
@@ -31,17 +31,16 @@ func (c *Client) enqueueIn(in *round.Round, err error, list ...submission) {
 	c.enqueue(err, list...)
 }
 
-// suitsTrunk reports whether a channel may carry the request in a version of the protocol.
-func (r *request) suitsTrunk(version uint16) bool {
-	return (r.op == opRead || r.op == opWrite) && r.length <= smallSize || r.op == opSync || r.op == opChainedSync ||
-		r.op == opPromise && version >= bypassVersion
+// suitsTrunk reports whether a channel may carry the request.
+func (r *request) suitsTrunk() bool {
+	return (r.op == opRead || r.op == opWrite) && r.length <= smallSize || r.op == opSync || r.op == opChainedSync || r.op == opPromise
 }
 
 // seekTrunk starts to get a channel in the background, unless that is under way or impossible.
 func (c *Client) seekTrunk(loop int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.seeking || c.broken != nil || c.version < trunkVersion || c.peer.addr == "" {
+	if c.seeking || c.broken != nil || c.peer.addr == "" {
 		return
 	}
 	c.seeking = true

@@ -18,6 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
+	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
 // bundle is a server with many replicas, and a dialer.
@@ -37,10 +38,10 @@ func newBundle(t *testing.T) *bundle {
 	s := server(t, nil)
 	s.cfg.Guard = socket.NewGuard(tlstest.New(t, tlstest.Preparing), s.cfg.Log)
 	t.Cleanup(s.cfg.Guard.Close)
-	s.cfg.Open = func(_ context.Context, h Hello) (Copy, error) {
+	s.cfg.Open = func(_ context.Context, h Hello) (member.Local, error) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		return b.copies[h.Volume], nil
+		return b.copies[h.Volume].open(), nil
 	}
 	b.addr, b.TLS, b.budget = listen(t, s), b.policy, s.cfg.Budget
 	return b
@@ -99,7 +100,7 @@ func inRound(c *Client, io *block.IO) *posted {
 	var in round.Round
 	defer in.End()
 	p := newPosted()
-	c.PostIn(&in, io, p)
+	c.startTransfer(&in, io, p, nil)
 	return p
 }
 
@@ -131,7 +132,7 @@ func TestRoundSendsOnOneConnection(t *testing.T) {
 		var results []*posted
 		for i, c := range links {
 			results = append(results, newPosted(), newPosted())
-			c.PostThenSyncIn(&in, filled(block.OpWrite, 4096, byte(i+1)), results[2*i], results[2*i+1])
+			c.startTransfer(&in, filled(block.OpWrite, 4096, byte(i+1)), results[2*i], results[2*i+1])
 		}
 		if got := outstanding(trunk); got != 2*n || b.Stats().Connections != n+1 {
 			t.Errorf("%d requests on the trunk, and %d connections for %d links", got, b.Stats().Connections, n)
@@ -163,7 +164,7 @@ func TestChainedSyncOnATrunkWaitsForItsWrite(t *testing.T) {
 	m, release := hungCopy(t, true)
 	c, other, synced := b.link(m), b.link(smallCopy(true)), newPosted()
 	var in round.Round
-	c.PostThenSyncIn(&in, filled(block.OpWrite, 4096, 1), newPosted(), synced)
+	c.startTransfer(&in, filled(block.OpWrite, 4096, 1), newPosted(), synced)
 	in.End()
 	exchange(t, other, 1)
 	m.mu.Lock()
@@ -231,7 +232,7 @@ func postBehindBlockedReply(t *testing.T, first []byte, channel uint16) {
 		trunk, accepted := net.Pipe()
 		defer trunk.Close()
 		s.accept(accepted)
-		_, err := greet(trunk, hello)
+		err := greet(trunk, hello)
 		testkit.Check(t, err)
 
 		// The server reads both requests at once. Nobody reads its reply to the first.
@@ -281,7 +282,7 @@ func TestClosedLinkLeavesItsTrunk(t *testing.T) {
 	sent := inRound(c, read)
 	exchange(t, other, 1)
 	var in round.Round
-	c.PostIn(&in, write, written)
+	c.startTransfer(&in, write, written, nil)
 	c.Close()
 	write.Data[0] = 2
 	successor := smallCopy(false)
@@ -313,15 +314,6 @@ func TestBrokenTrunkEndsOnlyLinksWithRequests(t *testing.T) {
 	exchange(t, idle, 1)
 	b.trunkOf(idle, 0)
 	exchange(t, idle, 2)
-}
-
-func TestOlderServerGetsNoTrunk(t *testing.T) {
-	b := newBundle(t)
-	c := b.dialDisk(smallCopy(false), hello.Disk)
-	c.version = trunkVersion - 1
-	if exchange(t, c, 1); c.seeking {
-		t.Error("the link asks for a channel")
-	}
 }
 
 func TestTrunkBindsOnlyLinksOfItsDisk(t *testing.T) {
@@ -377,7 +369,7 @@ func TestTrunkAllocatesNothing(t *testing.T) {
 	c, io, p := newBundle(t).link(smallCopy(false)), filled(block.OpWrite, 4096, 1), newPosted()
 	var in round.Round
 	if n := testkit.SteadyAllocs(100, func() {
-		c.PostIn(&in, io, p)
+		c.startTransfer(&in, io, p, nil)
 		in.End()
 		<-p.wake
 	}); n != 0 {
@@ -392,7 +384,7 @@ func TestChannelFollowsItsLoop(t *testing.T) {
 	c := b.link(m)
 	old := c.channel.Load()
 	before, after, in := inRound(c, filled(block.OpWrite, 4096, 1)), newPosted(), round.Round{Loop: 1}
-	c.PostIn(&in, filled(block.OpWrite, 4096, 2), after)
+	c.startTransfer(&in, filled(block.OpWrite, 4096, 2), after, nil)
 	in.End()
 	if outstanding(old.trunk.client) != 1 || len(old.drained) > 0 {
 		t.Error("the old channel does not have exactly its earlier request")

@@ -109,6 +109,9 @@ func (c *Client) overloaded() bool {
 		(c.congested.Load() || c.queued || c.silence >= starvedAfter && c.peerSilence < c.silence)
 }
 
+// Standstill returns 0, because only the server of a disk can probe it.
+func (c *Client) Standstill() time.Duration { return 0 }
+
 // Shared reports whether several volumes were using the replica's disk at the last reply.
 func (c *Client) Shared() bool { return c.shared.Load() }
 

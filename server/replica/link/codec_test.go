@@ -1,0 +1,34 @@
+package link
+
+import (
+	"encoding/hex"
+	"strings"
+	"testing"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
+
+// Both sides of a test link share the codec, so only fixed bytes show a change of the protocol.
+func TestPayloadsOfVersion9(t *testing.T) {
+	uuid := func(b string) string { return b + strings.Repeat("00", 14) + b }
+	for name, c := range map[string]struct {
+		got  []byte
+		want string
+	}{
+		"clone": {
+			putClone(block.Cut{Volume: block.VolumeID{UUID: id(7)}, Name: "abc", Runs: []block.RunIndex{1, 2}, Description: "hello"}),
+			uuid("07") + " 616263 01000000 02000000 68656c6c6f 000000 05000000",
+		},
+		"sealed": {
+			putSealed(block.Sealed{
+				Incarnation: block.Incarnation{Boot: id(1), Process: id(2), Instance: id(3)}, Generation: 4, Unflushed: true, Layouts: true,
+				Lost: []block.ExtentIndex{5, 6}, Unsettled: []block.RunIndex{7}, Stamp: 8,
+			}),
+			uuid("01") + uuid("02") + uuid("03") + " 0400000000000000 05 010000 05000000 06000000 07000000 0800000000000000",
+		},
+	} {
+		if got := hex.EncodeToString(c.got); got != strings.ReplaceAll(c.want, " ", "") {
+			t.Errorf("%s: %s, want %s", name, got, c.want)
+		}
+	}
+}
