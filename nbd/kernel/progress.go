@@ -102,7 +102,7 @@ func (k *memory) follows(r *record) bool {
 	return r.Session == k.route.session
 }
 
-// observe samples a device, and must be called every alive.Tick. If the device waits for a server
+// observe samples a device, and must be called every stall.Tick. If the device waits for a server
 // that is dead or replaced, it destroys the sockets and returns the reason. That is always safe, so
 // it needs no lock.
 func (m *Manager) observe(r *record) (reason error) {

@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/wait"
-	"github.com/gabion-storage/gabion/nbd/internal/alive"
 )
 
 // This file sets the driver's timeouts; see "Timeouts" in DESIGN.md.
@@ -60,7 +60,7 @@ func (m *Manager) setTimer(ctx context.Context, r *record) {
 			m.cfg.Log.Warn("cannot set a device's request timer, so a failover takes it 30 s", "volume_id", device.Volume, "device", device.path(), "err", err)
 		}
 	})
-	for wait.SleepOr(ctx, alive.Tick, done) && m.alive(r) && m.observe(r) == nil {
+	for wait.SleepOr(ctx, stall.Tick, done) && m.alive(r) && m.observe(r) == nil {
 		select {
 		case <-done:
 			return

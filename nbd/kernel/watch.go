@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/wait"
-	"github.com/gabion-storage/gabion/nbd/internal/alive"
 )
 
 const (
@@ -76,7 +76,7 @@ func (m *Manager) Stalled(limit time.Duration) (ids []block.VolumeID) {
 
 // observe samples the connected devices until ctx ends.
 func (w *watch) observe(ctx context.Context) {
-	for wait.Sleep(ctx, alive.Tick) {
+	for wait.Sleep(ctx, stall.Tick) {
 		w.mu.Lock()
 		connected := w.connected
 		w.mu.Unlock()

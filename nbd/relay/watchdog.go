@@ -7,16 +7,12 @@ import (
 	"os"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/tcpwatch"
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
 )
 
-// The watchdog counts ticks instead of elapsed time, so that a stall of the relay itself is not
-// mistaken for a failed primary.
-const (
-	brokenTicks  = int(alive.BrokenAfter / alive.Tick) // without moving data, although keepalives are due
-	stalledTicks = int(5 * time.Second / alive.Tick)   // without a reply: the primary may have been replaced unawares
-)
+// replacedAfter is the time without a reply after which the primary may have been replaced unawares.
+const replacedAfter = 5 * time.Second
 
 var errBroken = fmt.Errorf("the primary runs, but its connection has carried nothing for %v", alive.BrokenAfter)
 
@@ -28,12 +24,11 @@ type watchdog struct {
 	address  string
 	replaced func(context.Context) bool
 
-	received bool            // since the last tick
-	sample   tcpwatch.Sample // as of the last tick
-	quiet    time.Time       // the last tick with input; zero while no reply is due
-	silent   int             // ticks without input or a draining backlog
-	stalled  int             // ticks since the last reply
-	answered uint64          // replies as of the last tick
+	received   bool         // since the last tick
+	sample     stall.Sample // as of the last tick
+	quiet      time.Time    // the last tick with input; zero while no reply is due
+	silent     stall.Timer  // without input or a draining backlog, although keepalives are due
+	unanswered stall.Timer  // without a reply
 }
 
 // Read implements io.Reader.
@@ -53,29 +48,27 @@ func (w *watchdog) Read(p []byte) (int, error) {
 
 func (w *watchdog) check() error {
 	before := w.sample
-	w.sample = tcpwatch.Of(w.d.conn.tcp)
-	if w.silent++; w.sample.MovedSince(before) {
+	w.sample = stall.SampleOf(w.d.conn.tcp)
+	drained := w.sample.MovedSince(before)
+	if drained {
 		w.servers.Drained(w.address)
-		w.silent = 0
 	}
+	w.silent.Observe(drained || w.received || w.quiet.IsZero())
 	switch {
 	case w.received:
 		w.servers.Heard(w.address)
 		fallthrough
 	case w.quiet.IsZero():
-		w.received, w.quiet, w.silent = false, time.Now(), 0
+		w.received, w.quiet = false, time.Now()
 	case w.servers.Dead(w.address, w.quiet):
 		return alive.ErrSilent
-	case w.silent >= brokenTicks:
+	case w.silent.Elapsed() >= alive.BrokenAfter:
 		return errBroken
 	}
-	if w.stalled++; w.answered != w.d.replies.count {
-		w.answered, w.stalled = w.d.replies.count, 0
-	}
-	if w.stalled < stalledTicks {
+	if w.unanswered.Follow(w.d.replies.count); w.unanswered.Elapsed() < replacedAfter {
 		return nil
 	}
-	w.stalled = 0
+	w.unanswered.Reset()
 	ctx, cancel := context.WithTimeout(context.Background(), greetTime)
 	defer cancel()
 	if w.replaced(ctx) {
@@ -91,9 +84,10 @@ func (w *watchdog) rearm() {
 	defer d.mu.Unlock()
 	var next time.Time
 	if d.watching = len(d.sent) > 0 || d.replies.partial; d.watching {
-		next = time.Now().Add(alive.Tick)
+		next = time.Now().Add(stall.Tick)
 	} else {
-		w.quiet, w.stalled = time.Time{}, 0
+		w.quiet = time.Time{}
+		w.unanswered.Reset()
 	}
 	_ = d.conn.tcp.SetReadDeadline(next)
 }
@@ -102,6 +96,6 @@ func (w *watchdog) rearm() {
 func (d *device) watch() {
 	if d.watched && !d.watching {
 		d.watching = true
-		_ = d.conn.tcp.SetReadDeadline(time.Now().Add(alive.Tick))
+		_ = d.conn.tcp.SetReadDeadline(time.Now().Add(stall.Tick))
 	}
 }

@@ -13,12 +13,11 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 const (
-	// Tick is how often a client samples a connection on which it awaits a reply.
-	Tick = 250 * time.Millisecond
 	// BrokenAfter is when a connection that should deliver bytes, and does not, is given up although
 	// its server lives. TCP has then retransmitted five times, which a full link rarely causes.
 	BrokenAfter = 10 * time.Second
@@ -121,7 +120,7 @@ func (s *Servers) HeardSince(address string, t time.Time) bool {
 }
 
 // Dead reports whether a server is dead, to a caller that has waited for it without input since
-// quiet. It does not block, and must be called every Tick, because it asks the server meanwhile.
+// quiet. It does not block, and must be called every stall.Tick, because it asks the server meanwhile.
 func (s *Servers) Dead(address string, quiet time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -176,7 +175,7 @@ func (s *Servers) Open(ctx context.Context, address string, replaced func(contex
 	defer watching.Wait()
 	defer cancel(nil)
 	watching.Go(func() {
-		for began := time.Now(); address != "" && wait.Sleep(watched, Tick); {
+		for began := time.Now(); address != "" && wait.Sleep(watched, stall.Tick); {
 			if s.Dead(address, began) {
 				cancel(ErrSilent)
 			}

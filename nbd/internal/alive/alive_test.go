@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
@@ -45,7 +46,7 @@ func TestDead(t *testing.T) {
 				defer s.Wait()
 				quiet, dead := time.Now(), false
 				for !dead && time.Since(quiet) < time.Minute {
-					time.Sleep(alive.Tick)
+					time.Sleep(stall.Tick)
 					if c.others {
 						s.Heard(address)
 					}
@@ -54,7 +55,7 @@ func TestDead(t *testing.T) {
 					}
 				}
 				took := time.Since(quiet)
-				if dead != c.dead || dead && took > 2*time.Second || asked.Load() > int64(took/alive.Tick) {
+				if dead != c.dead || dead && took > 2*time.Second || asked.Load() > int64(took/stall.Tick) {
 					t.Errorf("dead: %v, after %v and %d questions", dead, took, asked.Load())
 				}
 			})
@@ -85,7 +86,7 @@ func TestDeadWhileABacklogDrains(t *testing.T) {
 				defer s.Wait()
 				quiet, dead := time.Now(), false
 				for !dead && time.Since(quiet) < time.Minute {
-					time.Sleep(alive.Tick)
+					time.Sleep(stall.Tick)
 					s.Drained(address)
 					dead = s.Dead(address, quiet)
 				}

@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
@@ -263,7 +264,7 @@ func (c *conn) receive(p []byte) (sum uint32, err error) {
 
 // signTime is the interval of unsolicited ping replies while pings cannot be answered: the reader is
 // blocked, or they are queued behind other input.
-const signTime = 2 * tickTime
+const signTime = 2 * stall.Tick
 
 // watchReader starts the timer unless it is running. A timer per write would double a write's cost.
 func (c *conn) watchReader() {

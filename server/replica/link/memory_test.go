@@ -11,6 +11,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/replica/member"
@@ -129,7 +130,7 @@ func TestWaitingReaderSignsOfLife(t *testing.T) {
 			t.Helper()
 			for range 6 {
 				step()
-				time.Sleep(3 * tickTime)
+				time.Sleep(3 * stall.Tick)
 			}
 			synctest.Wait()
 			if waiting := n.cfg.Budget.Usage(budget.Link).Waiting; waiting != 1 || c.Err() != nil || c.congested.Load() != congested {

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
@@ -40,7 +41,7 @@ func TestBusyServerIsNotSilent(t *testing.T) {
 					}
 				}
 			}
-			if took := time.Since(began); (took - c.ends).Abs() > tickTime {
+			if took := time.Since(began); (took - c.ends).Abs() > stall.Tick {
 				t.Errorf("heard for %v: ended after %v, want %v", c.heard, took, c.ends)
 			}
 		})
@@ -66,7 +67,7 @@ func TestRepliesTellOfCongestion(t *testing.T) {
 		c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
 		for _, want := range []bool{false, true, false} {
 			m.congested.Store(want)
-			if time.Sleep(3 * tickTime); c.Congested() != want {
+			if time.Sleep(3 * stall.Tick); c.Congested() != want {
 				t.Errorf("congested: %v", !want)
 			}
 		}
@@ -109,7 +110,7 @@ func TestDeadPathIsNotABusyServer(t *testing.T) {
 	testkit.Check(t, raw.Control(func(fd uintptr) {
 		testkit.Check(t, unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll))
 	}))
-	answer, heard := newPosted(), time.Tick(tickTime/10)
+	answer, heard := newPosted(), time.Tick(stall.Tick/10)
 	c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, answer)
 	for waiting := true; waiting; {
 		select {
@@ -121,8 +122,8 @@ func TestDeadPathIsNotABusyServer(t *testing.T) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.broken == nil || c.silence >= maxStarved {
-		t.Errorf("after %d silent ticks: %v", c.silence, c.broken)
+	if c.broken == nil || c.silence.Elapsed() >= maxStarved {
+		t.Errorf("after a silence of %v: %v", c.silence.Elapsed(), c.broken)
 	}
 }
 
@@ -145,7 +146,7 @@ func TestRepliesTellOfSharedDisk(t *testing.T) {
 		c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
 		for _, want := range []bool{false, true, false} {
 			m.shared.Store(want)
-			if time.Sleep(3 * tickTime); c.Shared() != want {
+			if time.Sleep(3 * stall.Tick); c.Shared() != want {
 				t.Errorf("shared: %v", !want)
 			}
 		}

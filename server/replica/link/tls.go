@@ -112,7 +112,7 @@ func (c *Client) startTLS(refusal error) error {
 	defer c.mu.Unlock()
 	c.stream = stream
 	c.paused, c.renewing, c.handshaking = false, false, false
-	c.silence, c.peerSilence = 0, 0
+	c.resetSilence()
 	c.wakeSender()
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 )
@@ -105,7 +106,7 @@ func (p slowPolicy) ClientTLS() (*tls.Config, error) {
 	config, err := p.DialPolicy.ClientTLS()
 	if config != nil {
 		config.VerifyConnection = func(tls.ConnectionState) error {
-			time.Sleep((maxSilence + 3) * tickTime)
+			time.Sleep(maxSilence + 3*stall.Tick)
 			return nil
 		}
 	}

@@ -1,7 +1,4 @@
-// Package tcpwatch tells a full network path from a dead one, by the state of a TCP socket's
-// sending side. An acknowledgement proves only that the peer's kernel runs: a frozen process
-// acknowledges until its receive buffer is full.
-package tcpwatch
+package stall
 
 import (
 	"net"
@@ -10,7 +7,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Sample is the state of a socket at one moment. The zero value is that of an idle socket.
+// Sample is the state of a TCP socket's sending side at one moment. It tells a full network path from
+// a dead one. An acknowledgement proves only that the peer's kernel runs: a frozen process acknowledges
+// until its receive buffer is full. The zero value is the Sample of an idle socket.
 type Sample struct {
 	Acked uint64 // bytes that the peer has acknowledged since the socket was opened
 	// Backlog means that bytes wait for the path or the peer, or that lost ones are being resent.
@@ -22,8 +21,8 @@ type Sample struct {
 	LosesPackets bool
 }
 
-// Of samples a connection. It returns the zero Sample if conn is closed or not a TCP socket.
-func Of(conn net.Conn) (s Sample) {
+// SampleOf samples a connection. It returns the zero Sample if conn is closed or not a TCP socket.
+func SampleOf(conn net.Conn) (s Sample) {
 	socket, ok := conn.(syscall.Conn)
 	if !ok {
 		return s

@@ -1,4 +1,4 @@
-package tcpwatch_test
+package stall_test
 
 import (
 	"io"
@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/tcpwatch"
+	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -24,11 +24,11 @@ func pair(t *testing.T) (sender, receiver net.Conn) {
 
 func TestAPingIsNoProgress(t *testing.T) {
 	sender, _ := pair(t)
-	before := tcpwatch.Of(sender)
+	before := stall.SampleOf(sender)
 	_, err := sender.Write([]byte("ping"))
 	testkit.Check(t, err)
-	testkit.Eventually(t, 10*time.Second, "the acknowledgement", func() bool { return tcpwatch.Of(sender).Acked > before.Acked })
-	if tcpwatch.Of(sender).MovedSince(before) {
+	testkit.Eventually(t, 10*time.Second, "the acknowledgement", func() bool { return stall.SampleOf(sender).Acked > before.Acked })
+	if stall.SampleOf(sender).MovedSince(before) {
 		t.Error("bytes that left at once count as progress")
 	}
 }
@@ -36,9 +36,9 @@ func TestAPingIsNoProgress(t *testing.T) {
 func TestABacklogMovesWhenThePeerReads(t *testing.T) {
 	sender, receiver := pair(t)
 	go func() { _, _ = sender.Write(make([]byte, 64<<20)) }() // ends when the socket is closed
-	var before tcpwatch.Sample
+	var before stall.Sample
 	testkit.Eventually(t, 10*time.Second, "a backlog", func() bool {
-		before = tcpwatch.Of(sender)
+		before = stall.SampleOf(sender)
 		return before.Backlog
 	})
 	if before.MovedSince(before) {
@@ -46,7 +46,7 @@ func TestABacklogMovesWhenThePeerReads(t *testing.T) {
 	}
 	_, err := io.CopyN(io.Discard, receiver, 32<<20)
 	testkit.Check(t, err)
-	if !tcpwatch.Of(sender).MovedSince(before) {
+	if !stall.SampleOf(sender).MovedSince(before) {
 		t.Error("32 MiB of a backlog were read, and that is no progress")
 	}
 }
