@@ -26,7 +26,7 @@ type Kind[Task, Result any] struct {
 	// task matches the first.
 	Sentinels []error
 
-	Isolated, OwnGroup bool // as in tool.Command
+	OwnGroup bool // as in tool.Command
 }
 
 // ProcessError reports that the child process failed, as opposed to its task.
@@ -119,7 +119,6 @@ func (k Kind[Task, Result]) Hold(task Task) (release func(), err error) {
 func (k Kind[Task, Result]) command(task Task) (tool.Command, error) {
 	encoded, err := json.Marshal(task)
 	return tool.Command{
-		Program: tool.Self, Name: k.Name, Args: []string{string(encoded)},
-		Isolated: k.Isolated, OwnGroup: k.OwnGroup,
+		Program: tool.Self, Name: k.Name, Args: []string{string(encoded)}, OwnGroup: k.OwnGroup,
 	}, err
 }

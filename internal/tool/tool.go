@@ -29,8 +29,6 @@ type Command struct {
 
 	// MergeOutput sends standard output to Output.Stderr.
 	MergeOutput bool
-	// Isolated withholds this process's environment and working directory.
-	Isolated bool
 	// OwnGroup protects the program from signals to this process's group.
 	OwnGroup bool
 	// DiesWithParent sends the program SIGKILL when this process dies.
@@ -90,12 +88,7 @@ func (c Command) run(ctx context.Context, started func()) (Output, error) {
 func (c Command) prepare(ctx context.Context) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, c.Program, c.Args...)
 	cmd.Args[0] = cmp.Or(c.Name, c.Program)
-	if c.Isolated {
-		cmd.Dir = "/"
-	} else {
-		cmd.Env = os.Environ()
-	}
-	cmd.Env = append(append(cmd.Env, "LC_ALL=C"), c.Env...)
+	cmd.Env = append(append(os.Environ(), "LC_ALL=C"), c.Env...)
 	if c.Stdin != nil {
 		cmd.Stdin = bytes.NewReader(c.Stdin)
 	}

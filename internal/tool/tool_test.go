@@ -51,7 +51,6 @@ func TestOptions(t *testing.T) {
 		{Command{}, "echo a; echo b >&2", "a\n", "b\n"},
 		{Command{MergeOutput: true}, "echo a; echo b >&2", "", "a\nb\n"},
 		{Command{Env: []string{"ADDED=1"}}, "echo $LC_ALL $INHERITED $ADDED", "C yes 1\n", ""},
-		{Command{Isolated: true}, "echo $INHERITED $PWD", "/\n", ""},
 		{Command{Stdin: []byte("input")}, "cat", "input", ""},
 		{Command{}, leadsGroup, "0\n", ""},
 		{Command{OwnGroup: true}, leadsGroup, "1\n", ""},

@@ -48,7 +48,7 @@ func TestAttachStopsWhenOutdated(t *testing.T) {
 // After all servers have lost power, the first connection opens the volume, which raises its epoch.
 // A new device has written nothing, so that is no reason to fail its attach.
 func TestAttachFollowsARisenEpoch(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()

@@ -108,10 +108,7 @@ func (m *Manager) takeAt(ctx context.Context, r *record, s *session, flags uint1
 	m.deadSockets.reset(r.Index)
 	c := Connect{
 		Index: r.Index, Backend: r.Backend(), Size: r.Size, BlockSize: r.BlockSize, Flags: flags,
-		Timeout: r.Timeout, DeadTimeout: r.DeadTimeout, Sockets: s.sockets,
-	}
-	if r.patient() {
-		c.Timeout = 0
+		DeadTimeout: r.DeadTimeout, Sockets: s.sockets,
 	}
 	return m.calls.do(ctx, call{
 		name: "connecting " + r.path(), do: func() error { return m.cfg.Kernel.Connect(c) },
@@ -159,6 +156,19 @@ func (m *Manager) release(index int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	delete(m.reserved, index)
+}
+
+// sizeRequests sets a device's request size. It may wait until the requests in flight are answered.
+func (m *Manager) sizeRequests(r record) {
+	var err error
+	if r.Guarded {
+		err = m.cfg.Kernel.BoundRequests(r.Index, r.Backend())
+	} else {
+		err = m.cfg.Kernel.Tune(r.Index)
+	}
+	if err != nil {
+		m.cfg.Log.Warn("cannot set the device's maximum request size", "volume_id", r.Volume, "device", r.path(), "err", err)
+	}
 }
 
 // verify checks that the kernel created the device as requested.

@@ -12,6 +12,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // found is a Gabion device discovered at the start of an operation.
@@ -118,16 +119,14 @@ func (m *Manager) recognise(ctx context.Context, p Place, i Identity) (found, er
 func (m *Manager) rebuilt(n Node, i Identity) *record {
 	r := m.newRecord(i)
 	r.Index, r.Phase, r.Size, r.BlockSize = n.Index, phaseConnected, n.Size, cmp.Or(n.BlockSize, block.SizeQuantum)
-	if n.Queues > 0 {
-		r.Connections = n.Queues
-	}
+	r.Connections = max(n.Queues, 1) // a device of an older release has one for each queue
 	return r
 }
 
 func (m *Manager) newRecord(i Identity) *record {
 	return &record{
 		Version: recordVersion, Identity: i, Index: -1,
-		Connections: m.cfg.Connections, Timeout: m.cfg.Timeout, DeadTimeout: m.cfg.DeadTimeout, KeyLimit: m.cfg.KeyLimit,
+		Connections: 1, Timeout: olderTimeout, DeadTimeout: m.cfg.DeadTimeout, KeyLimit: socket.KeyLimit,
 	}
 }
 
@@ -166,7 +165,7 @@ func (m *Manager) attachment(ctx context.Context, id block.VolumeID) (Attachment
 // foreign returns an error if a metadata answer does not come from the record's cluster.
 func (r *record) foreign(a Attachment, err error) error {
 	switch {
-	case r.Cluster.IsZero() || a.Cluster == r.Cluster || a.Cluster.IsZero() && err == nil:
+	case r.Cluster.IsZero() || a.Cluster == r.Cluster:
 		return nil
 	case a.Cluster.IsZero():
 		return fmt.Errorf("%w: the metadata service has not confirmed that it is cluster %s, to which %s belongs: %v", block.ErrUnavailable, r.Cluster, r.path(), err)
@@ -178,10 +177,7 @@ func (r *record) foreign(a Attachment, err error) error {
 
 // learn updates the record from a metadata answer.
 func (r *record) learn(a Attachment) {
-	r.Token, r.Addresses = a.Token, a.Addresses
-	if !a.Cluster.IsZero() {
-		r.Cluster = a.Cluster
-	}
+	r.Token, r.Addresses, r.Cluster = a.Token, a.Addresses, a.Cluster
 }
 
 // tryLast moves a server to the end of the address list.
@@ -193,7 +189,7 @@ func (r *record) tryLast(server string) {
 
 // knows reports whether the record is already up to date with a.
 func (r *record) knows(a Attachment) bool {
-	return r.Token == a.Token && slices.Equal(r.Addresses, a.Addresses) && (a.Cluster.IsZero() || r.Cluster == a.Cluster)
+	return r.Token == a.Token && slices.Equal(r.Addresses, a.Addresses) && r.Cluster == a.Cluster
 }
 
 // verdict returns the reason why a metadata answer permanently fails a device, or "".

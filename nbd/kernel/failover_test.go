@@ -356,7 +356,7 @@ func TestStateLost(t *testing.T) {
 		d := r.attach(m, v)
 		stop()
 		r.dir = stateDir(t)
-		m, stop = r.run(func(c *kernel.Config) { c.Connections = 2 })
+		m, stop = r.run()
 		defer stop()
 		l := r.load(d.Index)
 		time.Sleep(10 * time.Second)
@@ -674,7 +674,7 @@ func TestDeafDriver(t *testing.T) {
 // A new device that failed verification and could not be removed is found by the next call, which
 // creates no second one.
 func TestUndoThatFails(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		v, other := r.volume(), r.volume(r.two)

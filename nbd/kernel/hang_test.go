@@ -131,6 +131,7 @@ func TestDriverHangs(t *testing.T) {
 				if call != "connect" {
 					r.attach(m, v)
 				}
+				r.connections = 0 // the interrupted calls create new devices
 				release := r.f.Stick(call)
 				defer release()
 				limited := func(f func(ctx context.Context) error) error {
@@ -181,7 +182,7 @@ func TestDriverHangs(t *testing.T) {
 func TestDetachWaitsForConnect(t *testing.T) {
 	for _, watched := range []bool{false, true} {
 		t.Run(fmt.Sprintf("watched=%v", watched), func(t *testing.T) {
-			bothKinds(t, func(t *testing.T, r *rig) {
+			patientBubble(t, func(t *testing.T, r *rig) {
 				m, stop := r.manager(), func() {}
 				if watched {
 					m, stop = r.run()
@@ -213,7 +214,7 @@ func TestDetachWaitsForConnect(t *testing.T) {
 
 // The same, and the volume is staged again: its device is the one that was begun, not a second one.
 func TestAttachWaitsForConnect(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()

@@ -168,7 +168,7 @@ func TestH76NumberIsAnothersBeforeItIsVerified(t *testing.T) {
 
 // A kernel without backend identifiers is refused, and left as it was.
 func TestOldKernel(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()

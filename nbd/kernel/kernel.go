@@ -13,7 +13,7 @@ import (
 //
 // Connect, Reconfigure and Disconnect use generic netlink, which serves one call at a time for the
 // whole machine. A hung call blocks all later ones, including those of other programs, Check, and
-// the start of Watch. No other method may block for long.
+// the start of Watch. No other method may block for long, unless its comment says so.
 type Kernel interface {
 	// Connect creates a device from sockets. ErrInUse: the index is in use or being released; the
 	// same sockets may be tried with another. ErrPrecondition: the kernel lacks backend
@@ -46,6 +46,18 @@ type Kernel interface {
 	Claim(ctx context.Context, index int) (release func(), err error)
 	// Tune sets the request size of a device that was just connected. It is not essential.
 	Tune(index int) error
+	// NeedsGuard reports whether a signal may break a TLS device; see "Signals" in DESIGN.md. The
+	// Dialer then makes sockets whose sends never block.
+	NeedsGuard() bool
+	// BoundRequests replaces Tune for such a device, and so bounds the data in its socket. It may wait
+	// until the requests in flight are answered.
+	BoundRequests(index int, backend string) error
+	// SetTimer makes a device without a request timeout resend within about a second of getting a new
+	// socket, instead of 30 s. It may wait like BoundRequests.
+	SetTimer(index int, backend string) error
+	// LacksTimer reports whether SetTimer would change a device. It returns false while the queue is
+	// being changed.
+	LacksTimer(index int) bool
 	// Poke reads one uncached page in [0, size) through each of the device's queues, so that every
 	// socket carries a request. It returns when all pages have arrived or ctx ends. A page that the
 	// server cannot read never arrives.

@@ -51,7 +51,7 @@ func TestB040KilledWhileAttaching(t *testing.T) {
 	for _, point := range points["attach"] {
 		for _, retry := range []bool{true, false} {
 			t.Run(point, func(t *testing.T) {
-				bothKinds(t, func(t *testing.T, r *rig) {
+				patientBubble(t, func(t *testing.T, r *rig) {
 					v := r.volume()
 					r.killAt(point, func(m *kernel.Manager) { _, _ = m.Attach(context.Background(), v.Volume, false) })
 					m, stop := r.run()

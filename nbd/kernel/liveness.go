@@ -8,12 +8,10 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/nbd/kernel/internal/ktls"
 )
 
 const (
-	answerPoll        = 20 * time.Millisecond
-	receiverStallTime = 500 * time.Millisecond
+	answerPoll = 20 * time.Millisecond
 	// oneSocketTime is how long answers waits for the other sockets after a reply on one.
 	oneSocketTime = time.Second
 )
@@ -45,7 +43,7 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool) error {
 		switch {
 		case !established(now):
 			return fmt.Errorf("%w: the connections of %s are closed", block.ErrUnavailable, r.path())
-		case len(now) > 1 && h.receiverStalled(now):
+		case h.receiverStalled(now):
 			return errors.Join(errUnread, m.endSockets(ctx, r))
 		case ask && heard >= min(n.Queues, len(now)), !ask && (n.InFlight == 0 || heard > 0):
 			return nil
@@ -88,12 +86,6 @@ func (m *Manager) sockets(r *record) []SocketInfo {
 	return all
 }
 
-// mayAwaitRecord reports whether the unread bytes of socket i may be an incomplete TLS record,
-// which stays in the receive queue although the receiver runs. A stalled receiver has read nothing.
-func (r *record) mayAwaitRecord(i int, s SocketInfo) bool {
-	return i < len(r.Negotiated) && s.Taken > r.Negotiated[i] && s.Untaken < ktls.MaxRecord
-}
-
 // established reports whether there are sockets, and all of them are alive.
 func established(all []SocketInfo) bool {
 	return len(all) > 0 && !slices.ContainsFunc(all, func(s SocketInfo) bool { return !s.Established })
@@ -107,27 +99,4 @@ func progress(before, now []SocketInfo) (n int) {
 		}
 	}
 	return n
-}
-
-// stallDetector detects stalled receivers: sockets with data that the driver does not read. Before
-// Linux 7.0, a workqueue that cannot create threads quickly enough gives all of a device's
-// receivers to one thread, which never reaches the second.
-type stallDetector struct {
-	taken []uint64
-	since []time.Time // since when taken is unchanged despite unread data
-}
-
-// receiverStalled reports whether the driver's receiver has been stalled for receiverStallTime.
-func (h *stallDetector) receiverStalled(sockets []SocketInfo) (yes bool) {
-	if len(h.taken) != len(sockets) {
-		h.taken, h.since = make([]uint64, len(sockets)), make([]time.Time, len(sockets))
-	}
-	now := time.Now()
-	for i, s := range sockets {
-		if s.Untaken == 0 || s.Taken != h.taken[i] || h.since[i].IsZero() {
-			h.taken[i], h.since[i] = s.Taken, now
-		}
-		yes = yes || now.Sub(h.since[i]) >= receiverStallTime
-	}
-	return yes
 }

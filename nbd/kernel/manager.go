@@ -21,7 +21,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
 )
 
-// Config configures a Manager. Zero durations and numbers select the defaults.
+// Config configures a Manager.
 type Config struct {
 	// The state directory, created if absent. Use a host tmpfs, such as /run/gabion/nbd.
 	State    string
@@ -30,19 +30,16 @@ type Config struct {
 	Metadata Metadata
 	Log      *slog.Logger
 	Faults   *fault.Set // may be nil
-	// TLS secures the devices' connections; see socket.PlainNBDPolicy. Nil means that new devices are
-	// plain. ClientTLS must not wait for the network.
-	TLS socket.DialPolicy
-
-	// Parameters of new devices. Existing devices keep theirs.
-	Connections int           // sockets, default 1; only then does a device wait for a slow server
-	Timeout     time.Duration // request timeout (T) with several sockets, in whole seconds; default 3 s
-	DeadTimeout time.Duration // default a day
-	KeyLimit    uint64        // bytes per TLS key; the default and maximum is 256 GiB
+	// TLS secures the devices' connections. Nil means that new devices are plain. ClientTLS must not
+	// wait for the network.
+	TLS socket.PlainNBDPolicy
+	// DeadTimeout is how long the requests of a new device wait without a server; 0 means a day.
+	// Existing devices keep theirs.
+	DeadTimeout time.Duration
 }
 
 const (
-	defaultTimeout     = 3 * time.Second
+	minDeadTimeout     = 3 * time.Second
 	defaultDeadTimeout = 24 * time.Hour
 
 	attachTimeout = 10 * time.Second // how long to start new tries if no server accepts the session
@@ -74,16 +71,8 @@ type Manager struct {
 
 // New returns a manager, creating only its state directory. The caller must close it.
 func New(cfg Config) (*Manager, error) {
-	cfg.Connections = cmp.Or(cfg.Connections, 1)
-	cfg.Timeout = cmp.Or(cfg.Timeout, defaultTimeout)
-	cfg.DeadTimeout = cmp.Or(cfg.DeadTimeout, defaultDeadTimeout)
-	if cfg.Connections < 1 || cfg.Timeout < time.Second || cfg.DeadTimeout < cfg.Timeout {
-		return nil, fmt.Errorf("%w: %d connections, request timeout %v, outage limit %v: need at least 1 connection, a timeout "+
-			"of at least 1s, and a limit no shorter than the timeout",
-			block.ErrInvalid, cfg.Connections, cfg.Timeout, cfg.DeadTimeout)
-	}
-	if cfg.KeyLimit = cmp.Or(cfg.KeyLimit, maxKeyLimit); cfg.KeyLimit > maxKeyLimit {
-		return nil, fmt.Errorf("%w: a key limit of %d bytes: at most %d GiB are allowed", block.ErrInvalid, cfg.KeyLimit, maxKeyLimit>>30)
+	if cfg.DeadTimeout = cmp.Or(cfg.DeadTimeout, defaultDeadTimeout); cfg.DeadTimeout < minDeadTimeout {
+		return nil, fmt.Errorf("%w: an outage limit of %v: it must be at least %v", block.ErrInvalid, cfg.DeadTimeout, minDeadTimeout)
 	}
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
@@ -99,7 +88,7 @@ func New(cfg Config) (*Manager, error) {
 		reserved:    make(map[int]bool), blank: make(map[int]bool),
 	}
 	m.life, m.cancel = context.WithCancel(context.Background())
-	m.servers = alive.New(m.life, func(ctx context.Context, address string) error { return cfg.Dialer.Reach(ctx, address) })
+	m.servers = alive.New(m.life, cfg.Dialer.Reach)
 	return m, nil
 }
 

@@ -46,7 +46,7 @@ func TestAttachAndDetach(t *testing.T) {
 
 // Concurrent attaches get the same device.
 func TestAttachRacesWithItself(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -68,7 +68,7 @@ func TestAttachRacesWithItself(t *testing.T) {
 }
 
 func TestReadOnly(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -91,7 +91,7 @@ func TestReadOnly(t *testing.T) {
 }
 
 func TestNotAttached(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -137,7 +137,7 @@ func TestB170ServerLies(t *testing.T) {
 		"no multi-conn":              func(e *client.Export) { e.Flags &^= 1 << 8 },
 	} {
 		t.Run(name, func(t *testing.T) {
-			bothKinds(t, func(t *testing.T, r *rig) {
+			patientBubble(t, func(t *testing.T, r *rig) {
 				m := r.manager()
 				defer m.Close()
 				v := r.volume()
@@ -192,7 +192,7 @@ func TestB069Unreadable(t *testing.T) {
 
 // The volume has grown, and metadata is told a moment later.
 func TestAttachMeetsGrowth(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -208,7 +208,7 @@ func TestAttachMeetsGrowth(t *testing.T) {
 
 // B065: when every index is busy, attach fails retryably and leaves nothing behind.
 func TestB065NoDeviceFree(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()
 		defer m.Close()
 		v := r.volume()
@@ -253,7 +253,7 @@ func TestB039OthersTakeNumbers(t *testing.T) {
 // B039: a device manager that looks at a new device, while it is being connected, costs no index
 // and leaves nothing.
 func TestB039NewDeviceIsOpenForAMoment(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		m, stop := r.run()
 		defer stop()
 		r.f.Curious = 3
@@ -271,7 +271,7 @@ func TestB039NewDeviceIsOpenForAMoment(t *testing.T) {
 // H76: an interrupted call created a device without connecting it. The next volume reuses that
 // number, and the device is removed afterwards. Another program's leftover device is untouched.
 func TestH76DeviceMadeAndNotConnected(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		killed := r.manager()
 		defer killed.Close()
 		v := r.volume()
@@ -381,7 +381,7 @@ func TestB046NumberIsAnothersWhenItIsLookedAt(t *testing.T) {
 // B037, B038: repeated concurrent attaches and detaches, while other programs briefly open the
 // devices.
 func TestB037AttachAndDetachAtOnce(t *testing.T) {
-	bothKinds(t, func(t *testing.T, r *rig) {
+	patientBubble(t, func(t *testing.T, r *rig) {
 		r.log = t.Output()
 		m, stop := r.run()
 		ctx, cancel := context.WithCancel(context.Background())
@@ -422,7 +422,8 @@ func TestB037AttachAndDetachAtOnce(t *testing.T) {
 // B085: an existing device keeps the settings that it was created with.
 func TestB085OtherDefaults(t *testing.T) {
 	bubble(t, func(t *testing.T, r *rig) {
-		m, stop := r.run(func(c *kernel.Config) { c.Connections, c.DeadTimeout = 2, time.Hour })
+		r.connections = 2
+		m, stop := r.run(func(c *kernel.Config) { c.DeadTimeout = time.Hour })
 		v, w := r.volume(), r.volume()
 		d := r.attach(m, v)
 		stop()
@@ -439,8 +440,9 @@ func TestB085OtherDefaults(t *testing.T) {
 		if r.one.Sessions() != 4 || r.f.DeadTimeout(d.Index) != time.Hour {
 			t.Errorf("after a move: %d connections, patience %v", r.one.Sessions(), r.f.DeadTimeout(d.Index))
 		}
+		r.connections = 0
 		r.attach(m, w)
-		if r.one.Sessions() != 8 {
+		if r.one.Sessions() != 4+1 {
 			t.Errorf("a new device: %d connections", r.one.Sessions())
 		}
 		r.detach(m, v)

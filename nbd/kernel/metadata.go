@@ -19,7 +19,7 @@ type Metadata interface {
 
 // Attachment is this node's right to use a volume, and where the volume is.
 type Attachment struct {
-	Cluster   block.ClusterID // zero: an older server, which does not report it
+	Cluster   block.ClusterID
 	ID        block.AttachmentID
 	Token     Token
 	Epoch     block.CacheEpoch

@@ -30,10 +30,7 @@ const (
 	flushWatch = 15 * time.Second
 )
 
-var (
-	errUndelivered = fmt.Errorf("%w: the server has acknowledged no byte for %v: check the network and its MTU", block.ErrUnavailable, alive.BrokenAfter)
-	errUnread      = fmt.Errorf("%w: the driver does not read its replies", block.ErrUnavailable)
-)
+var errUndelivered = fmt.Errorf("%w: the server has acknowledged no byte for %v: check the network and its MTU", block.ErrUnavailable, alive.BrokenAfter)
 
 func backlogged(s SocketInfo) bool { return s.Unsent >= backlogBytes }
 
@@ -74,8 +71,7 @@ func (a *activity) update(sockets []SocketInfo, now time.Time) (received bool, e
 		}
 	}
 	a.sockets = sockets
-	// A lone receiver cannot be starved by another, but pauses while a send is blocked.
-	if len(sockets) > 1 && a.stalls.receiverStalled(sockets) {
+	if a.stalls.receiverStalled(sockets) {
 		err = errUnread
 	}
 	return received, err

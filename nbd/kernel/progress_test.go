@@ -284,7 +284,7 @@ func TestStateLostAtAFrozenServer(t *testing.T) {
 	})
 }
 
-// An older release takes its limit for a silent server from this field.
+// Release 0.5.0 takes its wait for the first reply after a reconnect from this field.
 func TestRecordKeepsATimeoutForRollbacks(t *testing.T) {
 	patientBubble(t, func(t *testing.T, r *rig) {
 		m := r.manager()

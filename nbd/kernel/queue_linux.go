@@ -1,7 +1,7 @@
 package kernel
 
 import (
-	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -20,76 +20,58 @@ import (
 // a change holds a file lock on the only such attribute that Node reads, and Node skips it then.
 const blockSizeAttribute = "queue/logical_block_size"
 
-const (
-	discardAttribute = "queue/discard_max_bytes"
-	discardBytes     = 32 << 20
-	maxDepth         = 128 // the driver's tags per queue
-)
+const timerAttribute = "queue/io_timeout" // milliseconds
 
-var _ QueueSetter = (*Linux)(nil)
-
-// queueChange is the task of a child process.
-type queueChange struct {
-	Dir      string // the device's directory in sysfs
-	Backend  string
-	Queue    Queue
-	Discards bool // limit discards, and ignore Queue
+// attributeChange names a device by its directory in sysfs.
+type attributeChange struct {
+	Dir, Backend, Name string
+	Value              int64
 }
 
-// queueChildren describes the child processes that change queues. A process that waits for a frozen
-// queue cannot be killed, and the plugin's successor must be able to reconnect the device.
-func queueChildren() child.Kind[queueChange, struct{}] {
-	return child.Kind[queueChange, struct{}]{Name: "gabion-queue", Isolated: true, Sentinels: []error{
-		block.ErrUnavailable, block.ErrNotFound, block.ErrPrecondition, block.ErrInUse,
-	}}
+// attributeCall runs in a daemon's worker process. Some kernels freeze the queue for the write, and a
+// process that waits for a frozen queue cannot be killed.
+func attributeCall() child.Call[attributeChange, struct{}] {
+	return child.Call[attributeChange, struct{}]{
+		Name:      "set a queue's attribute",
+		Sentinels: []error{block.ErrUnavailable, block.ErrNotFound, block.ErrPrecondition, block.ErrInUse},
+		Func: func(_ context.Context, c attributeChange) (struct{}, error) {
+			d := &sysDir{path: c.Dir}
+			lock, err := d.lockQueue(unix.LOCK_EX)
+			if err != nil {
+				return struct{}{}, err
+			}
+			defer func() { _ = lock.Close() }()
+			return struct{}{}, d.set(c.Backend, c.Name, c.Value)
+		},
+	}
 }
 
-func init() {
-	queueChildren().Serve(func(c queueChange) (struct{}, error) {
-		return struct{}{}, (&sysDir{path: c.Dir}).change(c)
-	})
-}
+func init() { attributeCall().Register() }
 
-// SetQueue implements QueueSetter.
-//
-// Deprecated: a Manager bounds no queue.
-func (l *Linux) SetQueue(index int, backend string, q Queue) error {
-	if err := changeInChild(queueChange{Dir: l.device(index).path, Backend: backend, Queue: q}); err != nil {
-		return fmt.Errorf("nbd%d: setting the queue's depth and request size: %w", index, err)
+// SetAttribute writes a number to an attribute of the device with this backend. It may wait until the
+// requests in flight are answered.
+func (l *Linux) SetAttribute(index int, backend, name string, value int64) error {
+	if _, err := attributeCall().RunContext(context.Background(), attributeChange{l.device(index).path, backend, name, value}); err != nil {
+		return fmt.Errorf("nbd%d: setting %s: %w", index, name, err)
 	}
 	return nil
 }
 
-// LimitDiscards limits a device's discards to 32 MiB each. It may wait like SetQueue.
-//
-// Deprecated: a Manager limits no discards.
-func (l *Linux) LimitDiscards(index int, backend string) error {
-	return changeInChild(queueChange{Dir: l.device(index).path, Backend: backend, Discards: true})
+// SetTimer implements Kernel.
+func (l *Linux) SetTimer(index int, backend string) error {
+	return l.SetAttribute(index, backend, timerAttribute, requestTimer.Milliseconds())
 }
 
-// LacksDiscardLimit reports whether a device has the driver's own maximum discard size. It returns
-// false while the queue is being changed.
-//
-// Deprecated: a Manager limits no discards.
-func (l *Linux) LacksDiscardLimit(index int) bool {
+// LacksTimer implements Kernel.
+func (l *Linux) LacksTimer(index int) bool {
 	d := l.device(index)
 	lock, err := d.lockQueue(unix.LOCK_SH | unix.LOCK_NB)
 	if err != nil {
 		return false
 	}
 	defer func() { _ = lock.Close() }()
-	size := d.number(discardAttribute)
-	return size > discardBytes && size == d.number("queue/discard_max_hw_bytes")
-}
-
-func changeInChild(c queueChange) error {
-	_, err := queueChildren().Run(c)
-	var failed *child.ProcessError
-	if errors.As(err, &failed) {
-		reason := strings.TrimSpace(failed.Error() + " " + failed.Stderr)
-		err = fmt.Errorf("%w: the child process failed: %s", block.ErrUnavailable, reason)
-	}
-	return err
+	timer := d.number(timerAttribute)
+	return timer > 0 && timer != requestTimer.Milliseconds()
 }
 
 // lockQueue takes the lock on blockSizeAttribute, until the file is closed.
@@ -103,38 +85,6 @@ func (d *sysDir) lockQueue(how int) (*os.File, error) {
 		return nil, refused(err)
 	}
 	return lock, nil
-}
-
-// change may wait uninterruptibly, so only the child process calls it.
-func (d *sysDir) change(c queueChange) error {
-	lock, err := d.lockQueue(unix.LOCK_EX)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = lock.Close() }()
-	if c.Discards {
-		return d.set(c.Backend, discardAttribute, discardBytes)
-	}
-	return d.setQueue(c.Backend, c.Queue)
-}
-
-func (d *sysDir) setQueue(backend string, q Queue) error {
-	depth := int64(maxDepth)
-	if scheduler := d.text("queue/scheduler"); strings.Contains(scheduler, "[") && !strings.Contains(scheduler, "[none]") {
-		depth *= 2 // the kernel's default with a scheduler
-	}
-	kib := min(cmp.Or(q.RequestKiB, wantedKiB), d.number("queue/max_hw_sectors_kb"))
-	if d.err != nil {
-		return refused(d.err)
-	}
-	// Writing 0 restores the kernel's own default, which may be larger. Linux 6.1 refuses it.
-	if q.RequestKiB == 0 && d.set(backend, "queue/max_sectors_kb", 0) == nil {
-		kib = max(kib, d.number("queue/max_sectors_kb"))
-	}
-	if err := d.set(backend, "queue/max_sectors_kb", kib); err != nil {
-		return err
-	}
-	return d.set(backend, "queue/nr_requests", cmp.Or(q.Depth, depth))
 }
 
 // set writes an attribute unless it has that value. It checks the backend after opening the file,

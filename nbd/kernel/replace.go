@@ -3,16 +3,10 @@ package kernel
 import (
 	"context"
 	"time"
-
-	"github.com/gabion-storage/gabion/internal/socket"
 )
 
-const (
-	// maxKeyLimit is the most traffic, in bytes, under one TLS key of a device.
-	maxKeyLimit = socket.KeyLimit
-	// reconnectCheckTimeout is short because the supervisor cannot reconnect the device meanwhile.
-	reconnectCheckTimeout = 3 * time.Second
-)
+// reconnectCheckTimeout is short because the supervisor cannot reconnect the device meanwhile.
+const reconnectCheckTimeout = 3 * time.Second
 
 // keyUse returns the traffic, in bytes, under the most used key of a device. Each direction of each
 // socket has its own key. The kernel does the counting, so a restart loses nothing.

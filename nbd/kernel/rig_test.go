@@ -38,7 +38,8 @@ type rig struct {
 	dir         string
 	faults      fault.Set
 	log         io.Writer
-	connections int // of new devices; 0 is the default
+	connections int      // if set, attach gives a volume its first device as an older release did
+	attached    sync.Map // has the ids of those volumes
 }
 
 // bubble runs a test on a rig with a fake clock, in parallel with other tests.
@@ -48,7 +49,7 @@ func bubble(t *testing.T, test func(t *testing.T, r *rig)) {
 	serialBubble(t, test)
 }
 
-// patientBubble is bubble with the devices that a manager creates by default.
+// patientBubble is bubble with the devices that a manager creates.
 func patientBubble(t *testing.T, test func(t *testing.T, r *rig)) {
 	t.Helper()
 	bubble(t, func(t *testing.T, r *rig) {
@@ -57,7 +58,8 @@ func patientBubble(t *testing.T, test func(t *testing.T, r *rig)) {
 	})
 }
 
-// bothKinds runs a test with the default devices, and with those that have a request timeout.
+// bothKinds runs a test with new devices, and with those of an older release, which have a request
+// timeout.
 func bothKinds(t *testing.T, test func(t *testing.T, r *rig)) {
 	t.Helper()
 	t.Parallel()
@@ -78,7 +80,7 @@ func serialBubble(t *testing.T, test func(t *testing.T, r *rig)) {
 	})
 }
 
-// perDevice returns the number of sockets of a new device.
+// perDevice returns the number of sockets of the device that attach creates.
 func (r *rig) perDevice() int { return max(r.connections, 1) }
 
 // stateDir returns a directory that is in memory if possible, like /run.
@@ -95,7 +97,7 @@ func stateDir(t *testing.T) string {
 func (r *rig) manager(change ...func(*kernel.Config)) *kernel.Manager {
 	r.t.Helper()
 	cfg := kernel.Config{
-		State: r.dir, Kernel: r.f, Dialer: r.f, Metadata: r.md, Faults: &r.faults, Connections: r.connections,
+		State: r.dir, Kernel: r.f, Dialer: r.f, Metadata: r.md, Faults: &r.faults,
 		Log: slog.New(slog.NewTextHandler(r.log, nil)),
 	}
 	for _, c := range change {
@@ -149,6 +151,9 @@ func (r *rig) attachment(v *kerneltest.Volume, addresses ...string) {
 
 func (r *rig) attach(m *kernel.Manager, v *kerneltest.Volume) kernel.Device {
 	r.t.Helper()
+	if _, again := r.attached.LoadOrStore(v.Volume, true); !again && r.connections > 0 {
+		testkit.Check(r.t, m.CreateOlderDevice(context.Background(), v.Volume, r.connections))
+	}
 	d, err := m.Attach(context.Background(), v.Volume, false)
 	testkit.Check(r.t, err)
 	return d

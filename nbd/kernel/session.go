@@ -52,7 +52,7 @@ func (s *session) close() {
 // assign enters a session in the record. The driver must not have its sockets yet.
 func (m *Manager) assign(r *record, s *session) {
 	r.Server, r.Sockets, r.TLS, r.Negotiated = s.server, s.ids(), s.tls, nil
-	r.Indirect, r.Guarded = s.server != r.Addresses[0], m.needsGuard(r)
+	r.Indirect, r.Guarded = s.server != r.Addresses[0], r.TLS && m.cfg.Kernel.NeedsGuard()
 	if s.tls {
 		for _, info := range m.sockets(r) {
 			r.Negotiated = append(r.Negotiated, info.Taken)

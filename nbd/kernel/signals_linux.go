@@ -22,12 +22,12 @@ var signalsBreakTLS = sync.OnceValue(func() bool {
 	return err != nil || !survives
 })
 
-var _ signalGuard = (*Linux)(nil)
+// NeedsGuard implements Kernel.
+func (l *Linux) NeedsGuard() bool { return signalsBreakTLS() }
 
-func (l *Linux) needsGuard() bool { return signalsBreakTLS() }
-
-func (l *Linux) boundRequests(index int, backend string) error {
-	return l.setAttribute(index, backend, "queue/max_sectors_kb", guardedRequestKiB)
+// BoundRequests implements Kernel.
+func (l *Linux) BoundRequests(index int, backend string) error {
+	return l.SetAttribute(index, backend, "queue/max_sectors_kb", guardedRequestKiB)
 }
 
 // guardAdvice tries the guard if the kernel needs it. It does not load the module tls.

@@ -41,10 +41,8 @@ type record struct {
 	Refused string `json:"refused,omitempty"` // why it failed permanently
 	// Other timeouts than the usual ones may still be in effect; see shortenTimeouts.
 	ShortTimeout bool `json:"hasty,omitempty"`
-	// An older release has bounded the queue for rate limits, and lifts that after a rollback.
-	Bounded bool `json:"bounded,omitempty"`
 
-	Cluster   block.ClusterID `json:"cluster,omitzero"` // zero: not known
+	Cluster   block.ClusterID `json:"cluster,omitzero"` // zero until the metadata service has answered
 	Token     Token           `json:"token"`
 	Addresses []string        `json:"addresses"`
 	Server    string          `json:"server"` // the one of Addresses that has the session
@@ -57,14 +55,14 @@ type record struct {
 	TLS bool `json:"tls,omitempty"` // the last sockets used TLS; it stays set when they are gone
 	// With TLS, the bytes that were read from each of Sockets before the driver got it.
 	Negotiated []uint64 `json:"negotiated,omitempty"`
-	// No send on Sockets blocks; see signalGuard.
+	// No send on Sockets blocks; see "Signals" in DESIGN.md.
 	Guarded bool `json:"guarded,omitempty"`
 
-	Connections int           `json:"connections"` // at least 1
+	Connections int           `json:"connections"` // 1, except on a device of an older release
 	Size        int64         `json:"size"`
 	BlockSize   int64         `json:"block_size"`
 	Flags       uint16        `json:"flags"`   // as the server gave them; 0: not known
-	Timeout     time.Duration `json:"timeout"` // with one socket, only older releases use it
+	Timeout     time.Duration `json:"timeout"` // see olderTimeout
 	DeadTimeout time.Duration `json:"dead_timeout"`
 	KeyLimit    uint64        `json:"key_limit"`
 }
@@ -102,7 +100,7 @@ func (s state) load(i Identity) (*record, error) {
 	}
 	defer f.Close()
 	p, err := io.ReadAll(io.LimitReader(f, maxRecord))
-	r := &record{KeyLimit: maxKeyLimit} // older releases do not write it
+	r := olderDefaults()
 	if err == nil {
 		err = json.Unmarshal(p, r)
 	}

@@ -20,22 +20,9 @@ const (
 	giveUpTimeout = 2 * time.Second
 )
 
-// timerSetter is a Kernel that can set the timer of a device without a request timeout.
-type timerSetter interface {
-	// LacksTimer returns false while the timer is being set.
-	LacksTimer(index int) bool
-	// SetTimer may wait until the requests in flight are answered.
-	SetTimer(index int, backend string) error
-}
-
-// patient reports whether the device has no request timeout. The driver allows that only with one
-// socket.
-func (r *record) patient() bool { return r.Connections == 1 }
-
 // lacksTimer reports whether a device is not yet, or not any more, set up as a patient one.
 func (m *Manager) lacksTimer(r *record) bool {
-	k, ok := m.cfg.Kernel.(timerSetter)
-	return ok && r.patient() && k.LacksTimer(r.Index)
+	return r.patient() && m.cfg.Kernel.LacksTimer(r.Index)
 }
 
 // timeouts returns the change that gives a device its usual timeouts. setTimer must follow it.
@@ -56,7 +43,7 @@ func (m *Manager) setTimer(ctx context.Context, r *record) {
 	device, done := *r, make(chan struct{})
 	m.running.Go(func() {
 		defer close(done)
-		if err := m.cfg.Kernel.(timerSetter).SetTimer(device.Index, device.Backend()); err != nil && m.conditions.mayWarn(&device) {
+		if err := m.cfg.Kernel.SetTimer(device.Index, device.Backend()); err != nil && m.conditions.mayWarn(&device) {
 			m.cfg.Log.Warn("cannot set a device's request timer, so a failover takes it 30 s", "volume_id", device.Volume, "device", device.path(), "err", err)
 		}
 	})

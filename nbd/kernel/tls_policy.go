@@ -24,9 +24,7 @@ func (m *Manager) policy() (p tlsPolicy) {
 	p.tentative = !m.informed.Load()
 	if m.cfg.TLS != nil {
 		p.config, p.err = m.cfg.TLS.ClientTLS()
-	}
-	if explicit, ok := m.cfg.TLS.(socket.PlainNBDPolicy); ok {
-		p.plainNBD = explicit.PlainNBD()
+		p.plainNBD = m.cfg.TLS.PlainNBD()
 	}
 	return p
 }

@@ -175,12 +175,6 @@ func TestPlainSocketsHaveNoKeyLimit(t *testing.T) {
 	})
 }
 
-func TestKeyLimitCannotBeRaised(t *testing.T) {
-	if _, err := kernel.New(kernel.Config{State: t.TempDir(), KeyLimit: keyLimit + 1}); !errors.Is(err, block.ErrInvalid) {
-		t.Errorf("got %v", err)
-	}
-}
-
 func TestIncompleteRecordIsNoStalledReceiver(t *testing.T) {
 	bubble(t, withTLS(tlsWorld{tls: true}, func(t *testing.T, r *tlsRig) {
 		r.l.end(t, slack)

@@ -285,7 +285,7 @@ func (f *Fake) freeze(d *device) {
 	f.change()
 }
 
-// LacksTimer reports whether SetTimer would change a device.
+// LacksTimer implements kernel.Kernel.
 func (f *Fake) LacksTimer(index int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -293,7 +293,7 @@ func (f *Fake) LacksTimer(index int) bool {
 	return d != nil && d.frozen == 0 && d.timer != shortTimer
 }
 
-// SetTimer shortens the timer of a device's requests to a second. It freezes the queue like a resize.
+// SetTimer implements kernel.Kernel. It freezes the queue like a resize.
 func (f *Fake) SetTimer(index int, backend string) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -612,6 +612,12 @@ func (f *Fake) DeadTimeout(index int) time.Duration {
 
 // Tune implements kernel.Kernel.
 func (f *Fake) Tune(int) error { return nil }
+
+// NeedsGuard implements kernel.Kernel.
+func (f *Fake) NeedsGuard() bool { return false }
+
+// BoundRequests implements kernel.Kernel.
+func (f *Fake) BoundRequests(int, string) error { return nil }
 
 // Check implements kernel.Kernel.
 func (f *Fake) Check() ([]string, error) { return nil, nil }

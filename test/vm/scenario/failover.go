@@ -110,15 +110,15 @@ func staleWrite(t *lab.T) {
 	v.Down()
 }
 
-// oneOfTheSockets: one connection of a released plugin's device dies silently. Later, a reconnect
+// oneOfTheSockets: one connection of an older release's device dies silently. Later, a reconnect
 // attempt completes only after the following attempt has (H05).
 func oneOfTheSockets(t *lab.T) {
-	t.LoadDriver()
-	s := t.Server(lab.Everywhere()...)
-	p := impatientPlugin(t)
+	s, p, upgrade := olderCell(t, lab.Everywhere()...)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ext4"})
-	l := t.Load(v.Up("pod"))
-	p.Restart()
+	pod := v.Up("pod")
+	upgrade()
+	awaitOlderDevice(t, p, v)
+	l := t.Load(pod)
 	l.Outage("one connection cut off", func() {
 		var all []lab.Connection
 		t.Eventually(20*time.Second, "the device has two connections", func() bool {

@@ -17,7 +17,7 @@ func rateLimits() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "rate/full-queue", Run: fullQueue, CPUs: 2, Timeout: 5 * time.Minute},
 		{Name: "rate/online", Run: limitsOnline, Timeout: 5 * time.Minute},
-		{Name: "rate/released-device", Run: limitsOfAReleasedDevice, Released: true, Once: true, Timeout: 5 * time.Minute},
+		{Name: "rate/released-device", Run: limitsOfAReleasedDevice, Released: true, Once: true, CPUs: 2, Timeout: 5 * time.Minute},
 		{Name: "rate/server-dies", Run: serverDiesDuringQueueChange},
 	}
 }
@@ -26,10 +26,11 @@ const reconnectMessages = `timed out|Receive control failed|reconnected socket`
 
 // throttled is a raw device whose volume gets rate limits.
 type throttled struct {
-	t      *lab.T
-	server *lab.Server
-	volume *lab.Volume
-	path   string
+	t       *lab.T
+	server  *lab.Server
+	volume  *lab.Volume
+	path    string
+	excused int // kernel messages of an intended reconnect
 }
 
 func newThrottled(t *lab.T, s *lab.Server, p *lab.Plugin, name string, limits ...string) *throttled {
@@ -98,7 +99,7 @@ func (d *throttled) obeys(what, counter string, limit float64) {
 // undisturbed checks that no request failed or timed out, and that the device never reconnected.
 func (d *throttled) undisturbed() {
 	d.t.NoIOErrors()
-	for _, line := range d.t.KernelLines(reconnectMessages) {
+	for _, line := range d.t.KernelLines(reconnectMessages)[d.excused:] {
 		d.t.Errorf("kernel: %s", line)
 	}
 }
@@ -135,17 +136,17 @@ func limitsOnline(t *lab.T) {
 
 // limitsOfAReleasedDevice: the server exceeds a limit rather than let a device time out.
 func limitsOfAReleasedDevice(t *lab.T) {
-	t.LoadDriver()
-	s, p := t.Server(), impatientPlugin(t)
+	s, p, upgrade := olderCell(t)
 	d := newThrottled(t, s, p, "v")
-	p.Kill()                       // it would shorten the queue
+	upgrade()
+	awaitOlderDevice(t, p, d.volume)
+	t.Pause(2 * time.Second) // the plugin reconnects again if one of the two receivers has stalled
+	d.excused = len(t.KernelLines(reconnectMessages))
 	done, stop := d.flood(32, mib) // 6 s at the limit
 	d.set("--throughput", "5")
 	t.Eventually(time.Minute, "the server exceeds the limit", func() bool { return d.overruns() > 0 })
 	count := done.Load()
 	t.Eventually(time.Minute, "the queue turns over", func() bool { return done.Load() > count+96 })
-	p.Start()
-	awaitTimer(t, d.volume, "1000") // it has one socket
 	stop()
 	d.undisturbed()
 }
@@ -162,7 +163,7 @@ func serverDiesDuringQueueChange(t *lab.T) {
 	_, stop := d.flood(4, 4096)
 	t.Eventually(time.Minute, "requests wait", func() bool { return linux.InFlight(index) > 0 || lab.Parked(os.Getpid()) >= 4 })
 	changed := make(chan error, 1)
-	go func() { changed <- linux.SetQueue(index, backend, kernel.Queue{Depth: 4, RequestKiB: 64}) }() //nolint:staticcheck // it freezes the queue on every kernel
+	go func() { changed <- linux.SetAttribute(index, backend, "queue/nr_requests", 4) }() // it freezes the queue on every kernel
 	t.Eventually(time.Minute, "the change has begun", func() bool {
 		n, err := linux.Node(index)
 		return err == nil && n.BlockSize == 0

@@ -110,17 +110,17 @@ func expandAndKill(t *lab.T) {
 // idleAndUpgraded: an idle device stays unchanged (B036), as does one whose plugin restarts with
 // other settings. Those apply only to new devices (B085).
 func idleAndUpgraded(t *lab.T) {
-	t.LoadDriver()
-	t.Server()
-	p := impatientPlugin(t)
+	_, p, upgrade := olderCell(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "old"})
 	pod := v.Up("pod")
+	upgrade()
+	awaitOlderDevice(t, p, v)
 	t.Write(filepath.Join(pod, "file"), "first")
+	t.Pause(2 * time.Second) // the plugin reconnects again if one of the two receivers has stalled
 	mine := t.Net().Connections()
 	if len(mine) != 2 {
-		t.Fatalf("a device of the released plugin has %d connections", len(mine))
+		t.Fatalf("a device of the older release has %d connections", len(mine))
 	}
-	// The attach itself reconnects if one of the two receivers has stalled.
 	said, reconnects := len(t.KernelLines("nbd")), p.Reconnects(v)
 	idle := 6 * time.Second
 	if t.Long {
@@ -141,13 +141,13 @@ func idleAndUpgraded(t *lab.T) {
 	}
 	same("after a rest")
 	l := t.Load(pod)
-	l.Quiet("the plugin upgraded", time.Second, func() {
+	l.Quiet("the plugin restarted", time.Second, func() {
 		p.Restart()
 		v.Stage()
 		v.PublishTo("pod")
 		t.Pause(3 * time.Second)
 	})
-	same("after an upgrade")
+	same("after a restart")
 	other := t.Volume(p, p, lab.VolumeSpec{Name: "new"})
 	other.Up("pod")
 	t.Eventually(10*time.Second, "the new device has one connection", func() bool { return len(t.Net().Connections()) == 2+1 })

@@ -22,12 +22,26 @@ func slowOrDead() []lab.Scenario {
 // impatient is the binary of the last release without patient devices. It needs Scenario.Released.
 const impatient = lab.Released + "-impatient"
 
-// impatientPlugin starts a released plugin that gives a device a socket for each CPU, and a request
-// timeout. The next start runs the new binary.
-func impatientPlugin(t *lab.T) *lab.Plugin {
-	defer func(was string) { t.Binary = was }(t.Binary)
+// olderCell starts a server and a plugin of the impatient release, which gives a device a socket for
+// each CPU, and a request timeout. upgrade stops both, and then starts the new binary.
+func olderCell(t *lab.T, flags ...string) (s *lab.Server, p *lab.Plugin, upgrade func()) {
+	t.LoadDriver()
 	t.Binary = impatient
-	return t.Plugin()
+	s, p = t.Server(flags...), t.Plugin()
+	return s, p, func() {
+		p.Kill()
+		s.Process().Terminate(time.Minute)
+		t.Binary = lab.Gabion
+		s.Start()
+		p.Start()
+	}
+}
+
+// awaitOlderDevice waits until a plugin has reconnected the two sockets of a device of olderCell.
+func awaitOlderDevice(t *lab.T, p *lab.Plugin, v *lab.Volume) {
+	t.Eventually(time.Minute, "the device has two connections again", func() bool {
+		return p.Reconnects(v) > 0 && len(t.Net().Connections()) == 2
+	})
 }
 
 func awaitTimer(t *lab.T, v *lab.Volume, milliseconds string) {
@@ -125,16 +139,13 @@ func sentRequestMeetsTheLimit(t *lab.T) {
 }
 
 // devicesThroughAnUpgrade: a device of the impatient release keeps its sockets and its timeout through
-// the upgrade of plugin and server, and a failover. A new device works with that release's server,
-// and after a rollback with its plugin.
+// a full stop for the upgrade, a failover, and a rollback of the plugin to the newest release.
 func devicesThroughAnUpgrade(t *lab.T) {
-	t.LoadDriver()
-	t.Binary = impatient
-	s, p := t.Server(), t.Plugin()
+	s, p, upgrade := olderCell(t)
 	old := t.Volume(p, p, lab.VolumeSpec{Name: "old", Size: 64 * mib})
 	places := []string{old.Up("pod")}
-	t.Binary = lab.Gabion
-	p.Restart()
+	upgrade()
+	awaitOlderDevice(t, p, old)
 	recent := t.Volume(p, p, lab.VolumeSpec{Name: "new", Size: 64 * mib})
 	l := t.Load(append(places, recent.Up("pod"))...)
 	same := func() {
@@ -143,7 +154,7 @@ func devicesThroughAnUpgrade(t *lab.T) {
 		t.Eventually(20*time.Second, "two connections and one", func() bool { return len(t.Net().Connections()) == 2+1 })
 	}
 	same()
-	l.Outage("the server upgraded", func() { s.Restart(lab.AddrB) })
+	l.Outage("the server restarted", func() { s.Restart(lab.AddrB) })
 	l.Outage("the server frozen", func() {
 		s.Process().Freeze()
 		awaitClosed(t)
@@ -153,7 +164,7 @@ func devicesThroughAnUpgrade(t *lab.T) {
 	l.Outage("the plugin rolled back while the server restarts", func() {
 		p.Kill()
 		s.Restart(lab.AddrA)
-		t.Binary = impatient
+		t.Binary = lab.Released
 		p.Start()
 		t.Binary = lab.Gabion
 	})
@@ -170,10 +181,10 @@ func devicesThroughAnUpgrade(t *lab.T) {
 // oneSocketOrTwo prints the throughput of a device with one socket, relative to one with a socket
 // for each CPU. It alternates between them, so that both meet the same noise.
 func oneSocketOrTwo(t *lab.T) {
-	t.LoadDriver()
-	s, p := t.Server(), impatientPlugin(t)
+	s, p, upgrade := olderCell(t)
 	two := newThrottled(t, s, p, "two")
-	p.Restart()
+	upgrade()
+	awaitOlderDevice(t, p, two.volume)
 	one := newThrottled(t, s, p, "one")
 	for _, load := range []struct{ requests, size int }{{32, 4096}, {8, mib}} {
 		rate := func(d *throttled) float64 {
