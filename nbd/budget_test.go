@@ -30,7 +30,7 @@ type neighbours struct {
 
 func serveNeighbours(t *testing.T, volumes int, changes ...func(*nbd.Config, *served)) *neighbours {
 	n := &neighbours{t: t, served: serve(t, func(c *nbd.Config, s *served) {
-		c.ServerBytes, c.StallTimeout = budget.Minimum, time.Hour
+		c.Budget, c.StallTimeout = budget.New(budget.Minimum), time.Hour
 		for i := range volumes {
 			m := nbdtest.NewMemory(size)
 			m.Hold = func(r *block.Request) bool { return r.Op == block.OpWrite }

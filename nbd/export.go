@@ -206,9 +206,7 @@ func (n *negotiation) open(name string) error {
 	n.observer, _ = dev.(Observer)
 	n.joinBudget()
 	n.allocation = n.meta && n.metaName == name
-	if err := n.adopt(n.info.Served); err != nil {
-		return err
-	}
+	n.adopt(n.info.Served)
 	return n.why()
 }
 

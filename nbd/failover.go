@@ -2,7 +2,6 @@ package nbd
 
 import (
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -11,9 +10,6 @@ import (
 
 // A plain client's connection outlives the failure of its primary: see RELAY.md, Failover. The
 // mover (handover.go) reopens the volume and resends; this file decides when that is safe.
-
-var errCannotResume = fmt.Errorf("%w: the primary failed, and the new one runs an older version that cannot accept resent requests safely",
-	block.ErrUnsupported)
 
 // failover is a connection's state across primaries, guarded by its mu.
 type failover struct {
@@ -56,21 +52,13 @@ func (c *conn) mayContinue(info block.Info) error {
 	return c.failover.guard.Reopen(info, now, oldestWrite, c.failover.cause != nil)
 }
 
-// adopt records how a Device was opened. After an error the Device must get no request.
-func (c *conn) adopt(served block.Served) error {
+// adopt records how a Device was opened. Only an answered attempt makes a stream resumable.
+func (c *conn) adopt(served block.Served) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	f := &c.failover
-	switch {
-	case c.relayed:
-	case !served.IsZero():
+	if f := &c.failover; !c.relayed && !served.IsZero() {
 		f.attempt.Last, f.resumable, f.cause = served, !f.declined, nil
-	case f.cause != nil:
-		return errCannotResume
-	default:
-		f.resumable = false
 	}
-	return nil
 }
 
 // Close implements block.Stream.

@@ -193,15 +193,17 @@ func (c *conn) reopen() (block.Device, error) {
 	if err != nil {
 		return nil, err
 	}
-	if now := dev.Info(); now.ReadOnly != c.info.ReadOnly || now.Size < c.info.Size {
+	now := dev.Info()
+	if now.ReadOnly != c.info.ReadOnly || now.Size < c.info.Size {
 		err = errChanged
 	} else if err = c.continueIn(now.Term); err == nil {
-		err = cmp.Or(c.mayContinue(now), c.adopt(now.Served))
+		err = c.mayContinue(now)
 	}
 	if err != nil {
 		dev.Disconnect()
 		return nil, err
 	}
+	c.adopt(now.Served)
 	return dev, nil
 }
 

@@ -306,7 +306,7 @@ func TestRelayedConnectionsSayThatTheVolumeMoved(t *testing.T) {
 	nc, err := net.Dial("tcp", s.tcp)
 	testkit.Check(t, err)
 	defer nc.Close()
-	_, err = client.Handshake(t.Context(), nc, client.Target{Export: "v", Relayed: true}, false)
+	_, _, err = client.Negotiate(t.Context(), nc, client.Target{Export: "v", Relayed: true}, false, nil)
 	testkit.Check(t, err)
 	s.volume.Move()
 	for i := range uint64(3) {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
@@ -532,7 +533,7 @@ func TestSmallBudgets(t *testing.T) {
 	for _, async := range []bool{false, true} {
 		s := serve(t, func(c *nbd.Config, s *served) {
 			s.volume.Async = async
-			c.ConnectionBytes, c.ServerBytes, c.MaxRequests = block.MaxPayload, 4*block.MaxPayload, 8
+			c.ConnectionBytes, c.Budget, c.MaxRequests = block.MaxPayload, budget.New(budget.Minimum), 8
 		})
 		var all sync.WaitGroup
 		for i := range 4 {

@@ -86,14 +86,14 @@ func (s *Server) beatOnce() {
 }
 
 // waitsThroughStalls reports whether the client never resends a request on another connection of
-// its session. A relay that numbers no attempts may serve a client that does.
+// its session.
 func (c *conn) waitsThroughStalls() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.info.Resends {
 		return c.patient
 	}
-	return !c.failover.declined && (!c.relayed || c.failover.attempt.Number > 0)
+	return !c.failover.declined
 }
 
 // resting reports whether the connection holds no request, not even in part.

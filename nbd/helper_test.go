@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
@@ -23,8 +24,8 @@ func init() { helpers["server"] = helperServer }
 func helperServer() {
 	bytes, _ := strconv.ParseInt(os.Getenv("NBD_TEST_BYTES"), 10, 64)
 	s, err := nbd.New(nbd.Config{
-		Exports:     &nbdtest.Exports{Volumes: map[string]*nbdtest.Memory{"v": nbdtest.NewMemory(1 << 30)}},
-		ServerBytes: bytes, ConnectionBytes: bytes,
+		Exports: &nbdtest.Exports{Volumes: map[string]*nbdtest.Memory{"v": nbdtest.NewMemory(1 << 30)}},
+		Budget:  budget.New(bytes), ConnectionBytes: bytes,
 	})
 	if err != nil {
 		panic(err)

@@ -46,12 +46,7 @@ func (c *conn) continueIn(next block.Term) error {
 	defer c.mu.Unlock()
 	last, handedOver := c.moving.term, c.moving.handedOver
 	c.moving.term, c.moving.handedOver = next, false
-	switch {
-	case !c.patient || !c.info.Resends:
-		return nil
-	case last.Generation == 0: // an older primary
-		return errMayBeSuperseded
-	case next.Generation == last.Generation, handedOver && next.Follows == last.Generation:
+	if !c.patient || !c.info.Resends || next.Generation == last.Generation || handedOver && next.Follows == last.Generation {
 		return nil
 	}
 	return errMayBeSuperseded

@@ -49,10 +49,8 @@ type Config struct {
 	// ConnectionBytes limits the bytes in flight per connection and direction. The default is 128
 	// MiB, and the minimum block.MaxPayload.
 	ConnectionBytes int64
-	// ServerBytes limits the bytes in flight on all connections. The default is 512 MiB, and the
-	// minimum 4*block.MaxPayload.
-	ServerBytes int64
-	// Budget replaces ServerBytes by memory that the Server shares with the rest of its process.
+	// Budget limits the bytes in flight on all connections. The Server may share it with the rest of
+	// its process. The default is 512 MiB of its own.
 	Budget *budget.Budget
 
 	// BootTime is a monotonic clock that includes time in suspend. The default is CLOCK_BOOTTIME.
@@ -81,13 +79,12 @@ func (c *Config) defaults() error {
 	c.FailoverTimeout = cmp.Or(c.FailoverTimeout, 10*time.Minute)
 	c.StallTimeout = cmp.Or(c.StallTimeout, 60*time.Second)
 	c.ConnectionBytes = cmp.Or(c.ConnectionBytes, 128<<20)
-	c.ServerBytes = cmp.Or(c.ServerBytes, budget.Default)
-	if c.ConnectionBytes < block.MaxPayload || c.ServerBytes < budget.Minimum {
-		return fmt.Errorf("nbd: %w: ConnectionBytes must be at least %d and ServerBytes %d, or the largest request would wait for ever",
-			block.ErrInvalid, block.MaxPayload, budget.Minimum)
+	if c.ConnectionBytes < block.MaxPayload {
+		return fmt.Errorf("nbd: %w: ConnectionBytes must be at least %d, or the largest request would wait for ever",
+			block.ErrInvalid, block.MaxPayload)
 	}
 	if c.Budget == nil {
-		c.Budget = budget.New(c.ServerBytes)
+		c.Budget = budget.New(budget.Default)
 	}
 	if min(c.MaxConnections, c.MaxHandshakes, c.MaxRequests) < 1 ||
 		min(c.HandshakeTimeout, c.OpenTimeout, c.MoveTimeout, c.FailoverTimeout, c.StallTimeout) < 0 {

@@ -23,8 +23,7 @@ func (s Served) IsZero() bool { return s == Served{} }
 // Census tells an answered Attempt about the other streams of its attachment. See "Abandoned
 // connections" in nbd/RELAY.md.
 type Census struct {
-	// Streams counts the streams that the primary has served in its generation. It is 0 if the primary
-	// runs an older version.
+	// Streams counts the streams that the primary has served in its generation.
 	Streams uint64
 	// WriterAge is the time since the newest client connection that has written was opened. It is
 	// 0 if the primary knows of none, or if that connection is the attempt's own.

@@ -103,7 +103,7 @@ type Info struct {
 
 	Served Served // the primary's answer to the stream's Attempt; zero if it checked none
 	Census Census // with Served
-	Term   Term   // for a patient client; zero if the primary runs an older version
+	Term   Term   // for a patient client
 }
 
 // Device is an open volume as one stream uses it.

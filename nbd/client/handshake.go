@@ -33,9 +33,9 @@ type Export struct {
 	Structured     bool   // structured replies are agreed on
 	Allocation     bool   // base:allocation was negotiated, so BLOCK_STATUS works
 
-	Served block.Served // the answer to Target.Attempt; zero if the server did not check it
-	Census block.Census // with Served; zero if the server sends none
-	Term   block.Term   // for a relayed Target.Patient; zero if the server does not know that option
+	Served block.Served // the answer to Target.Attempt
+	Census block.Census // with Served
+	Term   block.Term   // for a relayed Target.Patient
 
 	contextID uint32 // of base:allocation
 }
@@ -46,15 +46,6 @@ func (e Export) ReadOnly() bool { return e.Flags&wire.TransReadOnly != 0 }
 // MultiConn reports whether a flush on one connection covers all.
 func (e Export) MultiConn() bool {
 	return e.Flags&protocol.NEGOTIATION_REPLY_FLAGS_CAN_MULTI_CONN != 0
-}
-
-// Handshake opens t.Export on conn, which the caller owns. On success conn is in the transmission
-// phase. Pass structured = false for a kernel device, which needs simple replies. ctx bounds the
-// handshake; conn has no deadline afterwards. Errors wrap *RefusedError, ErrProtocol, or
-// block.ErrUnavailable together with conn's error. A target that uses TLS needs Negotiate.
-func Handshake(ctx context.Context, conn net.Conn, t Target, structured bool) (Export, error) {
-	_, export, err := Negotiate(ctx, conn, t, structured, nil)
-	return export, err
 }
 
 type handshake struct {
@@ -102,7 +93,7 @@ func (h *handshake) run(ctx context.Context, structured bool) (Export, error) {
 		return Export{}, err
 	}
 	if h.target.Patient {
-		if err := h.option(relaywire.OptPatient, nil, nothing); err != nil && !declined(err) {
+		if err := h.option(relaywire.OptPatient, nil, nothing); err != nil {
 			return Export{}, err
 		}
 	}
@@ -154,10 +145,6 @@ func (h *handshake) introduce() error {
 	switch {
 	case t.Relayed:
 		err := h.option(wire.OptRelay, relaywire.AppendOption(nil, t.Attempt, t.Client), nothing)
-		if t.Attempt.Number > 0 && errors.Is(err, block.ErrInvalid) {
-			// An older server accepts only the address.
-			err = h.option(wire.OptRelay, []byte(t.Client), nothing)
-		}
 		if refusedWith(err, wire.RepErrTLS) || refusedWith(err, wire.RepErrPlatform) {
 			// The server refuses the relay itself, which says nothing about the relay's client.
 			return tlsFailure(err)

@@ -392,7 +392,7 @@ func TestHandshakeCutOff(t *testing.T) {
 		if said < len(greeting) {
 			_ = theirs.SetReadDeadline(time.Unix(1, 0))
 		}
-		_, err := client.Handshake(t.Context(), ours, client.Target{Export: "e"}, false)
+		_, _, err := client.Negotiate(t.Context(), ours, client.Target{Export: "e"}, false, nil)
 		if !errors.Is(err, block.ErrUnavailable) {
 			t.Errorf("after %d bytes: %v", said, err)
 		}

@@ -16,10 +16,14 @@ import (
 // carries the plaintext from then on. It may modify config. No byte of conn has been read ahead.
 type Upgrade func(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, error)
 
-// Negotiate is Handshake for a target that may use TLS. If t.TLS returns a configuration, the first
-// option is STARTTLS, and Negotiate returns the connection that upgrade made. Otherwise it returns
-// conn. It never falls back to a plain connection. Every failure of TLS is block.ErrUnavailable,
-// because a renewed certificate may cure it. After an error, the caller closes conn.
+// Negotiate opens t.Export on conn, and returns the connection in the transmission phase. Pass
+// structured = false for a kernel device, which needs simple replies. ctx bounds the handshake; conn has
+// no deadline afterwards. Errors wrap *RefusedError, ErrProtocol, or block.ErrUnavailable together with
+// conn's error. After an error, the caller closes conn.
+//
+// If t.TLS returns a configuration, the first option is STARTTLS, and upgrade makes the returned
+// connection. Negotiate never falls back to a plain connection. Every failure of TLS is
+// block.ErrUnavailable, because a renewed certificate may cure it.
 func Negotiate(ctx context.Context, conn net.Conn, t Target, structured bool, upgrade Upgrade) (net.Conn, Export, error) {
 	h := handshake{conn: conn, target: t, greeted: func() {}, upgrade: upgrade}
 	return h.do(ctx, structured)

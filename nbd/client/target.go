@@ -26,7 +26,7 @@ type Target struct {
 	// Attempt, if not zero, asks for a relayed session that can be resumed; see Export.Served.
 	Attempt block.Attempt
 	// Patient promises that requests of this numbered session are resent only in a newer session.
-	// The server then sets no deadline for them. An older server ignores it.
+	// The server then sets no deadline for them.
 	Patient bool
 
 	// TLS decides for each connection whether it uses STARTTLS. Nil means never. A TLS connection

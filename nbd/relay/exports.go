@@ -16,7 +16,6 @@ import (
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/pojntfx/go-nbd/pkg/protocol"
 	"golang.org/x/sys/unix"
 )
 
@@ -44,12 +43,10 @@ type Exports struct {
 	keyLimit    int64 // bytes that one TLS connection carries
 }
 
-// New extends the local exports, here, with those of the servers that where returns.
-func New(here nbd.Exports, where Where) *Exports { return NewWithTLS(here, where, nil) }
-
-// NewWithTLS is New with a policy for the connections to other servers. When the policy begins to
-// ask for TLS, the plain connections are replaced, and their clients see only a pause.
-func NewWithTLS(here nbd.Exports, where Where, policy socket.DialPolicy) *Exports {
+// New extends the local exports, here, with those of the servers that where returns. policy secures
+// the connections to those servers, and may be nil. When it begins to ask for TLS, the plain
+// connections are replaced, and their clients see only a pause.
+func New(here nbd.Exports, where Where, policy socket.DialPolicy) *Exports {
 	servers := alive.New(context.Background(), alive.Greet)
 	return &Exports{Exports: here, where: where, servers: servers, policy: policy, keyLimit: socket.KeyLimit}
 }
@@ -187,16 +184,19 @@ func (o *opening) relay(ctx context.Context, address string) (block.Device, erro
 	var w *watchdog
 	switch {
 	case err != nil:
-	case !export.Served.IsZero() || export.Term.Generation > 0:
-		w = &watchdog{servers: servers, address: address, replaced: o.replaced(address)}
-		err = limitDelivery(conn.tcp, 0) // TCP would also give up on a primary that only reads late
 	case device && !target.Patient:
 		// The original of a resent request must not arrive later, when the network recovers.
 		err = limitDelivery(conn.tcp, wireTime)
+	default:
+		w = &watchdog{servers: servers, address: address, replaced: o.replaced(address)}
+		err = limitDelivery(conn.tcp, 0) // TCP would also give up on a primary that only reads late
 	}
 	if err != nil {
 		conn.close()
-		return nil, explain(ctx, address, err)
+		if ended(ctx) {
+			err = fmt.Errorf("%w: the primary at %s did not answer in time", block.ErrUnavailable, address)
+		}
+		return nil, err
 	}
 	info := block.Info{
 		Size: export.Size, MinBlock: export.MinBlock, PreferredBlock: export.PreferredBlock,
@@ -205,19 +205,6 @@ func (o *opening) relay(ctx context.Context, address string) (block.Device, erro
 	}
 	look := func(ctx context.Context) (block.Info, error) { return o.exports.Describe(ctx, o.name) }
 	return newDevice(conn, o.stream, info, look, w), nil
-}
-
-// explain returns the error to show a client when the open on another server has failed.
-func explain(ctx context.Context, address string, err error) error {
-	if ended(ctx) {
-		return fmt.Errorf("%w: the primary at %s did not answer in time", block.ErrUnavailable, address)
-	}
-	refused := (*client.RefusedError)(nil)
-	if errors.As(err, &refused) && refused.Code == protocol.NEGOTIATION_TYPE_REPLY_ERR_UNSUPPORTED {
-		return fmt.Errorf("%w: the volume is served at %s, by an older version that does not accept relayed sessions: connect there directly",
-			block.ErrPrecondition, address)
-	}
-	return err
 }
 
 // OfDevice reports whether an export name is that of a numbered session, which only devices have.

@@ -93,7 +93,7 @@ func newTrio(t *testing.T, changes ...func(*nbd.Config)) trio {
 	one := func() *primary {
 		p := new(primary)
 		start(t, func(s *server, c *nbd.Config) {
-			p.server, p.Exports, c.Exports = s, &s.exports, relay.NewWithTLS(p, s.where, s.relayTLS)
+			p.server, p.Exports, c.Exports = s, &s.exports, relay.New(p, s.where, s.relayTLS)
 			s.volume.Hold = func(*block.Request) bool { return p.parks.Load() && p.parked.Add(1) > 0 }
 			for _, change := range changes {
 				change(c)
@@ -307,7 +307,7 @@ func TestFailoverEndsWithTheConnection(t *testing.T) {
 			nc, err := net.Dial("tcp", r.own.address)
 			testkit.Check(t, err)
 			defer nc.Close()
-			_, err = client.Handshake(t.Context(), nc, client.Target{Export: name}, false)
+			_, _, err = client.Negotiate(t.Context(), nc, client.Target{Export: name}, false, nil)
 			testkit.Check(t, err)
 			r.old.parks.Store(true)
 			_, err = nc.Write(bytes.Repeat(wire.Request{Command: wire.CmdFlush}.Append(nil), 4))
@@ -323,30 +323,6 @@ func TestFailoverEndsWithTheConnection(t *testing.T) {
 			}
 			testkit.Eventually(t, 30*time.Second, "the connection is gone", func() bool { return r.own.Stats().Connections == 0 })
 		})
-	}
-}
-
-// With an older server as either primary, a client follows a handover and nothing else.
-func TestFailoverWithOlderPrimaries(t *testing.T) {
-	for _, older := range []string{"from", "to"} {
-		for _, event := range []string{"handover", "failure"} {
-			t.Run(event+" "+older, func(t *testing.T) {
-				r := newTrio(t)
-				r.old.path.older.Store(older == "from")
-				r.next.path.older.Store(older == "to")
-				outcome := r.old.park(t, r.connect(t))
-				r.grant(r.next)
-				if event == "handover" {
-					r.old.volume.Move()
-					testkit.Check(t, outcome())
-					r.next.holds(t, parkedWrites)
-					return
-				}
-				r.old.path.reset()
-				wantError(t, outcome(), block.ErrUnavailable)
-				r.next.holds(t, 0)
-			})
-		}
 	}
 }
 
@@ -407,7 +383,7 @@ func TestOpenKeepsTheCauseAtItsDeadline(t *testing.T) {
 		}
 		return "", fmt.Errorf("%w: i/o timeout", block.ErrUnavailable)
 	}
-	_, err := relay.New(&nbdtest.Exports{}, where).Open(overdue{ctx}, name, stream{})
+	_, err := relay.New(&nbdtest.Exports{}, where, nil).Open(overdue{ctx}, name, stream{})
 	if !errors.Is(err, cause) {
 		t.Errorf("Open failed with %v, want %v", err, cause)
 	}

@@ -1,23 +1,18 @@
 package relay_test
 
 import (
-	"encoding/binary"
 	"io"
 	"net"
-	"net/netip"
 	"sync"
 	"sync/atomic"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit/loopback"
-	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
 // path is the network between a relay and a primary.
 type path struct {
 	address   string
-	older     atomic.Bool  // RELAY is refused unless it is a bare address, as older servers do
 	allowed   atomic.Int64 // if positive: the latest connection goes silent after so many more bytes of replies
 	freezes   atomic.Bool  // frozen is set then
 	frozen    atomic.Bool  // no connection carries replies or a greeting
@@ -72,19 +67,6 @@ func (p *path) reset() {
 
 func (p *path) requests(near, far net.Conn) {
 	defer far.(*net.TCPConn).CloseWrite()
-	if p.older.Load() {
-		io.CopyN(far, near, 4) // the client's flags
-		be, head := binary.BigEndian, make([]byte, 16)
-		io.ReadFull(near, head)
-		data := make([]byte, be.Uint32(head[12:]))
-		io.ReadFull(near, data)
-		if _, err := netip.ParseAddr(string(data)); err != nil && len(data) > 0 {
-			reply := be.AppendUint32(be.AppendUint64(nil, protocol.NEGOTIATION_MAGIC_REPLY), wire.OptRelay)
-			near.Write(be.AppendUint32(be.AppendUint32(reply, wire.RepErrInvalid), 0))
-		} else {
-			far.Write(append(head, data...))
-		}
-	}
 	io.Copy(far, near)
 }
 

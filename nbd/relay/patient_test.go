@@ -41,11 +41,9 @@ func TestPatientSessionFollowsAHandover(t *testing.T) {
 		last, next *block.Term
 		continues  bool
 	}{
-		"the next generation":   {term(5, 4), term(6, 5), true},
-		"the chosen successor":  {term(5, 4), term(7, 5), true},
-		"a primary in between":  {term(5, 4), term(7, 6), false},
-		"to an older version":   {term(5, 4), &block.Term{}, false},
-		"from an older version": {&block.Term{}, term(1, 0), false},
+		"the next generation":  {term(5, 4), term(6, 5), true},
+		"the chosen successor": {term(5, 4), term(7, 5), true},
+		"a primary in between": {term(5, 4), term(7, 6), false},
 	} {
 		for _, from := range []string{"here", "elsewhere"} {
 			t.Run(name+" from "+from, func(t *testing.T) {

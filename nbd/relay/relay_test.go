@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopback"
@@ -63,7 +64,7 @@ func start(t *testing.T, changes ...func(*server, *nbd.Config)) *server {
 	s.exports.Volumes = map[string]*nbdtest.Memory{name: s.volume, name + "/1/7": s.volume}
 	config := nbd.Config{
 		OpenTimeout: 2 * time.Second,
-		ServerBytes: 4 * block.MaxPayload, ConnectionBytes: block.MaxPayload,
+		Budget:      budget.New(budget.Minimum), ConnectionBytes: block.MaxPayload,
 		BootTime: func() time.Duration { return 0 }, // a busy machine must not look like a stopped process
 	}
 	if strings.HasPrefix(t.Name(), "TestTLS") {
@@ -73,7 +74,7 @@ func start(t *testing.T, changes ...func(*server, *nbd.Config)) *server {
 		s.clientTLS = socket.Fixed(tlstest.Config(t, tlstest.Node))
 		s.relayTLS = s.tls
 	}
-	config.Exports = relay.NewWithTLS(&s.exports, s.where, s.relayTLS)
+	config.Exports = relay.New(&s.exports, s.where, s.relayTLS)
 	for _, change := range changes {
 		change(s, &config)
 	}
@@ -141,7 +142,7 @@ func TestConformance(t *testing.T) {
 func open(t *testing.T, there *server, s block.Stream) block.Device {
 	t.Helper()
 	where := func(context.Context, block.VolumeID) (string, error) { return there.address, nil }
-	e := relay.NewWithTLS(&nbdtest.Exports{}, where, there.relayTLS)
+	e := relay.New(&nbdtest.Exports{}, where, there.relayTLS)
 	d, err := e.Open(t.Context(), name, stream{s.(*nbdtest.Stream), &net.TCPAddr{IP: net.IPv4(192, 0, 2, 7)}})
 	testkit.Check(t, err)
 	return d
@@ -344,7 +345,7 @@ func TestGrowth(t *testing.T) {
 	nc, err := net.Dial("tcp", first.address)
 	testkit.Check(t, err)
 	defer nc.Close()
-	_, err = client.Handshake(t.Context(), nc, client.Target{Export: name}, false)
+	_, _, err = client.Negotiate(t.Context(), nc, client.Target{Export: name}, false, nil)
 	testkit.Check(t, err)
 	beyond := wire.Request{Command: 1, Offset: 48 << 20, Length: 512}
 	errno := func() byte {

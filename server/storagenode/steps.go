@@ -168,7 +168,7 @@ func (s *Server) startNBD(context.Context) (err error) {
 	if !s.AllowLocalDevices && s.ImageMode() != image.Direct {
 		exports = localDeviceGuard{exports, s.disks.store.Reports, &s.disks.localDevices}
 	}
-	exports = watchedExports{relay.NewWithTLS(exports, s.primaryAddress, s.identity.trust.Policy(trust.Relay)), &s.stalls, s.relaysUnlimited}
+	exports = watchedExports{relay.New(exports, s.primaryAddress, s.identity.trust.Policy(trust.Relay)), &s.stalls, s.relaysUnlimited}
 	exports = countedExports{s.guardOwners(exports), &s.traffic}
 	config := nbd.Config{
 		Exports: exports, Log: s.log, Fault: s.Faults, Budget: s.budget,
