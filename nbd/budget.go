@@ -41,9 +41,7 @@ func await(s *budget.Share, n int64) (budget.Grant, error) {
 	return g, nil
 }
 
-var _ block.Limitable = (*conn)(nil)
-
-// Limit implements block.Limitable.
+// Limit implements block.Stream.
 func (c *conn) Limit(l block.Limits, overrun func()) {
 	if c.timesOut() && l != (block.Limits{}) {
 		c.overrun.Store(&overrun)

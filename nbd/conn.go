@@ -181,7 +181,7 @@ func (c *conn) relink() {
 	defer c.mu.Unlock()
 	_ = c.nc.Close()
 	c.wait = c.link
-	if c.Secured() {
+	if c.usesTLS() {
 		c.secured.Rebind(rawSocket(c.link.fd))
 	}
 	if c.reason != nil {
@@ -289,7 +289,7 @@ func (c *conn) finish(reason error) {
 	if left != 0 {
 		panic(fmt.Sprintf("nbd: Disconnect returned with %d requests not completed", left))
 	}
-	if c.Secured() && errors.Is(reason, errDisconnect) {
+	if c.usesTLS() && errors.Is(reason, errDisconnect) {
 		c.endTLS()
 	}
 	c.closeSocket()

@@ -56,7 +56,7 @@ func (n *negotiation) exportName(length uint32) (bool, error) {
 // goOrInfo serves OPT_GO and OPT_INFO.
 func (n *negotiation) goOrInfo(id uint32, data []byte) (bool, error) {
 	name, ok := goData(data)
-	if len(data) == 0 && !n.Secured() { // go-nbd has no TLS
+	if len(data) == 0 && !n.usesTLS() { // go-nbd has no TLS
 		var err error
 		if name, ok, err = n.lateGoData(); err != nil {
 			return false, err

@@ -23,23 +23,7 @@ type Exports interface {
 	Describe(ctx context.Context, name string) (block.Info, error)
 }
 
-// Client describes a stream's peer. The stream passed to Open implements it.
-type Client interface {
-	// RemoteAddr returns the original client's address, also for a relayed session. It is
-	// meaningless for a UNIX socket.
-	RemoteAddr() net.Addr
-	// Relayed reports whether another server relays the session. A session is relayed at most once.
-	Relayed() bool
-}
-
-var (
-	_ Client              = (*conn)(nil)
-	_ TLSClient           = (*conn)(nil)
-	_ block.Resumable     = (*conn)(nil)
-	_ block.PatientStream = (*conn)(nil)
-)
-
-// RemoteAddr implements Client.
+// RemoteAddr implements block.Client.
 func (c *conn) RemoteAddr() net.Addr {
 	if c.client != nil {
 		return c.client
@@ -47,16 +31,10 @@ func (c *conn) RemoteAddr() net.Addr {
 	return c.nc.RemoteAddr()
 }
 
-// Relayed implements Client.
+// Relayed implements block.Client.
 func (c *conn) Relayed() bool { return c.relayed }
 
-// TLSClient tells how a stream's peer authenticated. The stream passed to Open implements it.
-type TLSClient interface {
-	// TLSState returns nil for a plain connection.
-	TLSState() *tls.ConnectionState
-}
-
-// TLSState implements TLSClient.
+// TLSState implements block.Client.
 func (c *conn) TLSState() *tls.ConnectionState {
 	if c.secured == nil {
 		return nil

@@ -20,7 +20,7 @@ type failover struct {
 	guard     resend.Guard  // of a plain client
 }
 
-// NextAttempt implements block.Resumable.
+// NextAttempt implements block.Stream.
 func (c *conn) NextAttempt() block.Attempt {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
@@ -68,9 +67,7 @@ func (c *conn) Moved() {
 	}
 }
 
-var _ relaywire.Stream = (*conn)(nil)
-
-// Reopen implements relaywire.Stream.
+// Reopen implements block.Stream.
 func (c *conn) Reopen() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -16,7 +16,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
@@ -231,7 +230,7 @@ func TestMoveFailsUnderAnAdmittedBatch(t *testing.T) {
 	p := s.enter(t, false)
 	defer p.close()
 	p.write(1, 0, block4k(1))
-	(<-admitted).(relaywire.Stream).Reopen()
+	(<-admitted).Reopen()
 	testkit.Eventually(t, 20*time.Second, "the failed reopen", func() bool { return strings.Contains(s.log.String(), "reopened its volume") })
 	close(failed)
 	if n := p.closed(); n != 0 || content(s.volume, 0) != 0 {

@@ -82,7 +82,7 @@ func TestResendingClientOverrunsWhenMemoryIsShort(t *testing.T) {
 		c.ConnectionBytes = block.MaxPayload
 		s.volume.Resends = true
 		s.volume.Hold = func(r *block.Request) bool {
-			r.Stream.(block.Limitable).Limit(block.Limits{Throughput: 5 * mib}, s.volume.Release)
+			r.Stream.Limit(block.Limits{Throughput: 5 * mib}, s.volume.Release)
 			return true
 		}
 	})

@@ -26,10 +26,10 @@ func (n *negotiation) declarePatient(id uint32, data []byte) error {
 	return n.ack(id)
 }
 
-// Patient implements block.PatientStream.
+// Patient implements block.Client.
 func (c *conn) Patient() bool { return c.patient }
 
-// DropPayload implements relaywire.Stream.
+// DropPayload implements block.Stream.
 func (c *conn) DropPayload(write *block.Request) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

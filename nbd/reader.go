@@ -196,7 +196,7 @@ func (c *conn) recv(fd uintptr) (int, error) {
 	dst := rd.dst[:min(len(rd.dst), maxRecv)]
 	in := rd.in.Data[rd.w:]
 	in = in[:min(len(in), maxRecv-len(dst))]
-	if c.Secured() {
+	if c.usesTLS() {
 		return c.readTLS(dst, in)
 	}
 	if len(dst) == 0 {

@@ -176,7 +176,7 @@ func (c *conn) writable(fd uintptr) bool {
 }
 
 func (c *conn) writeOnce(fd uintptr) (uint64, error) {
-	if c.Secured() {
+	if c.usesTLS() {
 		return c.writeTLS()
 	}
 	return writev(fd, c.sender.pieces[c.sender.sent:])

@@ -29,7 +29,7 @@ func (n *negotiation) startTLS(id uint32, data []byte) error {
 		return n.refuse(id, wire.RepErrInvalid, "STARTTLS needs the client flag C_FIXED_NEWSTYLE")
 	case len(data) != 0:
 		return n.refuse(id, wire.RepErrInvalid, "STARTTLS takes no data")
-	case n.Secured():
+	case n.usesTLS():
 		return n.refuse(id, wire.RepErrInvalid, "the connection already uses TLS")
 	}
 	if err := n.ack(id); err != nil {
@@ -73,9 +73,8 @@ func (n *negotiation) turnAway(id, length uint32, reason error) error {
 	if err := n.skip(int(length)); err != nil {
 		return err
 	}
-	kind, text := policyRefusal(reason, n.Secured())
+	kind, text := policyRefusal(reason, n.usesTLS())
 	return n.refuse(id, kind, text)
 }
 
-// Secured implements relaywire.Stream.
-func (c *conn) Secured() bool { return c.secured != nil }
+func (c *conn) usesTLS() bool { return c.secured != nil }

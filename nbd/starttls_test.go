@@ -71,9 +71,9 @@ func TestTLSB168EarlierOptionsAreForgotten(t *testing.T) {
 	s := serve(t, func(c *nbd.Config, s *served) {
 		s.tls.Set(tlstest.Optional)
 		c.Exports = wrapped{s.exports, func(d block.Device, stream block.Stream) block.Device {
-			c, attempt := stream.(nbd.Client), block.NextAttempt(stream).Number
-			if c.Relayed() || !c.RemoteAddr().(*net.TCPAddr).IP.IsLoopback() || attempt != 1 {
-				t.Errorf("relayed %t, from %v, attempt %d", c.Relayed(), c.RemoteAddr(), attempt)
+			attempt := stream.NextAttempt().Number
+			if stream.Relayed() || !stream.RemoteAddr().(*net.TCPAddr).IP.IsLoopback() || attempt != 1 {
+				t.Errorf("relayed %t, from %v, attempt %d", stream.Relayed(), stream.RemoteAddr(), attempt)
 			}
 			return d
 		}}

@@ -30,18 +30,9 @@ type Census struct {
 	WriterAge time.Duration
 }
 
-// Resumable is a Stream that can outlive its primary. If its Device reports a non-zero Info.Served,
-// the stream opens the volume again after a Close whose reason wraps ErrUnavailable, and resends
-// requests that were completed with ErrShutdown.
-type Resumable interface {
-	// NextAttempt returns the identity to open the volume with. It is called for each try.
-	NextAttempt() Attempt
-}
-
-// NextAttempt is the stream's next Attempt, or the zero one if the stream is not Resumable.
-func NextAttempt(s Stream) Attempt {
-	if r, ok := s.(Resumable); ok {
-		return r.NextAttempt()
-	}
-	return Attempt{}
+// Term places a primary in the sequence of a volume's primaries. It tells a patient client's
+// connection whether it may continue there; see "Patient clients" in nbd/RELAY.md.
+type Term struct {
+	Generation Generation
+	Follows    Generation // the newest earlier generation that may have served a session
 }

@@ -11,7 +11,6 @@ const (
 	OpTrim  // zeroes the range and frees its space
 	OpZero  // content becomes zeros; NoHole keeps the space allocated
 	OpFlush // everything acknowledged before is durable
-	OpCache // prefetch hint: nothing to do
 )
 
 // Mutates reports whether the operation may change the content of its range.
@@ -30,38 +29,8 @@ func (o Op) String() string {
 		return "zero"
 	case OpFlush:
 		return "flush"
-	case OpCache:
-		return "cache"
 	}
 	return fmt.Sprintf("op(%d)", uint8(o))
-}
-
-// Stream is one client connection as a Device sees it: the owner of requests.
-// All methods may be called from any goroutine.
-type Stream interface {
-	// ReadBuffer returns the r.Length bytes that a read's content goes to, and
-	// stores them in r.Data. It may block on the stream's byte budget, so it is
-	// called without locks, after the request was started. It returns an error
-	// only if the stream is closed, or has given this Device up.
-	ReadBuffer(r *Request) error
-	// TryReadBuffer is a non-blocking ReadBuffer. If it returns false, it had no effect.
-	TryReadBuffer(r *Request) bool
-	// Blocking asks whether the goroutine in Submit may wait for a disk. The Device calls it at
-	// most once per Submit, after accepting the whole batch, and must not wait if it returns false.
-	// If a permitted wait lasts long, another goroutine calls handOff, then resumes reading and
-	// calls Submit. handOff must not block, and may run after Submit has returned.
-	Blocking(handOff func()) bool
-	// Complete hands back a finished request: r.Err is set, or r.Data filled.
-	// It never blocks on the client. Each submitted request is completed
-	// exactly once, also after the stream was closed; r belongs to the stream
-	// again from then on.
-	Complete(r *Request)
-	// Close asks the stream to end: it stops reading at once and calls
-	// Device.Disconnect. It does not wait. A Resumable stream may go on with another Device.
-	Close(reason error)
-	// Moved reports a handover of the volume: every further request completes with ErrMoved. The
-	// notification may be delayed. It does not block.
-	Moved()
 }
 
 // Request is one validated request of one stream. The stream owns the memory
@@ -118,7 +87,7 @@ type Device interface {
 	// Stream.Blocking, nor after Disconnect.
 	//
 	// In a handover, requests not yet started and all later ones complete with ErrMoved, in any
-	// order, once the started ones have finished and all acknowledged data is durable. A Resumable
+	// order, once the started ones have finished and all acknowledged data is durable. A resumable
 	// stream also gets ErrMoved when a newer stream has written; it must then open the volume again.
 	Submit(batch []*Request)
 	// Status appends descriptors of [off, off+length) to dst, at most limit of

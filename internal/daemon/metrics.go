@@ -31,7 +31,7 @@ func NewRegistry(v Version) *prometheus.Registry {
 var latencyBuckets = [...]float64{20e-6, 50e-6, 100e-6, 250e-6, 500e-6, 1e-3, 2.5e-3, 5e-3, 10e-3, 25e-3, 50e-3, 100e-3, 250e-3, 1, 5, 30}
 
 // opCount is the length of an array indexed by block.Op.
-const opCount = int(block.OpCache) + 1
+const opCount = int(block.OpFlush) + 1
 
 // Traffic counts one volume's requests as clients see them: from the time a request was parsed
 // until its reply is about to be sent. It satisfies nbd.Observer; nothing is locked or allocated.

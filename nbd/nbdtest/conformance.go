@@ -137,7 +137,6 @@ func flushFUA(t *testing.T, u *suite) {
 	u.must(t, w)
 	u.must(t, write(0, fill(4096, 4)), &block.Request{Op: block.OpFlush})
 	u.must(t, &block.Request{Op: block.OpTrim, FUA: true, Offset: 0, Length: 4096})
-	u.must(t, &block.Request{Op: block.OpCache, Offset: 0, Length: 4096})
 }
 
 func largest(t *testing.T, u *suite) {

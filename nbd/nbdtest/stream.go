@@ -1,15 +1,32 @@
 package nbdtest
 
 import (
+	"crypto/tls"
 	"fmt"
+	"net"
 	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
+// Plain has the methods of a block.Stream that a test's fake rarely needs. Its client is plain, local
+// and without TLS, and its stream is never resumed.
+type Plain struct{}
+
+func (Plain) RemoteAddr() net.Addr           { return &net.UnixAddr{} }
+func (Plain) Relayed() bool                  { return false }
+func (Plain) TLSState() *tls.ConnectionState { return nil }
+func (Plain) Patient() bool                  { return false }
+func (Plain) NextAttempt() block.Attempt     { return block.Attempt{} }
+func (Plain) Reopen()                        {}
+func (Plain) Limit(block.Limits, func())     {}
+func (Plain) DropPayload(*block.Request)     {}
+
 // Stream is a block.Stream without a connection. It allocates read buffers and tracks completions.
 type Stream struct {
+	Plain
+
 	mu      sync.Mutex
 	changed sync.Cond
 	pending map[*block.Request]bool // submitted, not completed

@@ -15,7 +15,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
@@ -70,13 +69,8 @@ var errOver = fmt.Errorf("%w: the connection to the primary closed", block.ErrSh
 func newDevice(conn *upstream, s block.Stream, info block.Info, look func(context.Context) (block.Info, error), w *watchdog) *device {
 	d := &device{
 		stream: s, conn: conn, look: look, info: info, resumable: !info.Served.IsZero(), watched: w != nil,
+		needsTLS: s.TLSState() != nil, payloads: payloads{patient: s.Patient() && info.Resends},
 		ended: make(chan struct{}), sent: map[uint64]*block.Request{},
-	}
-	if s, ok := s.(relaywire.Stream); ok {
-		d.needsTLS = s.Secured()
-		if p, ok := s.(block.PatientStream); ok && p.Patient() && info.Resends {
-			d.payloads.owner = s
-		}
 	}
 	var in io.Reader = conn
 	if d.watched {
@@ -97,8 +91,8 @@ func (d *device) run() {
 	ctx, cancel := context.WithCancel(context.Background())
 	var renewing sync.WaitGroup
 	defer renewing.Wait()
-	if s, ok := d.stream.(relaywire.Stream); ok && d.conn.policy != nil {
-		renewing.Go(func() { d.renew(ctx, s) })
+	if d.conn.policy != nil {
+		renewing.Go(func() { d.renew(ctx) })
 	}
 	err := d.replies.read()
 	cancel()
@@ -157,12 +151,6 @@ func (d *device) Info() block.Info {
 // Submit implements block.Device. It returns when the socket has taken the
 // batch, so a client sends no faster than the other server reads.
 func (d *device) Submit(batch []*block.Request) {
-	// The primary does not accept cache hints over NBD.
-	for i := slices.IndexFunc(batch, isHint); i >= 0; i = slices.IndexFunc(batch, isHint) {
-		d.Submit(batch[:i])
-		d.complete(batch[i], nil)
-		batch = batch[i+1:]
-	}
 	if len(batch) == 0 {
 		return
 	}
@@ -172,8 +160,6 @@ func (d *device) Submit(batch []*block.Request) {
 		}
 	}
 }
-
-func isHint(r *block.Request) bool { return r.Op == block.OpCache }
 
 // send writes a batch with one system call, without copying payloads. An error means that the
 // connection had ended and nothing was sent.

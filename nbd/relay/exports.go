@@ -55,14 +55,13 @@ func New(here nbd.Exports, where Where, policy socket.DialPolicy) *Exports {
 // until ctx ends.
 func (e *Exports) Open(ctx context.Context, name string, s block.Stream) (block.Device, error) {
 	id, err := block.ParseUUID(name[:min(len(name), 36)])
-	c, _ := s.(nbd.Client)
-	if err != nil || c == nil || c.Relayed() {
+	if err != nil || s.Relayed() {
 		// Never relay twice, or servers that disagree about the primary could form a loop.
 		return e.Exports.Open(ctx, name, s)
 	}
 	o := &opening{
-		exports: e, id: block.VolumeID{UUID: id}, name: name, stream: s, client: c,
-		began: time.Now(), resumes: !block.NextAttempt(s).Last.IsZero(),
+		exports: e, id: block.VolumeID{UUID: id}, name: name, stream: s,
+		began: time.Now(), resumes: !s.NextAttempt().Last.IsZero(),
 	}
 	var earlier error
 	for {
@@ -93,7 +92,6 @@ type opening struct {
 	id      block.VolumeID
 	name    string
 	stream  block.Stream
-	client  nbd.Client
 	began   time.Time
 	resumes bool // a primary has served the stream before, and its client is waiting
 }
@@ -173,12 +171,12 @@ func (o *opening) relay(ctx context.Context, address string) (block.Device, erro
 		}
 	})
 	defer late.Stop()
-	target := client.Target{Address: address, Export: o.name, Relayed: true, Client: hostOf(o.client.RemoteAddr()), TLS: conn.policy}
+	target := client.Target{Address: address, Export: o.name, Relayed: true, Client: hostOf(o.stream.RemoteAddr()), TLS: conn.policy}
 	device := OfDevice(o.name)
-	if !device {
-		target.Attempt = block.NextAttempt(o.stream)
-	} else if p, ok := o.stream.(block.PatientStream); ok {
-		target.Patient = p.Patient()
+	if device {
+		target.Patient = o.stream.Patient()
+	} else {
+		target.Attempt = o.stream.NextAttempt()
 	}
 	_, export, err := client.Negotiate(ctx, greeting{conn.tcp, late}, target, true, conn.upgrade)
 	var w *watchdog

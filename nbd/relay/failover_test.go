@@ -54,7 +54,7 @@ func (d answered) Info() block.Info {
 }
 
 func (p *primary) Open(ctx context.Context, name string, s block.Stream) (block.Device, error) {
-	a := block.NextAttempt(s)
+	a := s.NextAttempt()
 	p.mu.Lock()
 	p.attempts, p.stream = append(p.attempts, a), s
 	p.mu.Unlock()
@@ -62,7 +62,7 @@ func (p *primary) Open(ctx context.Context, name string, s block.Stream) (block.
 		return nil, *err
 	}
 	d, err := p.Exports.Open(ctx, name, s)
-	if err == nil && s.(block.PatientStream).Patient() {
+	if err == nil && s.Patient() {
 		return inTerm{d, *p.term.Load()}, nil
 	}
 	if err != nil || a.Number == 0 {
@@ -383,7 +383,7 @@ func TestOpenKeepsTheCauseAtItsDeadline(t *testing.T) {
 		}
 		return "", fmt.Errorf("%w: i/o timeout", block.ErrUnavailable)
 	}
-	_, err := relay.New(&nbdtest.Exports{}, where, nil).Open(overdue{ctx}, name, stream{})
+	_, err := relay.New(&nbdtest.Exports{}, where, nil).Open(overdue{ctx}, name, nbdtest.NewStream())
 	if !errors.Is(err, cause) {
 		t.Errorf("Open failed with %v, want %v", err, cause)
 	}

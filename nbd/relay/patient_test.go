@@ -9,7 +9,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 )
 
 // inTerm is a Device of a numbered session.
@@ -83,7 +82,7 @@ func TestPatientSessionIsRenewedOnlyAtItsPrimary(t *testing.T) {
 			testkit.Check(t, client.Flush())
 			r.own.term.Store(c.next)
 			r.own.mu.Lock()
-			stream := r.own.stream.(relaywire.Stream)
+			stream := r.own.stream
 			r.own.mu.Unlock()
 			testkit.Eventually(t, 30*time.Second, "the export is reopened", func() bool {
 				stream.Reopen()

@@ -1,14 +1,11 @@
 package relay
 
-import (
-	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
-)
+import "github.com/gabion-storage/gabion/internal/block"
 
 // payloads frees the payloads of a patient client's writes while their replies cannot be read. See
 // "Patient clients" in nbd/RELAY.md.
 type payloads struct {
-	owner relaywire.Stream // nil for other clients; constant
+	patient bool // otherwise no payload is freed early; constant
 
 	written uint64 // the last cookie that the socket has taken
 	blocked bool   // the next reply waits for memory
@@ -29,7 +26,7 @@ func (d *device) written() {
 // changePayloads applies a change, and then frees the payloads that must not wait for a reply.
 func (d *device) changePayloads(change func(*payloads)) {
 	p := &d.payloads
-	if p.owner == nil {
+	if !p.patient {
 		return
 	}
 	d.mu.Lock()
@@ -39,7 +36,7 @@ func (d *device) changePayloads(change func(*payloads)) {
 	}
 	for cookie, r := range d.sent {
 		if r.Op == block.OpWrite && cookie <= p.written {
-			p.owner.DropPayload(r)
+			d.stream.DropPayload(r)
 		}
 	}
 }

@@ -124,7 +124,6 @@ type stream struct {
 }
 
 func (s stream) RemoteAddr() net.Addr { return s.from }
-func (stream) Relayed() bool          { return false }
 
 // A relayed volume meets the same contract as a local Device.
 func TestConformance(t *testing.T) {
@@ -321,8 +320,7 @@ func TestTheClientsAddressIsPassedOn(t *testing.T) {
 	there := start(t)
 	from := make(chan string, 2)
 	there.exports.Opening = func(_ context.Context, _ string, s block.Stream) error {
-		c := s.(nbd.Client)
-		from <- fmt.Sprint(c.RemoteAddr(), " ", c.Relayed())
+		from <- fmt.Sprint(s.RemoteAddr(), " ", s.Relayed())
 		return nil
 	}
 	open(t, there, nbdtest.NewStream()).Disconnect()

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/wait"
-	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 )
 
 const (
@@ -16,13 +15,13 @@ const (
 
 // renew has the stream replace a working connection that lacks TLS or has worn out its keys. It
 // runs until ctx ends.
-func (d *device) renew(ctx context.Context, stream relaywire.Stream) {
+func (d *device) renew(ctx context.Context) {
 	d.awaitOutdated(ctx)
 	for ; ctx.Err() == nil; wait.Sleep(ctx, renewPause) {
 		// New requests wait for the replacement, so it must not wait for the metadata service or
 		// for a parked write.
 		if d.describable(ctx) && d.awaitAnswers(ctx) {
-			stream.Reopen()
+			d.stream.Reopen()
 		}
 	}
 }

@@ -7,10 +7,13 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/nbd/nbdtest"
 )
 
 // syncStream completes requests synchronously and counts them.
 type syncStream struct {
+	nbdtest.Plain
+
 	n    atomic.Int64
 	wake chan struct{}
 }

@@ -36,9 +36,9 @@ func newDevice(v *volume, s block.Stream, n name) *device {
 	d := &device{v: v, stream: s, answer: make(chan error, 1), zero: make(chan struct{}, 1)}
 	d.conn = core.Conn{Stream: s, Epoch: n.epoch, Number: n.session, Tag: d}
 	if n.session == 0 {
-		d.conn.Attempt = block.NextAttempt(s)
-	} else if p, ok := s.(block.PatientStream); ok {
-		d.conn.Patient = p.Patient()
+		d.conn.Attempt = s.NextAttempt()
+	} else {
+		d.conn.Patient = s.Patient()
 	}
 	d.buffer = d.runBuffer
 	return d

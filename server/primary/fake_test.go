@@ -17,6 +17,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/member"
@@ -813,6 +814,8 @@ func (s *memMetadata) edit(f func(*core.Map)) {
 
 // memStream is a client connection that records completions.
 type memStream struct {
+	nbdtest.Plain
+
 	done   chan *block.Request
 	closed chan error
 	moved  atomic.Int32

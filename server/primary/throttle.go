@@ -47,9 +47,7 @@ func (v *volume) ringAlarm() {
 // announce tells a stream of new limits; the volume's mu is held.
 func (d *device) announce(l block.Limits) {
 	d.limits = l
-	if s, ok := d.stream.(block.Limitable); ok {
-		s.Limit(l, d.overrun)
-	}
+	d.stream.Limit(l, d.overrun)
 }
 
 func (d *device) overrun() { d.v.event(func(c *core.Core) { c.Overrun(&d.conn) }) }

@@ -28,11 +28,10 @@ type localDeviceGuard struct {
 
 // Open implements nbd.Exports.
 func (e localDeviceGuard) Open(ctx context.Context, name string, s block.Stream) (block.Device, error) {
-	client, known := s.(nbd.Client)
-	if !known || !relay.OfDevice(name) {
+	if !relay.OfDevice(name) {
 		return e.Exports.Open(ctx, name, s)
 	}
-	switch here, err := onThisHost(client.RemoteAddr()); {
+	switch here, err := onThisHost(s.RemoteAddr()); {
 	case err != nil:
 		return nil, err
 	case !here:
@@ -131,7 +130,7 @@ type countedExports struct {
 // Open implements nbd.Exports.
 func (e countedExports) Open(ctx context.Context, name string, s block.Stream) (block.Device, error) {
 	d, err := e.Exports.Open(ctx, name, s)
-	if c, known := s.(nbd.Client); err != nil || known && c.Relayed() {
+	if err != nil || s.Relayed() {
 		return d, err
 	}
 	id, err := block.ParseUUID(name[:min(len(name), 36)]) // a valid export name starts with the volume id

@@ -27,10 +27,8 @@ type ownerGuard struct {
 
 // Open implements nbd.Exports.
 func (e ownerGuard) Open(ctx context.Context, name string, s block.Stream) (block.Device, error) {
-	if client, ok := s.(nbd.TLSClient); ok {
-		if err := e.check(ctx, name, client.TLSState()); err != nil {
-			return nil, err
-		}
+	if err := e.check(ctx, name, s.TLSState()); err != nil {
+		return nil, err
 	}
 	return e.Exports.Open(ctx, name, s)
 }

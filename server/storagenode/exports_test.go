@@ -43,10 +43,7 @@ func TestOnThisHost(t *testing.T) {
 type (
 	anyExport   struct{ nbd.Exports }
 	idleDevice  struct{ block.Device }
-	localClient struct {
-		block.Stream
-		nbd.Client
-	}
+	localClient struct{ block.Stream }
 )
 
 func (anyExport) Open(context.Context, string, block.Stream) (block.Device, error) {

@@ -26,7 +26,7 @@ func (c *Core) Submit(cn *Conn, r *block.Request) {
 		c.finish(op, block.ErrReadOnly)
 	case r.Op == block.OpFlush:
 		c.setState(op, opReady)
-	case r.Op == block.OpCache || r.Length == 0:
+	case r.Length == 0:
 		c.finish(op, nil)
 	case c.locks.acquire(op, r.Offset, r.Length, r.Op.Mutates()):
 		c.setState(op, opReady)
