@@ -82,6 +82,7 @@ func (g *group) full() bool {
 
 // New returns a budget of size bytes, at least Minimum.
 func New(size int64) *Budget {
+	// By default, plenty exceeds a connection's 128 MiB, so a discard passes writes that wait for space.
 	plenty := size/4 + 16<<20
 	flow := plenty + size/8
 	return &Budget{
@@ -167,7 +168,7 @@ func (b *Budget) lend(s *Share, n int64) (from origin, ok bool) {
 	case total <= b.plenty:
 	case total <= b.flow && need <= min(a.drained.lastSecond(), b.size/32):
 	case total <= b.hurry && s.hurries(n):
-	case total+3*more <= b.shared && (bare || need <= turnBytes):
+	case total+3*more <= b.shared && (bare || need <= turnBytes): // leaves room for smaller requests
 	case bare && !*lane:
 		*lane = true
 		return inLane, true
