@@ -98,4 +98,12 @@ func TestTLSFromURI(t *testing.T) {
 	expect(byName, "client-key.pem: no such file")
 	save("client-key.pem", "PRIVATE KEY", key)
 	expect(byName, "<nil>")
+
+	for _, name := range []string{"ca-cert.pem", "client-cert.pem", "client-key.pem"} {
+		file := filepath.Join(dir, name)
+		content, err := os.ReadFile(file)
+		testkit.Check(t, err)
+		testkit.Check(t, os.WriteFile(file, append([]byte("\ufeff"), content...), 0o600))
+	}
+	expect(byName, "<nil>") // despite the byte order marks
 }

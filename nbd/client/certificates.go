@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // certificates is the policy of an nbds URI: a directory in the layout of libnbd and qemu, and the
@@ -48,7 +49,7 @@ func (c certificates) ClientTLS() (*tls.Config, error) {
 		return nil, errors.New("the nbds URI names no certificates: add ?tls-certificates=DIRECTORY")
 	}
 	file := filepath.Join(c.dir, "ca-cert.pem")
-	cas, err := os.ReadFile(file)
+	cas, err := readPEM(file)
 	if err != nil {
 		return nil, err
 	}
@@ -65,12 +66,20 @@ func (c certificates) ClientTLS() (*tls.Config, error) {
 // own returns the client's certificate, which is optional.
 func (c certificates) own(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 	file := filepath.Join(c.dir, "client-cert.pem")
-	if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
+	chain, err := readPEM(file)
+	if errors.Is(err, fs.ErrNotExist) {
 		return &tls.Certificate{}, nil
 	}
-	pair, err := tls.LoadX509KeyPair(file, filepath.Join(c.dir, "client-key.pem"))
-	if err != nil {
+	key, keyErr := readPEM(filepath.Join(c.dir, "client-key.pem"))
+	pair, pairErr := tls.X509KeyPair(chain, key)
+	if err := cmp.Or(err, keyErr, pairErr); err != nil {
 		return nil, fmt.Errorf("%s: %w", file, err)
 	}
 	return &pair, nil
+}
+
+// readPEM reads a file that an editor may have saved with a byte order mark, or in UTF-16.
+func readPEM(file string) ([]byte, error) {
+	content, err := os.ReadFile(file)
+	return []byte(text.Normalize(content)), err
 }
