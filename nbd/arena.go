@@ -1,9 +1,9 @@
 package nbd
 
-import "github.com/gabion-storage/gabion/internal/buffer"
-
-// An arena is a buffer that holds replies contiguously. All functions in this file require the
-// connection's mu.
+import (
+	"github.com/gabion-storage/gabion/internal/budget"
+	"github.com/gabion-storage/gabion/internal/buffer"
+)
 
 const (
 	// chunkSize is the size of a connection's read buffer and of an arena, in bytes.
@@ -12,64 +12,74 @@ const (
 	maxArenas = 8        // per connection; a slow read keeps its arena alive
 )
 
+// arenas are the buffers that hold a connection's replies contiguously, so that replies which
+// complete in order leave in one write. The connection's mu guards them.
+type arenas struct {
+	pools  *buffer.Pools
+	memory *budget.Share
+
+	current *buffer.Buffer // or nil
+	live    int
+	grants  []budget.Grant // the memory of all live arenas but one
+}
+
 // reserve gives r n bytes of the current arena. It returns false if no arena has room.
-func (c *conn) reserve(r *request, n int) bool {
-	a := c.arena
-	if a == nil || a.Used+n > len(a.Data) {
-		if a = c.newArena(); a == nil {
-			return false
-		}
+func (s *arenas) reserve(r *request, n int) bool {
+	if (s.current == nil || s.current.Used+n > len(s.current.Data)) && !s.renew() {
+		return false
 	}
+	a := s.current
 	r.arena, r.at = a, a.Used
 	a.Used += n
 	a.Refs++
 	return true
 }
 
-// newArena starts a new current arena. It returns nil if maxArenas are in use, or if the budget has
+// renew starts a new current arena. It returns false if maxArenas are in use, or if the budget has
 // no memory for one more. The first is not counted.
-func (c *conn) newArena() *buffer.Buffer {
-	if c.arenas >= maxArenas {
-		return nil
+func (s *arenas) renew() bool {
+	if s.live >= maxArenas {
+		return false
 	}
-	if c.retireArena(); c.arenas > 0 {
-		taken, ok := c.memory.Replies.Try(chunkSize)
+	if s.retire(); s.live > 0 {
+		taken, ok := s.memory.Try(chunkSize)
 		if !ok {
-			return nil
+			return false
 		}
-		c.forArenas = append(c.forArenas, taken)
+		s.grants = append(s.grants, taken)
 	}
-	c.arena = c.srv.pools.Get(chunkSize)
-	c.arenas++
-	return c.arena
+	s.current = s.pools.Get(chunkSize)
+	s.live++
+	return true
 }
 
-// retireArena stops allocating from the current arena, which is freed with its last reply.
-func (c *conn) retireArena() {
-	a := c.arena
-	c.arena = nil
+// retire stops allocating from the current arena, which is freed with its last reply.
+func (s *arenas) retire() {
+	a := s.current
+	s.current = nil
 	if a != nil && a.Refs == 0 {
-		c.freeArena(a)
+		s.free(a)
 	}
 }
 
-func (c *conn) freeArena(a *buffer.Buffer) {
-	c.srv.pools.Put(a)
-	if c.arenas--; c.arenas > 0 {
-		c.forArenas[c.arenas-1].Release()
-		c.forArenas = c.forArenas[:c.arenas-1]
+func (s *arenas) free(a *buffer.Buffer) {
+	s.pools.Put(a)
+	if s.live--; s.live > 0 {
+		s.grants[s.live-1].Release()
+		s.grants = s.grants[:s.live-1]
 	}
 }
 
-func (c *conn) releaseArena(a *buffer.Buffer) {
+// release drops a reply's reference to its arena. An idle connection keeps no empty arena.
+func (s *arenas) release(a *buffer.Buffer, idle bool) {
 	a.Refs--
 	switch {
 	case a.Refs > 0:
-	case a == c.arena && c.idle:
-		c.retireArena()
-	case a == c.arena:
+	case a == s.current && idle:
+		s.retire()
+	case a == s.current:
 		a.Used = 0
 	default:
-		c.freeArena(a)
+		s.free(a)
 	}
 }

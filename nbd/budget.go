@@ -30,6 +30,7 @@ func (c *conn) joinBudget() {
 		Source: source, Volume: volume, Limit: c.srv.cfg.ConnectionBytes, Hurried: c.timesOut(),
 		Done: c.ended, Socket: rawSocket(c.link.fd), Evict: func() { c.abort(errEvicted) },
 	})
+	c.arenas = arenas{pools: &c.srv.pools, memory: &c.memory.Replies}
 }
 
 // await waits for n bytes of a share.

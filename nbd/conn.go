@@ -100,10 +100,8 @@ type conn struct {
 	role      readerRole   // see reader_handoff.go
 	early     int          // bytes of the next reply to be queued that probes have taken
 	first     *request
-	last      *request       // tail of the queue of finished requests
-	arena     *buffer.Buffer // current, or nil
-	arenas    int            // number of live arenas
-	forArenas []budget.Grant // the memory of all live arenas but one
+	last      *request // tail of the queue of finished requests
+	arenas    arenas
 	free      []*request
 }
 
@@ -284,7 +282,7 @@ func (c *conn) finish(reason error) {
 	c.dead = true
 	c.dropQueue()
 	left := c.inflight
-	c.retireArena()
+	c.arenas.retire()
 	c.mu.Unlock()
 	if left != 0 {
 		panic(fmt.Sprintf("nbd: Disconnect returned with %d requests not completed", left))
@@ -359,7 +357,7 @@ func (c *conn) place(r *request, taken budget.Grant) bool {
 		return false
 	}
 	r.taken = taken
-	inArena := n <= maxSmall && c.gathering && c.reserve(r, c.slot+n)
+	inArena := n <= maxSmall && c.gathering && c.arenas.reserve(r, c.slot+n)
 	c.mu.Unlock()
 	if inArena {
 		r.Data = r.arena.Data[r.at+c.slot : r.at+c.slot+n : r.at+c.slot+n]
@@ -474,7 +472,7 @@ func (c *conn) releaseMemory(r *request) {
 		c.srv.pools.Put(r.buf)
 	}
 	if r.arena != nil {
-		c.releaseArena(r.arena)
+		c.arenas.release(r.arena, c.idle)
 	}
 	r.taken.Release()
 	r.buf, r.arena, r.Data = nil, nil, nil

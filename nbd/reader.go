@@ -252,8 +252,8 @@ func (c *conn) rest() {
 	c.releaseReadBuffer()
 	c.mu.Lock()
 	c.idle = true
-	if c.arena != nil && c.arena.Refs == 0 {
-		c.retireArena()
+	if a := c.arenas.current; a != nil && a.Refs == 0 {
+		c.arenas.retire()
 	}
 	c.mu.Unlock()
 }

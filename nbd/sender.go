@@ -276,7 +276,7 @@ func (c *conn) reply(r *request) (head, data []byte) {
 // headerSpace returns n bytes for r's reply header. They precede r's data if that is in an arena,
 // and otherwise follow the arena's last reply, so that replies without data are contiguous too.
 func (c *conn) headerSpace(r *request, n int) []byte {
-	if r.arena != nil || c.reserve(r, n) {
+	if r.arena != nil || c.arenas.reserve(r, n) {
 		return r.arena.Data[r.at : r.at+n]
 	}
 	return r.head[:n]
