@@ -208,16 +208,11 @@ func (o *opTraffic) collect(ch chan<- prometheus.Metric, id, op string) {
 // Samples is a collector that calls Read at every scrape, for state that other components own. Read
 // may be called concurrently.
 type Samples struct {
-	Descs []*prometheus.Desc
-	Read  func(emit func(d *prometheus.Desc, kind prometheus.ValueType, value float64, labels ...string))
+	Read func(emit func(d *prometheus.Desc, kind prometheus.ValueType, value float64, labels ...string))
 }
 
-// Describe implements prometheus.Collector.
-func (s Samples) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range s.Descs {
-		ch <- d
-	}
-}
+// Describe implements prometheus.Collector. It names no metric, because Read chooses them.
+func (Samples) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements prometheus.Collector.
 func (s Samples) Collect(ch chan<- prometheus.Metric) {

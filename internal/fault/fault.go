@@ -19,12 +19,12 @@ var Points = slices.Concat(faultpoint.Server, faultpoint.Kernel, faultpoint.LUKS
 
 // Rule describes the fault to inject at a point. A zero Count means every time.
 type Rule struct {
-	Point string        `json:"point"`
-	Match string        `json:"match,omitempty"` // only hits with this detail (a volume or disk id)
-	Delay time.Duration `json:"delay,omitempty"` // nanoseconds
-	Hold  bool          `json:"hold,omitempty"`  // wait until the rule is cleared
-	Error string        `json:"error,omitempty"` // "io", "nospace", "unavailable"
-	Count int           `json:"count,omitempty"`
+	Point string
+	Match string // only hits with this detail (a volume or disk id)
+	Delay time.Duration
+	Hold  bool   // wait until the rule is cleared
+	Error string // "io", "nospace", "unavailable"
+	Count int
 }
 
 var kinds = map[string]error{
