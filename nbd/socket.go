@@ -24,24 +24,16 @@ func prepareSocket(nc net.Conn) (syscall.RawConn, error) {
 		}
 		return s.SyscallConn()
 	case *net.UnixConn:
-		raw, err := s.SyscallConn()
-		if err != nil {
-			return nil, err
+		if setSendBuffer(s, unix.SO_SNDBUFFORCE) != nil {
+			_ = setSendBuffer(s, unix.SO_SNDBUF) // as much as the system allows
 		}
-		if setSendBuffer(raw, unix.SO_SNDBUFFORCE) != nil {
-			_ = setSendBuffer(raw, unix.SO_SNDBUF) // as much as the system allows
-		}
-		return raw, nil
+		return s.SyscallConn()
 	}
 	return nil, fmt.Errorf("a connection of type %T is neither TCP nor UNIX", nc)
 }
 
-func setSendBuffer(raw syscall.RawConn, option int) error {
-	var err error
-	if cerr := raw.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, option, sendBuffer) }); cerr != nil {
-		return cerr
-	}
-	return err
+func setSendBuffer(conn *net.UnixConn, option int) error {
+	return socket.Control(conn, func(fd int) error { return unix.SetsockoptInt(fd, unix.SOL_SOCKET, option, sendBuffer) })
 }
 
 // waitingBytes returns the number of unread bytes in the socket's receive buffer.

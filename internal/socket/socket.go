@@ -6,6 +6,7 @@ import (
 	"errors"
 	"log/slog"
 	"net"
+	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -22,17 +23,29 @@ const (
 
 // Prepare enables dead-peer detection and TCP_NODELAY on a connection.
 func Prepare(conn *net.TCPConn) error {
+	return errors.Join(LimitDelivery(conn, vanishAfter), conn.SetNoDelay(true), conn.SetKeepAliveConfig(net.KeepAliveConfig{
+		Enable: true, Idle: keepaliveIdle, Interval: keepaliveInterval, Count: keepaliveCount,
+	}))
+}
+
+// LimitDelivery makes a TCP connection fail if the peer does not accept sent data in time. 0 is no
+// limit.
+func LimitDelivery(conn syscall.Conn, limit time.Duration) error {
+	return Control(conn, func(fd int) error {
+		return unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(limit.Milliseconds()))
+	})
+}
+
+// Control calls f with a connection's descriptor, which stays open meanwhile.
+func Control(conn syscall.Conn, f func(fd int) error) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
 		return err
 	}
-	var timeout error
-	err = raw.Control(func(fd uintptr) {
-		timeout = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(vanishAfter.Milliseconds()))
-	})
-	return errors.Join(err, timeout, conn.SetNoDelay(true), conn.SetKeepAliveConfig(net.KeepAliveConfig{
-		Enable: true, Idle: keepaliveIdle, Interval: keepaliveInterval, Count: keepaliveCount,
-	}))
+	if closed := raw.Control(func(fd uintptr) { err = f(int(fd)) }); closed != nil {
+		return closed
+	}
+	return err
 }
 
 // retryAfter is the delay before accepting again when no file descriptor is free.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/mdlayher/genetlink"
 	"github.com/mdlayher/netlink"
 	"golang.org/x/sys/unix"
@@ -214,15 +215,7 @@ func withFDs(sockets []Socket, fds []int, f func([]int) error) error {
 	if len(fds) == len(sockets) {
 		return f(fds)
 	}
-	raw, err := sockets[len(fds)].SyscallConn()
-	if err != nil {
-		return err
-	}
-	var inner error
-	if err := raw.Control(func(fd uintptr) { inner = withFDs(sockets, append(fds, int(fd)), f) }); err != nil {
-		return err
-	}
-	return inner
+	return socket.Control(sockets[len(fds)], func(fd int) error { return withFDs(sockets, append(fds, fd), f) })
 }
 
 func seconds(d time.Duration) uint64 { return uint64((d + time.Second - 1) / time.Second) }

@@ -69,10 +69,10 @@ func greeted(ctx context.Context, address string) (*tcpSocket, error) {
 	}
 	conn, _, err := selinux.Dial(ctx, d, address)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+		return nil, unavailable(err)
 	}
 	s := &tcpSocket{TCPConn: conn.(*net.TCPConn)}
-	err = s.control(func(fd int) error { return userTimeout(fd, alive.BrokenAfter) })
+	err = unavailable(socket.LimitDelivery(s, alive.BrokenAfter))
 	if err == nil {
 		err = s.awaitGreeting()
 	}
@@ -119,12 +119,12 @@ func (s *tcpSocket) negotiate(ctx context.Context, t client.Target) (client.Expo
 		if err != nil {
 			return nil, err
 		}
-		return s, s.control(func(fd int) error {
+		return s, unavailable(socket.Control(s, func(fd int) error {
 			if offloadErr = ktls.Offload(secured.(*socket.TLSConn), fd); offloadErr == nil && signalsBreakTLS() {
 				return ktls.NeverBlock(fd)
 			}
 			return offloadErr
-		})
+		}))
 	})
 	return export, cmp.Or(missingTLS(offloadErr), err)
 }
@@ -136,35 +136,21 @@ func (s *tcpSocket) ID() SocketID { return s.id }
 // Keepalives are frequent, because only they show a broken connection that has nothing to send.
 func (s *tcpSocket) configure() error {
 	slow := net.KeepAliveConfig{Enable: true, Idle: 2 * time.Second, Interval: 2 * time.Second, Count: 44}
-	if err := s.SetKeepAliveConfig(slow); err != nil {
-		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	s.id = SocketID{
+		Local:  unmapped(s.LocalAddr().(*net.TCPAddr).AddrPort()),
+		Remote: unmapped(s.RemoteAddr().(*net.TCPAddr).AddrPort()),
 	}
-	return s.control(func(fd int) error {
-		cookie, err := unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_COOKIE)
-		s.id = SocketID{
-			Local:  unmapped(s.LocalAddr().(*net.TCPAddr).AddrPort()),
-			Remote: unmapped(s.RemoteAddr().(*net.TCPAddr).AddrPort()),
-			Cookie: cookie,
-		}
-		return errors.Join(err, userTimeout(fd, 0))
+	err := socket.Control(s, func(fd int) (err error) {
+		s.id.Cookie, err = unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_COOKIE)
+		return err
 	})
+	return unavailable(cmp.Or(err, s.SetKeepAliveConfig(slow), socket.LimitDelivery(s, 0)))
 }
 
-func (s *tcpSocket) control(f func(fd int) error) error {
-	raw, err := s.SyscallConn()
-	if err != nil {
-		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+// unavailable wraps the failure of a socket, which another try may not have.
+func unavailable(err error) error {
+	if err == nil {
+		return nil
 	}
-	var inner error
-	if err = raw.Control(func(fd uintptr) { inner = f(int(fd)) }); err == nil {
-		err = inner
-	}
-	if err != nil {
-		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
-	}
-	return nil
-}
-
-func userTimeout(fd int, d time.Duration) error {
-	return unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(d.Milliseconds()))
+	return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 }

@@ -16,7 +16,6 @@ import (
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/nbd/internal/alive"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"golang.org/x/sys/unix"
 )
 
 const (
@@ -184,10 +183,10 @@ func (o *opening) relay(ctx context.Context, address string) (block.Device, erro
 	case err != nil:
 	case device && !target.Patient:
 		// The original of a resent request must not arrive later, when the network recovers.
-		err = limitDelivery(conn.tcp, wireTime)
+		err = socket.LimitDelivery(conn.tcp, wireTime)
 	default:
 		w = &watchdog{servers: servers, address: address, replaced: o.replaced(address)}
-		err = limitDelivery(conn.tcp, 0) // TCP would also give up on a primary that only reads late
+		err = socket.LimitDelivery(conn.tcp, 0) // TCP would also give up on a primary that only reads late
 	}
 	if err != nil {
 		conn.close()
@@ -232,18 +231,4 @@ func (g greeting) Read(p []byte) (int, error) {
 		g.late.Stop()
 	}
 	return n, err
-}
-
-// limitDelivery makes a connection fail if the peer does not accept sent data in time. 0 is no limit.
-func limitDelivery(conn *net.TCPConn, limit time.Duration) error {
-	raw, err := conn.SyscallConn()
-	if err != nil {
-		return err
-	}
-	if cerr := raw.Control(func(fd uintptr) {
-		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(limit.Milliseconds()))
-	}); cerr != nil {
-		return cerr
-	}
-	return err
 }
