@@ -27,7 +27,6 @@ type Attachment struct {
 	BlockSize int64 // bytes, of the kernel's device: 4096 or 512
 	ReadOnly  bool
 	Addresses []string // host:port of servers, the primary's first
-	Limits    block.Limits
 }
 
 // Token is an attachment's secret, as used in an export name. It is redacted when printed or
