@@ -83,7 +83,7 @@ func checkFormat(key string, data []byte) error {
 	var header struct {
 		Format int `json:"format"`
 	}
-	if err := json.Unmarshal(data, &header); err != nil || header.Format < 1 {
+	if err := json.Unmarshal(data, &header); err != nil || header.Format < firstFormat {
 		return damaged(key, "is not JSON with a format version")
 	}
 	if header.Format > newestFormat {
