@@ -64,12 +64,18 @@ func CheckNBDAccess(ctx context.Context, a *app.App, c metapb.MetadataClient, co
 		return err
 	}
 	id := &metapb.Identity{Role: metapb.Identity_NODE, Name: consumer}
+	planned := &metapb.AttachResponse{Attachment: &metapb.Attachment{Node: consumer}}
 	if own != nil {
 		r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
 		switch {
 		case err != nil:
 			return err
 		case slices.ContainsFunc(r.GetSecurity().GetRevoked(), id.Equal):
+			status, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+			if err != nil {
+				return err
+			}
+			planned.ClusterId = status.GetClusterId() // it names the default directory
 		case dir == "":
 			return nil
 		default:
@@ -77,7 +83,7 @@ func CheckNBDAccess(ctx context.Context, a *app.App, c metapb.MetadataClient, co
 		}
 	}
 	// Without TLS, and for a revoked consumer, NBDAccess itself issues nothing.
-	_, err = NBDAccess(ctx, a, c, &metapb.AttachResponse{Attachment: &metapb.Attachment{Node: consumer}}, dir)
+	_, err = NBDAccess(ctx, a, c, planned, dir)
 	return err
 }
 
