@@ -162,7 +162,7 @@ func (g startGuard) probe(ctx context.Context, address string, timeout time.Dura
 			}
 			a := askEpoch(ctx, g.cluster, address, useTLS)
 			return !a.foreign && (a.GetEpochResponse == nil || a.Epoch() == g.epoch), true
-		case s.Code() == codes.PermissionDenied && !useTLS: // it requires TLS, whatever the RPC
+		case s.Code() == codes.Unauthenticated && !useTLS: // it requires TLS, whatever the RPC
 		case s.Code() != codes.Unavailable && s.Code() != codes.DeadlineExceeded && s.Code() != codes.Canceled:
 			return false, true
 		}

@@ -45,6 +45,17 @@ func oldServer(t *testing.T, cluster block.ClusterID, epoch block.MetadataEpoch)
 	return l.Addr().String()
 }
 
+// demandingTLS returns the address of a metadata API that refuses every plain call.
+func demandingTLS(t *testing.T) string {
+	l := silentPort(t)
+	server := grpc.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
+		return status.Error(codes.Unauthenticated, "this cluster requires TLS")
+	}))
+	go server.Serve(l)
+	t.Cleanup(server.Stop)
+	return l.Addr().String()
+}
+
 func TestStartGuard(t *testing.T) {
 	own, other := block.ClusterID{UUID: block.NewUUID()}, block.ClusterID{UUID: block.NewUUID()}
 	old, closed, silent := oldServer(t, own, block.MetadataEpoch{}), loopback.Address(t), silentPort(t).Addr().String()
@@ -54,6 +65,7 @@ func TestStartGuard(t *testing.T) {
 		"a stopped server":         {metadata: closed, raft: closed},
 		"a frozen server":          {metadata: silent, raft: silent, refusal: "without answering"},
 		"a server that only waits": {metadata: silent, raft: closed},
+		"only a demand for TLS":    {metadata: demandingTLS(t), raft: silent, refusal: "without answering"},
 		"another cluster":          {metadata: oldServer(t, other, block.MetadataEpoch{}), raft: silent},
 		"another epoch":            {metadata: oldServer(t, own, block.MetadataEpoch{Number: 1, ID: block.NewUUID()}), raft: silent},
 	} {

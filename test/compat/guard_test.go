@@ -53,6 +53,7 @@ func requireRefusal(t *testing.T, s *cluster.Server, obstacle string) {
 	t.Helper()
 	before, logged := filesOf(t, s), len(s.Log())
 	requireExit(t, s)
+	t.Log(s.Log()[logged:])
 	for _, words := range []string{obstacle, "upgrade every server to 0.5.0 first", "stop all servers"} {
 		if log := strings.ReplaceAll(s.Log()[logged:], `\"`, `"`); !strings.Contains(log, words) {
 			t.Errorf("the refusal lacks %q:\n%s", words, log)
