@@ -3,6 +3,7 @@ package credentials
 import (
 	"context"
 	"fmt"
+	"net/netip"
 	"os"
 	"os/user"
 	"path/filepath"
@@ -34,6 +35,10 @@ func Find(ctx context.Context, path string, servers []string) (*Source, error) {
 	}
 	return s, err
 }
+
+// CheckOwnerOf makes the source refuse plain connections while an untrusted user listens at an
+// address of this machine. Call it before the first connection, if the user has named no server.
+func (s *Source) CheckOwnerOf(address netip.AddrPort) { s.guessed = address }
 
 // borrow looks for a local server's credentials, if the source is still without any.
 func (s *Source) borrow(ctx context.Context) {

@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
+	"net/netip"
 	"slices"
 	"sync"
 	"time"
@@ -13,13 +14,15 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/raft/security/pki"
+	"github.com/gabion-storage/gabion/raft/security/trust"
 )
 
 // Source is a client's live credentials, and the socket.DialPolicy of its metadata connections. It
 // is safe for concurrent use.
 type Source struct {
-	path    string   // "": not stored by this process
-	servers []string // if set, connections are plain until a local one of them has credentials
+	path    string         // "": not stored by this process
+	servers []string       // if set, connections are plain until a local one of them has credentials
+	guessed netip.AddrPort // see CheckOwnerOf
 
 	storage  sync.Mutex // spans file access, so that a reload cannot undo a renewal
 	borrowed string     // the file of that local server, which renews it
@@ -53,6 +56,8 @@ func (s *Source) Current() (*pki.Credentials, error) {
 	switch {
 	case c == nil && err == nil && len(s.servers) == 0:
 		return nil, fmt.Errorf("%w: this client has no credentials yet", block.ErrUnavailable)
+	case c == nil && err == nil && s.guessed.IsValid():
+		return nil, trust.CheckOwner(s.guessed)
 	case c == nil:
 		return nil, err
 	case time.Now().After(c.Leaf().NotAfter):

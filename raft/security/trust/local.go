@@ -52,9 +52,9 @@ func (k *Keeper) ServeLocal(ctx context.Context, l net.Listener) {
 	})
 }
 
-// Local looks for a server of this machine at one of the metadata addresses, run by this user
-// unless the caller is root. It returns the path of the server's credentials, which is empty while
-// that server dials without TLS.
+// Local looks for a server of this machine at one of the metadata addresses, run by this user or,
+// if the caller is root, by a trusted user. It returns the path of the server's credentials, which
+// is empty while that server dials without TLS.
 func Local(ctx context.Context, servers []string) (path string, found bool) {
 	ctx, cancel := context.WithTimeout(ctx, localTimeout)
 	defer cancel()
@@ -122,8 +122,9 @@ func ask(ctx context.Context, name string) string {
 		return ""
 	}
 	defer conn.Close()
-	own := runByThisUser(conn)
-	if !own && os.Geteuid() != 0 {
+	uid, err := peerUser(conn)
+	own := uid == os.Geteuid()
+	if err != nil || !own && (os.Geteuid() != 0 || !trusted(uid)) {
 		return ""
 	}
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
@@ -134,14 +135,16 @@ func ask(ctx context.Context, name string) string {
 	return string(line)
 }
 
-func runByThisUser(conn *net.UnixConn) (same bool) {
+func peerUser(conn *net.UnixConn) (uid int, err error) {
 	raw, err := conn.SyscallConn()
 	if err != nil {
-		return false
+		return 0, err
 	}
-	_ = raw.Control(func(fd uintptr) {
-		peer, err := unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
-		same = err == nil && int(peer.Uid) == os.Geteuid()
-	})
-	return same
+	var peer *unix.Ucred
+	if closed := raw.Control(func(fd uintptr) {
+		peer, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+	}); closed != nil || err != nil {
+		return 0, cmp.Or(closed, err)
+	}
+	return int(peer.Uid), nil
 }

@@ -34,6 +34,7 @@ type App struct {
 
 	serversFile string // the user's file, if it has replaced --server
 	serversErr  error  // why that file is unusable; it stops only commands that connect
+	guessed     bool   // the user named no server, so Servers is an address of this machine
 
 	connected *client.Client      // if set, WithClient uses it instead of connecting
 	Identity  *credentials.Source // set by WithClient

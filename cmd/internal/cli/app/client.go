@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net/netip"
 	"strings"
 	"sync"
 	"time"
@@ -87,6 +88,9 @@ func (a *App) FindCredentials(ctx context.Context) ([]grpc.DialOption, error) {
 		source, err := credentials.Find(ctx, a.Credentials, strings.Split(a.Servers, ","))
 		if err != nil {
 			return nil, err
+		}
+		if a.guessed {
+			source.CheckOwnerOf(netip.MustParseAddrPort(a.Servers))
 		}
 		a.Identity = source
 	}

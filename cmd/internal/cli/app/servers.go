@@ -41,7 +41,7 @@ func (a *App) locateServer(cmd *cobra.Command) {
 		return
 	}
 	if a.serversFile = findServersFile(); a.serversFile == "" {
-		a.Servers = trust.LocalAddress(defaultServer)
+		a.Servers, a.guessed = trust.LocalAddress(defaultServer), true
 		return
 	}
 	var err error
