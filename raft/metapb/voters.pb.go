@@ -75,8 +75,11 @@ func (Standing_Vote) EnumDescriptor() ([]byte, []int) {
 type Standing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Why the server cannot be relied on to append to the Raft log, as a clause; empty: it can.
-	Problem       string        `protobuf:"bytes,1,opt,name=problem,proto3" json:"problem,omitempty"`
-	Vote          Standing_Vote `protobuf:"varint,2,opt,name=vote,proto3,enum=gabion.v1.Standing_Vote" json:"vote,omitempty"`
+	Problem string        `protobuf:"bytes,1,opt,name=problem,proto3" json:"problem,omitempty"`
+	Vote    Standing_Vote `protobuf:"varint,2,opt,name=vote,proto3,enum=gabion.v1.Standing_Vote" json:"vote,omitempty"`
+	// Nanoseconds for which a replica of the restarted server may still count as in sync, although its
+	// primary is about to mark it out.
+	SettlesIn     int64 `protobuf:"varint,3,opt,name=settles_in,json=settlesIn,proto3" json:"settles_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -125,14 +128,23 @@ func (x *Standing) GetVote() Standing_Vote {
 	return Standing_VOTE_UNSPECIFIED
 }
 
+func (x *Standing) GetSettlesIn() int64 {
+	if x != nil {
+		return x.SettlesIn
+	}
+	return 0
+}
+
 var File_voters_proto protoreflect.FileDescriptor
 
 const file_voters_proto_rawDesc = "" +
 	"\n" +
-	"\fvoters.proto\x12\tgabion.v1\"\x88\x01\n" +
+	"\fvoters.proto\x12\tgabion.v1\"\xa7\x01\n" +
 	"\bStanding\x12\x18\n" +
 	"\aproblem\x18\x01 \x01(\tR\aproblem\x12,\n" +
-	"\x04vote\x18\x02 \x01(\x0e2\x18.gabion.v1.Standing.VoteR\x04vote\"4\n" +
+	"\x04vote\x18\x02 \x01(\x0e2\x18.gabion.v1.Standing.VoteR\x04vote\x12\x1d\n" +
+	"\n" +
+	"settles_in\x18\x03 \x01(\x03R\tsettlesIn\"4\n" +
 	"\x04Vote\x12\x14\n" +
 	"\x10VOTE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +

@@ -126,3 +126,24 @@ func TestSilentNodeHasNoUnreachablePort(t *testing.T) {
 		}
 	}
 }
+
+func TestStartedNodeSettlesWhileVolumesAreAttached(t *testing.T) {
+	t.Parallel()
+	w, _, _ := rebuilding(t, 3)
+	left := func() time.Duration {
+		return time.Duration(testkit.Must(w.ListNodes(t.Context(), &metapb.ListNodesRequest{})).GetStandings()["n2"].GetSettlesIn())
+	}
+	if got := left(); got != 0 {
+		t.Errorf("without attachments: %v", got)
+	}
+	w.createCopies("v", 3)
+	w.attach("v", "n1")
+	w.clock.pass(5 * time.Second)
+	if got := left(); got <= 0 || got > 10*time.Second {
+		t.Errorf("5 s after its start: %v", got)
+	}
+	w.clock.pass(10 * time.Second)
+	if got := left(); got != 0 {
+		t.Errorf("15 s after its start: %v", got)
+	}
+}

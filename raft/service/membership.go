@@ -1,6 +1,7 @@
 package service
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -146,7 +147,12 @@ func (s *nodeAPI) ListNodes(ctx context.Context, _ *metapb.ListNodesRequest) (*m
 		n.Role, n.Outdated = roles[n.GetName()], outOfSync[n.GetName()]
 		n.MaintenanceUntil = max(n.MaintenanceUntil, v.Settings().GetMaintenanceUntil())
 	}
-	return &metapb.ListNodesResponse{Nodes: list, Standings: s.observer.observe(v).Standings(s.observer.quorum(v))}, nil
+	standings := s.observer.observe(v).Standings(s.observer.quorum(v))
+	for node, left := range query.Settling(v, s.store.clock()) {
+		standings[node] = cmp.Or(standings[node], &metapb.Standing{})
+		standings[node].SettlesIn = int64(left)
+	}
+	return &metapb.ListNodesResponse{Nodes: list, Standings: standings}, nil
 }
 
 // Cordon implements the API.

@@ -84,7 +84,7 @@ func cordonAction(a *app.App, undo bool) app.RunFunc {
 	})
 }
 
-// readyPoll is the interval between the checks of `gabion node ready --for`.
+// readyPoll is the interval between the checks of `gabion node ready`.
 const readyPoll = time.Second
 
 func nodeReadyCommand(a *app.App) *cobra.Command {
@@ -95,18 +95,18 @@ func nodeReadyCommand(a *app.App) *cobra.Command {
 all replicas on its disks are in sync. Wait for this before you restart the next
 server. Before you erase a machine, use "gabion node vacate".
 
-For some seconds after a restart, a replica that missed writes can still count
-as in sync. --for 15s outlasts that time.`,
-		Example: "  until gabion node ready n1 --for 15s; do sleep 5; done",
+Primaries need some seconds to notice that a replica missed writes. While any
+volume is attached, the command therefore waits until the server has run for 15 s.`,
+		Example: "  until gabion node ready n1; do sleep 5; done",
 		Args:    nodeArgument,
 		RunE: a.Action(func(ctx context.Context, args []string) error {
 			if period < 0 {
 				return process.Usagef("--for %v: must not be negative", period)
 			}
-			n, err := readyNode(ctx, a, args[0])
-			for end := time.Now().Add(period); err == nil && time.Now().Before(end); {
+			n, settlesIn, err := readyNode(ctx, a, args[0])
+			for end := time.Now().Add(max(period, settlesIn)); err == nil && time.Now().Before(end); {
 				wait.Sleep(ctx, min(readyPoll, time.Until(end)))
-				n, err = readyNode(ctx, a, args[0])
+				n, _, err = readyNode(ctx, a, args[0])
 			}
 			if err != nil {
 				return err
@@ -118,8 +118,9 @@ as in sync. --for 15s outlasts that time.`,
 	return cmd
 }
 
-// readyNode returns a node if it is up and its replicas are in sync.
-func readyNode(ctx context.Context, a *app.App, name string) (n *metapb.Node, err error) {
+// readyNode returns a node if it is up and its replicas are in sync, and for how long that must
+// last before it is certain.
+func readyNode(ctx context.Context, a *app.App, name string) (n *metapb.Node, settlesIn time.Duration, err error) {
 	err = a.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
 		switch n, err = app.FindNode(ctx, c, name); {
 		case err != nil:
@@ -133,9 +134,10 @@ func readyNode(ctx context.Context, a *app.App, name string) (n *metapb.Node, er
 		if problem := standing.GetProblem(); problem != "" {
 			return fmt.Errorf("%w: node %q is not ready: %s; see `gabion status`", block.ErrUnavailable, name, problem)
 		}
+		settlesIn = time.Duration(standing.GetSettlesIn())
 		return err
 	})
-	return n, err
+	return n, settlesIn, err
 }
 
 // resyncAdvice says whether waiting will bring the outdated replicas of a node in sync.

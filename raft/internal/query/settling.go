@@ -1,0 +1,25 @@
+package query
+
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/raft/metadata"
+)
+
+// SettleTime is how long primaries may take to reconnect to a restarted server, and to mark out its
+// replicas that missed or lost writes.
+const SettleTime = 15 * time.Second
+
+// Settling returns the rest of SettleTime for each node whose server has just started. The events
+// date the starts, so a new leader knows them too. Without attachments no replica can miss a write.
+func Settling(v *metadata.View, now time.Time) map[string]time.Duration {
+	left := map[string]time.Duration{}
+	events, _ := v.Events(v.ForgottenEvents())
+	for _, e := range events {
+		age := now.Sub(time.Unix(0, e.GetTime()))
+		if e.GetType() == metadata.NodeRegistered && v.AttachmentCount() > 0 && age >= 0 && age < SettleTime {
+			left[e.GetNode()] = SettleTime - age
+		}
+	}
+	return left
+}
