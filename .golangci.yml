@@ -279,14 +279,18 @@ linters:
             - github.com/gabion-storage/gabion/internal
             - github.com/gabion-storage/gabion/server/iosched
           deny: *module
-        equalise:
-          files: ["${base-path}/server/primary/equalise/*.go", "!$test"]
+        repair:
+          files: ["${base-path}/server/primary/repair/*.go", "!$test"]
           list-mode: strict
           allow:
             - bytes
             - context
             - errors
+            - slices
             - github.com/gabion-storage/gabion/internal/block
+            - github.com/gabion-storage/gabion/server/primary/core
+            - github.com/gabion-storage/gabion/server/primary/repair/internal/vote
+            - github.com/gabion-storage/gabion/server/replica/member
         resend:
           files: ["${base-path}/nbd/resend/*.go", "!$test"]
           list-mode: strict
@@ -310,7 +314,6 @@ linters:
           allow:
             - github.com/gabion-storage/gabion/internal/text
             - cmp
-            - context # for the signatures of Member and Metadata
             - crypto/subtle
             - errors
             - fmt
@@ -334,6 +337,8 @@ linters:
             - github.com/gabion-storage/gabion/csi/node
             - github.com/gabion-storage/gabion/csi/mount
             - github.com/gabion-storage/gabion/csi/internal
+            - github.com/gabion-storage/gabion/raft/apiclient
+            - github.com/gabion-storage/gabion/raft/client
             - github.com/gabion-storage/gabion/raft/metapb
           deny: *module
         # Apply sees no clock, randomness or I/O: times and ids come in the command.
@@ -372,10 +377,6 @@ linters:
         linters: [forbidigo]
       - path: _test\.go$
         linters: [errcheck, errorlint]
-      # Names that only tests need are deprecated for other modules.
-      - path: (^|/)test/|_test\.go$
-        linters: [staticcheck]
-        text: "SA1019: .* is deprecated: (only (the simulator|tests)|exported for tests|use EnterEpoch)"
       # A bare receive only waits for completion; it need not check the result.
       - linters: [errcheck]
         source: ^\s*<-

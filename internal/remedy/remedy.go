@@ -41,11 +41,7 @@ func NewCredentials(identity string) string {
 	return fmt.Sprintf("ask an admin to run `gabion credentials create %s --file FILE`", text.ShellWord(identity))
 }
 
-// EndWait says how a volume stops waiting for its claim. A cluster that cannot assign volumes yet has
-// only undeleted ones.
-func EndWait(volumeID string, assignable bool) string {
-	if !assignable {
-		return "delete the volume again"
-	}
+// EndWait says how a volume stops waiting for its claim.
+func EndWait(volumeID string) string {
 	return "end its wait with `gabion volume assign " + volumeID + " --undo`"
 }

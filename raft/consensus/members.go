@@ -15,7 +15,7 @@ import (
 // AddVoter makes a server a voter, or corrects its address. Only the leader
 // can. ErrUnknown as for Apply; repeating it is safe.
 //
-// Deprecated: only tests choose voters by hand; Pilot does it in a server.
+// Only tests choose voters by hand; Pilot does it in a server.
 func (n *Node) AddVoter(ctx context.Context, node, address string) error {
 	return n.change(ctx, func() hraft.IndexFuture {
 		return n.promote(hraft.ServerID(node), hraft.ServerAddress(address), 0, enqueueTimeout(ctx))

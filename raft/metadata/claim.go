@@ -84,7 +84,7 @@ func (v *volume) claimState() *metapb.ClaimState {
 // await makes a changed volume wait for a claim.
 func (d *draft) await(v *volume, claim *metapb.Claim) error {
 	if other := d.awaiting(claim); other != nil {
-		return fmt.Errorf("%w: volume %q already waits for the claim %s: %s", block.ErrInUse, other.Name, claim.Text(), remedy.EndWait(other.Id, true))
+		return fmt.Errorf("%w: volume %q already waits for the claim %s: %s", block.ErrInUse, other.Name, claim.Text(), remedy.EndWait(other.Id))
 	}
 	v.Claim, v.Binding = proto.CloneOf(claim), metapb.Volume_AWAITS_CLAIM
 	if s := v.ClaimState; s != nil {
@@ -185,10 +185,10 @@ func (d *draft) suits(v *volume, c *metapb.RebindVolumeRequest) error {
 	case !v.cameFrom(c):
 		return fmt.Errorf("%w: volume %q waits for the claim %s, and did not come from the claim's data source: "+
 			"create the claim without a source to get that volume, or %s",
-			block.ErrPrecondition, v.Name, c.Claim.Text(), remedy.EndWait(v.Id, true))
+			block.ErrPrecondition, v.Name, c.Claim.Text(), remedy.EndWait(v.Id))
 	case differs != nil:
 		return fmt.Errorf("%w: volume %q waits for the claim %s, and has %s: use a StorageClass that matches it, or %s",
-			block.ErrPrecondition, v.Name, c.Claim.Text(), differs, remedy.EndWait(v.Id, true))
+			block.ErrPrecondition, v.Name, c.Claim.Text(), differs, remedy.EndWait(v.Id))
 	case rack != "" && len(c.Racks) > 0 && !slices.Contains(c.Racks, rack):
 		return fmt.Errorf("%w: volume %q waits for the claim, and is confined to rack %q: schedule the pod there", block.ErrNoSpace, v.Name, rack)
 	}

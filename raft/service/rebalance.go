@@ -3,9 +3,6 @@ package service
 import (
 	"context"
 	"fmt"
-	"maps"
-	"slices"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
@@ -120,55 +117,4 @@ func (s *rebalanceAPI) ConfigureRebalance(ctx context.Context, in *metapb.Config
 	}
 	s.mover.Wake()
 	return s.store.view().Rebalance(), nil
-}
-
-// Planner makes a leader's decisions about data movement without a Service, for the simulator. The
-// zero value is a leader at the start of its term. Times are on any monotonic clock. It is not safe
-// for concurrent use.
-type Planner struct {
-	// Usage returns the bytes that an image takes, and how it shares them. It may be nil.
-	Usage func(volume, disk string) (int64, *metapb.ImageUsage)
-
-	history planner.History
-	reports []planner.Waiting
-	stalls  map[planner.Stall]time.Duration // when each expires
-}
-
-// Plan runs one round, and returns the changes to commit, or nil.
-func (p *Planner) Plan(v *metadata.View, topology placement.Cell, now time.Duration) *metapb.PlanMoves {
-	result := planner.Plan(v, p.observe(topology, now))
-	p.history = result.History
-	return result.Changes
-}
-
-// ReportFull answers like the call of that name. The writes count as waiting for two seconds.
-func (p *Planner) ReportFull(v *metadata.View, topology placement.Cell, now time.Duration, in *metapb.ReportFullRequest) metapb.ReportFullResponse_Remedy {
-	id, err := metapb.ParseVolumeID("volume id", in.GetVolumeId())
-	if err != nil {
-		return metapb.ReportFullResponse_NONE
-	}
-	w := planner.Waiting{Volume: id, Disk: in.GetDiskId(), Runs: in.GetRuns(), At: now}
-	p.reports = append(p.reports, w)
-	return planner.Remedy(v, p.observe(topology, now), w)
-}
-
-// Stall records for a minute that a volume's move to a disk makes no progress.
-func (p *Planner) Stall(now time.Duration, volume block.VolumeID, disk string) {
-	if p.stalls == nil {
-		p.stalls = map[planner.Stall]time.Duration{}
-	}
-	p.stalls[planner.Stall{Volume: volume, Disk: disk}] = now + leader.StalledFor
-}
-
-// MayMarkOut reports whether the leader accepts a Leave for a replica whose disk is full.
-func (p *Planner) MayMarkOut(v *metadata.View, topology placement.Cell, now time.Duration, volume block.VolumeID, disk string) bool {
-	return planner.Remedy(v, p.observe(topology, now), planner.Waiting{Volume: volume, Disk: disk}) == metapb.ReportFullResponse_MARK_OUT
-}
-
-func (p *Planner) observe(topology placement.Cell, now time.Duration) planner.Observed {
-	p.reports = slices.DeleteFunc(p.reports, func(w planner.Waiting) bool { return w.At+leader.WaitingFor <= now })
-	o := planner.Observed{Cell: topology, Usage: p.Usage, Now: now, History: p.history, Waiting: p.reports}
-	maps.DeleteFunc(p.stalls, func(_ planner.Stall, expires time.Duration) bool { return expires <= now })
-	o.Stalled = slices.Collect(maps.Keys(p.stalls))
-	return o
 }

@@ -14,7 +14,7 @@ import (
 // maxPlainHosts bounds the addresses that a report lists for one port.
 const maxPlainHosts = 5
 
-// authority implements service.Authority.
+// authority implements access.Authority.
 type authority struct {
 	*trust.Keeper
 	node   string

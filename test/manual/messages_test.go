@@ -15,7 +15,7 @@ var (
 	messageTable = regexp.MustCompile(`(?m)^\| Message \|.*\n((?:\|.*\n)+)`)
 	firstCell    = regexp.MustCompile("(?m)^\\| `([^`]+)`")
 	// notCurrent matches tests, fakes, and the event texts that are kept only to replay old logs.
-	notCurrent = regexp.MustCompile(`_test\.go$|test/|/legacy_events\.go$`)
+	notCurrent = regexp.MustCompile(`_test\.go$|test/`)
 )
 
 // stringLiterals returns the strings in Go source. Literals joined by + count as one.

@@ -26,7 +26,7 @@ const (
 )
 
 var (
-	notProduct = regexp.MustCompile(`_test\.go$|\.pb\.go$|/legacy_events\.go$`)
+	notProduct = regexp.MustCompile(`_test\.go$|\.pb\.go$`)
 	// needsNoTest matches the commands that change nothing, and the daemons, whose flags only the
 	// operator knows.
 	needsNoTest   = regexp.MustCompile(`^(.*(list|deleted|status|show|map|verify)|events|rebalance|server|attachd|csi|ui)$`)

@@ -16,7 +16,7 @@ type IdentitySettings struct {
 	Revoked string // ROLE:NAME of a peer to refuse
 }
 
-// IdentityPolicy is the socket.Policy of the metadata and Raft ports, and a service.Authenticator.
+// IdentityPolicy is the socket.Policy of the metadata and Raft ports, and a access.Authenticator.
 // A certificate's common name is a whole identity.
 type IdentityPolicy struct{ current atomic.Pointer[version] }
 
@@ -42,7 +42,7 @@ func (p *IdentityPolicy) Change(edit func(*IdentitySettings)) {
 // Changed implements socket.DialPolicy.
 func (p *IdentityPolicy) Changed() <-chan struct{} { return p.current.Load().replaced }
 
-// Mode implements service.Authenticator.
+// Mode implements access.Authenticator.
 func (p *IdentityPolicy) Mode() metapb.TLSMode { return p.current.Load().Mode }
 
 // ClientTLS implements socket.DialPolicy.
@@ -74,7 +74,7 @@ func (p *IdentityPolicy) Admit(state *tls.ConnectionState) error {
 	return err
 }
 
-// Identify implements service.Authenticator.
+// Identify implements access.Authenticator.
 func (p *IdentityPolicy) Identify(state *tls.ConnectionState) (*metapb.Identity, error) {
 	if state == nil || len(state.PeerCertificates) == 0 {
 		return nil, nil

@@ -146,7 +146,7 @@ func (d *diagnoser) unclaimedConditions() []*metapb.Condition {
 
 func (d *diagnoser) unclaimedCondition(vol *metapb.Volume) *metapb.Condition {
 	return volumeCondition(metapb.Condition_WARNING, vol, "It was undeleted or assigned, and the next claim called "+vol.GetClaim().Text()+" gets it.",
-		"Create the claim and start its pod, or "+remedy.EndWait(vol.GetId(), true)+".")
+		"Create the claim and start its pod, or "+remedy.EndWait(vol.GetId())+".")
 }
 
 // overwriteRemedy is the advice for an unfinished restore in place.

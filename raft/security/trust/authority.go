@@ -13,7 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/security/pki"
 )
 
-// This file holds the operations that need the CA key; see service.Authority.
+// This file holds the operations that need the CA key; see access.Authority.
 
 // Bootstrap creates and adopts the first state of a cluster that requires TLS.
 func (k *Keeper) Bootstrap(plainNBD bool, lifetime time.Duration) error {

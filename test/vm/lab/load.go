@@ -215,11 +215,6 @@ const (
 // bound is printed next to the measurement.
 const slowness = 2*time.Second + requestTimeout
 
-// Silence is Outage.
-//
-// Deprecated: Outage allows for the resend after any fault.
-func (l *Load) Silence(what string, fault func()) time.Duration { return l.Outage(what, fault) }
-
 // Outage runs a fault from its beginning until it is healed, waits until the load resumes, and
 // fails the scenario if an operation took much longer than the documented bound: max(outage +
 // resendTime, requestTimeout) + 1 s. It prints and returns the longest.
