@@ -30,6 +30,7 @@ func Peek(dir string, restore func(io.Reader), visit func(command []byte)) {
 	}
 	files := &readOnce{VFS: walfs.New()}
 	defer files.close()
+	defer func() { _ = recover() }() // DumpLogs checks no checksum, and the codec panics at some damaged entries
 	_ = segment.NewFiler(filepath.Join(dir, "log"), files).DumpLogs(restored, 0, func(_ types.SegmentInfo, e types.LogEntry) (bool, error) {
 		var l hraft.Log
 		if new(wal.BinaryCodec).Decode(e.Data, &l) == nil && l.Type == hraft.LogCommand {

@@ -1,8 +1,10 @@
 package consensus
 
 import (
+	"bytes"
 	"io"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -40,4 +42,18 @@ func TestPeekReadsTheSnapshotAndLaterCommands(t *testing.T) {
 	if read := peek(); !slices.Equal(read, []string{"state", "3", "4"}) {
 		t.Errorf("with a snapshot: %q", read)
 	}
+}
+
+func TestPeekSurvivesADamagedEntry(t *testing.T) {
+	dir := t.TempDir()
+	logs := testkit.Must(openLog(filepath.Join(dir, "log"), 1<<20, slog.New(slog.DiscardHandler)))
+	entry := &hraft.Log{Index: 1, Term: 1, Data: wrap([]byte("a command of some length"))}
+	testkit.Check(t, logs.StoreLog(entry))
+	testkit.Check(t, logs.close())
+	segment := testkit.Must(filepath.Glob(filepath.Join(dir, "log", "*.wal")))[0]
+	content := testkit.Must(os.ReadFile(segment))
+	const beforeData = 4 // one byte each for the index, term, type and length
+	copy(content[bytes.Index(content, entry.Data)-beforeData:], bytes.Repeat([]byte{0xff}, 16))
+	testkit.Check(t, os.WriteFile(segment, content, 0o600))
+	Peek(dir, func(io.Reader) {}, func(command []byte) { t.Errorf("it read %q", command) })
 }
