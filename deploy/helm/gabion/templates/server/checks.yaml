@@ -6,7 +6,8 @@
 {{- $running := dig "spec" "replicas" 0 $live | int }}
 {{- $omit := eq ($s.replicasField | default "") "omit" }}
 {{- /* Charts before 0.5.0 set no partition, and have the version 0.1.0 unless they were packaged with another. */}}
-{{- $oldChart := or (not (dig "spec" "updateStrategy" "rollingUpdate" dict $live)) (dig "metadata" "labels" "helm.sh/chart" "" $live | hasPrefix "gabion-0.1.0") }}
+{{- $strategy := dig "spec" "updateStrategy" dict $live }}
+{{- $oldChart := or (and (ne ($strategy.type | default "") "OnDelete") (not $strategy.rollingUpdate)) (dig "metadata" "labels" "helm.sh/chart" "" $live | hasPrefix "gabion-0.1.0") }}
 {{- if and $live $oldChart }}
   {{- fail (printf "this release runs only beside 0.5.0 or newer, but the servers are from an older chart: upgrade to 0.5.0 first; or stop the workloads, stop all servers with `kubectl delete statefulset -n %s %s --cascade=foreground`, and repeat this upgrade" .Release.Namespace $live.metadata.name) }}
 {{- end }}
