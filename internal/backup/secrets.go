@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"unicode"
 
 	"gopkg.in/ini.v1"
 
@@ -57,7 +58,7 @@ func getenv(name string) string { return strings.TrimSpace(text.Normalize([]byte
 // loadAccessKeys reads the file, or the environment if there is none. It asks no service for keys.
 func loadAccessKeys(name string) (accessKeys, error) {
 	if name == "" {
-		keys, err := accessKeysIn(func(setting string) []string { return []string{getenv(setting)} })
+		keys, err := accessKeysIn(func(setting string) []string { return []string{getenv(setting)} }, unicode.IsControl)
 		if err != nil {
 			return accessKeys{}, fmt.Errorf("%w: no S3 credentials: %v; give a credentials file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", block.ErrInvalid, err)
 		}
@@ -97,7 +98,9 @@ func parseAccessKeys(content string) (accessKeys, error) {
 			}
 		}
 	}
-	keys, err := accessKeysIn(func(setting string) []string { return values[setting] })
+	// In a file, other characters come from an editor or from a mistake in the syntax.
+	unusual := func(r rune) bool { return r <= ' ' || r > '~' }
+	keys, err := accessKeysIn(func(setting string) []string { return values[setting] }, unusual)
 	if err != nil {
 		return accessKeys{}, fmt.Errorf("in the profile [default], %w", err)
 	}
@@ -105,7 +108,7 @@ func parseAccessKeys(content string) (accessKeys, error) {
 }
 
 // accessKeysIn checks the values that a source has for each setting. Its errors quote no value.
-func accessKeysIn(valuesOf func(setting string) []string) (keys accessKeys, _ error) {
+func accessKeysIn(valuesOf func(setting string) []string, refused func(rune) bool) (keys accessKeys, _ error) {
 	for _, s := range []struct {
 		name  string
 		value *string
@@ -116,7 +119,7 @@ func accessKeysIn(valuesOf func(setting string) []string) (keys accessKeys, _ er
 			return accessKeys{}, fmt.Errorf("%s is set more than once", s.name)
 		case *s.value == "" && s.value != &keys.token:
 			return accessKeys{}, fmt.Errorf("%s is missing", s.name)
-		case strings.ContainsFunc(*s.value, func(r rune) bool { return r <= ' ' || r > '~' }):
+		case strings.ContainsFunc(*s.value, refused):
 			return accessKeys{}, fmt.Errorf("%s has white space or a character that is not printable ASCII", s.name)
 		}
 	}
