@@ -22,9 +22,6 @@ func TestSearchesForWorkVisitOnlyBusyVolumes(t *testing.T) {
 	for range v.Unsettled() {
 		found++
 	}
-	for range v.Out() {
-		found++
-	}
 	for _, search := range []iter.Seq[*metapb.Volume]{v.Pending(), v.Reverting(), v.Loading(), v.Degraded(), v.Preallocated()} {
 		found += len(slices.Collect(search))
 	}

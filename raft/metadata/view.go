@@ -205,19 +205,6 @@ func (v *View) Degraded() iter.Seq[*metapb.Volume] {
 	})
 }
 
-// Out yields the out-of-sync replicas of all volumes.
-func (v *View) Out() iter.Seq[*metapb.Member] {
-	return func(yield func(*metapb.Member) bool) {
-		for vol := range values(v.busy) {
-			for _, m := range vol.members {
-				if v.behind(vol, m) && !yield(m) {
-					return
-				}
-			}
-		}
-	}
-}
-
 // Attachments are a volume's attachments by node, with their tokens.
 func (v *View) Attachments(id block.VolumeID) []*metapb.Attachment {
 	return v.lookup(id).attachments

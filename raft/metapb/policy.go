@@ -319,9 +319,6 @@ func (r PolicyParameter) isSet(p *Policy) bool { return p != nil && r.field.isSe
 // Text is Get for the parameter with the given flag. It panics if there is no such parameter.
 func (x *Policy) Text(flag string) string { return parameterOf(flag).Get(x) }
 
-// SetText is Set for the parameter with the given flag. It panics if there is no such parameter.
-func (x *Policy) SetText(flag, value string) { parameterOf(flag).Set(x, value) }
-
 func parameterOf(flag string) PolicyParameter {
 	for _, r := range policyTable {
 		if r.Flag == flag {

@@ -28,7 +28,7 @@ func TestSchedules(t *testing.T) {
 	now := time.Date(2026, 1, 2, 3, 4, 0, 0, time.UTC).In(time.FixedZone("of the server", 5*3600))
 	for text, want := range nextTimes {
 		p := &metapb.Policy{}
-		p.SetText("backup-schedule", text)
+		setText(p, "backup-schedule", text)
 		s, err := metapb.ParseSchedule(p.GetBackupSchedule())
 		got := ""
 		if err == nil {
@@ -50,4 +50,13 @@ func FuzzSchedule(f *testing.F) {
 			t.Errorf("%q is accepted, but its next time is %v", text, s.Next(now, now))
 		}
 	})
+}
+
+// setText sets the parameter with a flag.
+func setText(p *metapb.Policy, flag, value string) {
+	for _, r := range metapb.PolicyParameters() {
+		if r.Flag == flag {
+			r.Set(p, value)
+		}
+	}
 }

@@ -39,7 +39,7 @@ func TestRespell(t *testing.T) {
 func TestValidationKnowsNoNewSpelling(t *testing.T) {
 	for typed, stored := range respellings["backup-schedule"] {
 		p := defaultPolicy()
-		if p.SetText("backup-schedule", typed); stored != "" && stored != typed && p.Validate() == nil {
+		if setText(p, "backup-schedule", typed); stored != "" && stored != typed && p.Validate() == nil {
 			t.Errorf("%q is valid as %q", typed, p.GetBackupSchedule())
 		}
 	}
