@@ -55,8 +55,8 @@ func TestCredentialsInTheEnvironment(t *testing.T) {
 			t.Errorf("%v reveals a secret", err)
 		}
 	}
-	t.Setenv("AWS_SECRET_ACCESS_KEY", "\ufeffhidden\r\n")
-	if keys, err := loadAccessKeys(""); err != nil || keys != (accessKeys{"other", "hidden", "token"}) {
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "\ufeffhid dén\r\n")
+	if keys, err := loadAccessKeys(""); err != nil || keys != (accessKeys{"other", "hid dén", "token"}) {
 		t.Errorf("the environment gave %q, %v", keys, err)
 	}
 }
