@@ -235,7 +235,20 @@ func (m *memCopy) Release(*block.IO) {
 	m.credits--
 }
 
-func (m *memCopy) TryCommit(io *block.IO, c block.Completion) bool { return m.TryPost(io, c) }
+func (m *memCopy) Execute(t block.Transfer) (bool, error) {
+	switch io := t.IO; {
+	case t.Wait == block.WaitForNothing:
+		return m.TryPost(io, t.Done), nil
+	case t.Wait == block.WaitForMemory && io.Op == block.OpRead:
+		return m.TryRead(io.Generation, io.Data, io.Offset)
+	case t.Wait == block.WaitForMemory:
+		return m.WriteCached(io)
+	case io.Op == block.OpRead:
+		return true, m.Read(io.Generation, io.Data, io.Offset)
+	default:
+		return true, m.Write(io)
+	}
+}
 
 func (*memCopy) TrySync(block.Generation) bool { return false }
 
