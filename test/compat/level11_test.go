@@ -67,6 +67,9 @@ type position struct{ Epoch, Index uint64 }
 // listManifests has the servers read the backups in serverTarget.
 func (c *testCluster) listManifests(t *testing.T) (list []manifest) {
 	testkit.Check(t, json.Unmarshal([]byte(c.releasedCLI(t, "backup", "list", "--target", serverTarget, "-o", "json")), &list))
+	for i := range list {
+		list[i].Format = max(list[i].Format, 1) // a CLI before 0.5.0 does not print it
+	}
 	return list
 }
 
