@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"net"
+	"net/netip"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -45,8 +46,9 @@ type Config struct {
 	OutageLimit time.Duration // how long a new device waits for a server
 	MaxVolumes  uint32        // attached to this node at once; 0: node.MaxVolumes
 
-	Credentials         string // path of a file or directory; "": none given
-	EncryptionSecretDir string // holds the default passphrase; "": none
+	Credentials         string         // path of a file or directory; "": none given
+	GuessedServer       netip.AddrPort // the default address, if no server was named
+	EncryptionSecretDir string         // holds the default passphrase; "": none
 
 	HTTPAddress    string // HOST:PORT; "": none
 	httpHost       string // parsed from HTTPAddress

@@ -38,7 +38,10 @@ func (p *Plugin) dial(ctx context.Context) (err error) {
 			"or remove %s if that cluster no longer exists", block.ErrPrecondition, plugin.Dir)
 		p.log.Error("continuing with the stored credentials", "err", p.misconfigured)
 	default:
-		p.security, err = credentials.Find(ctx, p.Credentials, p.servers)
+		var source *credentials.Source
+		source, err = credentials.Find(ctx, p.Credentials, p.servers)
+		source.CheckOwnerOf(p.GuessedServer)
+		p.security = source
 	}
 	if err != nil {
 		return err

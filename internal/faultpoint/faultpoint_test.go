@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
-// The released API of internal/fault takes strings and a nil Set, so the compiler cannot enforce
+// The package fault takes strings and a nil Set, so the compiler cannot enforce
 // these rules.
 func TestProductUsesDeclaredPoints(t *testing.T) {
 	for _, rule := range []struct{ dirs, forbidden, remedy string }{

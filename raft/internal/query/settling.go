@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // SettleTime is how long primaries may take to reconnect to a restarted server, and to mark out its
@@ -14,11 +15,12 @@ const SettleTime = 15 * time.Second
 // date the starts, so a new leader knows them too. Without attachments no replica can miss a write.
 func Settling(v *metadata.View, now time.Time) map[string]time.Duration {
 	left := map[string]time.Duration{}
-	events, _ := v.Events(v.ForgottenEvents())
-	for _, e := range events {
-		age := now.Sub(time.Unix(0, e.GetTime()))
-		if e.GetType() == metadata.NodeRegistered && v.AttachmentCount() > 0 && age >= 0 && age < SettleTime {
-			left[e.GetNode()] = SettleTime - age
+	if v.AttachmentCount() == 0 {
+		return left
+	}
+	for _, start := range v.History(&metapb.ListEventsRequest{Types: []string{metadata.NodeRegistered}, Raw: true}) {
+		if age := now.Sub(time.Unix(0, start.GetFirst().GetTime())); age >= 0 && age < SettleTime {
+			left[start.GetFirst().GetNode()] = SettleTime - age
 		}
 	}
 	return left

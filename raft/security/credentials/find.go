@@ -37,7 +37,7 @@ func Find(ctx context.Context, path string, servers []string) (*Source, error) {
 }
 
 // CheckOwnerOf makes the source refuse plain connections while an untrusted user listens at an
-// address of this machine. Call it before the first connection, if the user has named no server.
+// address of this machine. Call it before the first connection. The zero address checks nothing.
 func (s *Source) CheckOwnerOf(address netip.AddrPort) { s.guessed = address }
 
 // borrow looks for a local server's credentials, if the source is still without any.

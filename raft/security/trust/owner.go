@@ -33,7 +33,7 @@ func trusted(uid int) bool {
 // CheckOwner returns ErrPermission if an untrusted user has a socket at a TCP address of this
 // machine. Connected sockets count too, because a listener can close after it has accepted.
 func CheckOwner(address netip.AddrPort) error {
-	proc, err := procfs.NewDefaultFS()
+	proc, err := procfs.NewFS("/proc/self") // a mount option can hide /proc/net
 	if err != nil {
 		return err
 	}

@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"io"
+	"net/netip"
 	"os"
 	"strings"
 	"time"
@@ -34,7 +35,9 @@ type App struct {
 
 	serversFile string // the user's file, if it has replaced --server
 	serversErr  error  // why that file is unusable; it stops only commands that connect
-	guessed     bool   // the user named no server, so Servers is an address of this machine
+
+	// Guessed is the address of this machine that Servers holds if the user has named no server.
+	Guessed netip.AddrPort
 
 	connected *client.Client      // if set, WithClient uses it instead of connecting
 	Identity  *credentials.Source // set by WithClient

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net/netip"
 	"strings"
 	"sync"
 	"time"
@@ -89,9 +88,7 @@ func (a *App) FindCredentials(ctx context.Context) ([]grpc.DialOption, error) {
 		if err != nil {
 			return nil, err
 		}
-		if a.guessed {
-			source.CheckOwnerOf(netip.MustParseAddrPort(a.Servers))
-		}
+		source.CheckOwnerOf(a.Guessed)
 		a.Identity = source
 	}
 	return a.Identity.CommandOptions(ctx)

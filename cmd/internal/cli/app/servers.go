@@ -37,11 +37,16 @@ var keepDefaultServer = []string{"server", "csi", "attachd", "demo"}
 // that of this machine's server.
 func (a *App) locateServer(cmd *cobra.Command) {
 	named := cmd.Flags().Changed("server") || os.Getenv("GABION_SERVER") != ""
-	if named || a.connected != nil || slices.Contains(keepDefaultServer, cmd.Name()) {
+	if named || a.connected != nil {
+		return
+	}
+	if slices.Contains(keepDefaultServer, cmd.Name()) {
+		a.Guessed = netip.MustParseAddrPort(defaultServer)
 		return
 	}
 	if a.serversFile = findServersFile(); a.serversFile == "" {
-		a.Servers, a.guessed = trust.LocalAddress(defaultServer), true
+		a.Servers = trust.LocalAddress(defaultServer)
+		a.Guessed = netip.MustParseAddrPort(a.Servers)
 		return
 	}
 	var err error

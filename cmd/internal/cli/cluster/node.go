@@ -96,7 +96,8 @@ all replicas on its disks are in sync. Wait for this before you restart the next
 server. Before you erase a machine, use "gabion node vacate".
 
 Primaries need some seconds to notice that a replica missed writes. While any
-volume is attached, the command therefore waits until the server has run for 15 s.`,
+volume is attached, the command therefore waits until the server has run for
+15 s. --timeout limits each check, not that wait.`,
 		Example: "  until gabion node ready n1; do sleep 5; done",
 		Args:    nodeArgument,
 		RunE: a.Action(func(ctx context.Context, args []string) error {
@@ -106,7 +107,9 @@ volume is attached, the command therefore waits until the server has run for 15 
 			n, settlesIn, err := readyNode(ctx, a, args[0])
 			for end := time.Now().Add(max(period, settlesIn)); err == nil && time.Now().Before(end); {
 				wait.Sleep(ctx, min(readyPoll, time.Until(end)))
-				n, _, err = readyNode(ctx, a, args[0])
+				if n, settlesIn, err = readyNode(ctx, a, args[0]); settlesIn > time.Until(end)+readyPoll { // it has restarted again
+					end = time.Now().Add(settlesIn)
+				}
 			}
 			if err != nil {
 				return err
@@ -114,7 +117,7 @@ volume is attached, the command therefore waits until the server has run for 15 
 			return a.PrintLine(viewNode(n), "node "+n.GetName()+" is ready")
 		}),
 	}
-	cmd.Flags().DurationVar(&period, "for", 0, "succeed only if the node stays ready for this long; --timeout limits each check")
+	cmd.Flags().DurationVar(&period, "for", 0, "succeed only if the node stays ready for this long")
 	return cmd
 }
 

@@ -109,7 +109,7 @@ func AddPluginFlags(f *pflag.FlagSet, c *plugin.Config) {
 
 // runPlugin runs `gabion csi` and `gabion attachd` until ctx ends.
 func runPlugin(ctx context.Context, a *app.App, c plugin.Config) error {
-	c.Credentials = a.Credentials
+	c.Credentials, c.GuessedServer = a.Credentials, a.Guessed
 	if err := c.Complete(a.Servers); err != nil {
 		return err
 	}
