@@ -129,6 +129,7 @@ linters:
             - github.com/gabion-storage/gabion/nbd
             - github.com/gabion-storage/gabion/raft
             - github.com/gabion-storage/gabion/csi/kube
+            - github.com/gabion-storage/gabion/csi/mount/mounttest # loop devices for tests
             - github.com/gabion-storage/gabion/server
           deny: *module
         block:

@@ -12,9 +12,9 @@ func TestTimerFollowsACount(t *testing.T) {
 	var timer stall.Timer
 	for n, c := range []struct {
 		count uint64
-		ticks time.Duration
+		ticks int
 	}{{0, 1}, {0, 2}, {5, 0}, {5, 1}, {6, 0}, {6, 1}, {6, 2}} {
-		if timer.Follow(c.count); timer.Elapsed() != c.ticks*stall.Tick {
+		if timer.Follow(c.count); timer.Elapsed() != time.Duration(c.ticks)*stall.Tick {
 			t.Errorf("tick %d: %v without progress, want %d ticks", n, timer.Elapsed(), c.ticks)
 		}
 	}
