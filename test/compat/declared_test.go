@@ -63,7 +63,9 @@ var eventType = regexp.MustCompile(`^([A-Z][a-z]+){2,}$`)
 func TestJSONTypes(t *testing.T) {
 	describe := func(b *build) (shapes []surface.Shape) {
 		for _, p := range b.product(t) {
-			shapes = append(shapes, surface.Shapes(p.TypesInfo)...)
+			if p.Name != "web" { // the endpoints of `gabion ui` are private
+				shapes = append(shapes, surface.Shapes(p.TypesInfo)...)
+			}
 		}
 		if len(shapes) == 0 {
 			t.Fatalf("%s has no JSON types", b.name)
