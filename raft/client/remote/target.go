@@ -1,6 +1,6 @@
 // Package remote uses a backup target of the cluster's servers by its name. The caller needs only
 // the metadata API: no credentials of the target, and no NBD access. The protocol is described in
-// ../schedule/SCHEDULES.md.
+// server/backup/schedule/SCHEDULES.md.
 package remote
 
 import (
