@@ -96,7 +96,7 @@ func TestDeadConnection(t *testing.T) {
 		mu.Unlock()
 		if silent {
 			<-r.Context().Done()
-			return
+			panic(http.ErrAbortHandler) // a return would send an empty answer, which the client may still read
 		}
 		_, _ = w.Write([]byte(`{"metadata":{"name":"n1"}}`))
 	}))
