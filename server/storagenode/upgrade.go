@@ -64,6 +64,10 @@ func (c *Config) checkUpgrade(ctx context.Context) error {
 	if level >= metadata.OldestLevel {
 		return nil
 	}
+	if len(nodes) == 0 && c.canEnroll() {
+		// A TLS cluster would log each probe as a refused client. checkClusterToJoin lists its nodes instead.
+		return nil
+	}
 	guard := startGuard{node: c.Node, join: c.joinAddresses(), silence: silenceLimit}
 	_, guard.cluster, _ = consensus.OriginOf(c.raftDir()) // readOrigin reports these errors
 	guard.epoch, _ = consensus.EpochOf(c.raftDir())
