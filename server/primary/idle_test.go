@@ -25,6 +25,7 @@ func TestSessionMeetsClosingVolume(t *testing.T) {
 		r.m.Changed(v.id)
 		for i := range 8 { // notice the write, sync, have a stamp witnessed, clear the dirty bits
 			time.Sleep(witnessEvery)
+			synctest.Wait() // the manager ticks at this instant too, and would set the core's time back
 			v.event(func(c *core.Core) { c.Tick(clock.Boot() + time.Duration(i)*time.Minute) })
 			synctest.Wait()
 		}
