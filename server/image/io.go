@@ -18,6 +18,9 @@ func (i *Image) ReadAt(p []byte, off int64) error { return i.handle.ReadWith(p, 
 // of a bad 4 KiB block. After ErrCorrupt or ErrNoSpace, each readable block is either old
 // or new, and the instance continues.
 func (i *Image) Write(w *block.IO) error {
+	if !w.Op.Mutates() { // Execute would accept a read
+		return i.handle.CheckWrite(w)
+	}
 	_, err := i.Execute(block.Transfer{IO: w})
 	return err
 }
