@@ -85,9 +85,12 @@ func (c *Controller) delete(ctx context.Context, v *metapb.Volume) error {
 }
 
 // deleteIfFound deletes the object with an id from a request. It succeeds if there is none.
+//
+// A volume that waits for a claim stays. external-provisioner may repeat a deletion after an operator
+// has undeleted the volume, and the new claim would then get an empty volume.
 func (c *Controller) deleteIfFound(ctx context.Context, k kind, id string) error {
 	v, err := c.find(ctx, k, id)
-	if err == nil {
+	if err == nil && v.GetBinding() != metapb.Volume_AWAITS_CLAIM {
 		err = c.delete(ctx, v)
 	}
 	return unlessMissing(err)

@@ -32,3 +32,20 @@ func TestClaimsGetTheirUndeletedVolumes(t *testing.T) {
 	}
 	mentions(t, cli(t, s, "volume", "show", "shop/orders"), "pvc-7", "700")
 }
+
+// external-provisioner may repeat DeleteVolume, even after the PersistentVolume is gone.
+func TestRepeatedDeletionSparesAnUndeletedVolume(t *testing.T) {
+	t.Parallel()
+	s := retainingServer(t)
+	p := newProvisioner(t, s)
+	original := p.provision("pvc-1", "shop", "orders", 4*mib)
+	p.remove(original)
+	cli(t, s, "volume", "undelete", "shop/orders")
+	p.remove(original)
+	again := p.provision("pvc-2", "shop", "orders", 4*mib)
+	if again.VolumeId != original.VolumeId {
+		t.Fatalf("the claim got the new volume %s instead of %s", again.VolumeId, original.VolumeId)
+	}
+	p.remove(again)
+	mentions(t, cli(t, s, "volume", "deleted"), "pvc-2")
+}
