@@ -14,7 +14,7 @@
 #
 # The CLI on the host then needs `--credentials /var/lib/gabion/tls/credentials.pem`.
 
-ARG GO_IMAGE=docker.io/library/golang:1.26-bookworm
+ARG GO_IMAGE=docker.io/library/golang:1.27-bookworm
 ARG BASE_IMAGE=docker.io/library/debian:bookworm-slim
 
 FROM ${GO_IMAGE} AS build

@@ -7,9 +7,10 @@ import (
 	"strings"
 	"testing"
 
-	"helm.sh/helm/v3/pkg/chart/loader"
-	"helm.sh/helm/v3/pkg/chartutil"
-	"helm.sh/helm/v3/pkg/engine"
+	"helm.sh/helm/v4/pkg/chart/common"
+	"helm.sh/helm/v4/pkg/chart/common/util"
+	"helm.sh/helm/v4/pkg/chart/v2/loader"
+	"helm.sh/helm/v4/pkg/engine"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/client-go/dynamic/fake"
@@ -23,8 +24,8 @@ func TestNoValueIsSilentlyIgnored(t *testing.T) {
 	chart := source(t)
 	chart.Schema = nil // it would refuse most of these values
 	node := &corev1.Node{ObjectMeta: metav1.ObjectMeta{Name: "n1"}}
-	output := func(values chartutil.Values) string {
-		all, err := chartutil.ToRenderValues(chart, values, chartutil.ReleaseOptions{Name: "gabion"}, nil)
+	output := func(values common.Values) string {
+		all, err := util.ToRenderValues(chart, values, common.ReleaseOptions{Name: "gabion"}, nil)
 		check(t, err)
 		files, err := engine.RenderWithClientProvider(chart, all, installed{fake.NewSimpleDynamicClient(scheme.Scheme, node)})
 		if err != nil && !strings.HasPrefix(err.Error(), "execution error at") { // not a call of fail
@@ -43,7 +44,7 @@ func TestNoValueIsSilentlyIgnored(t *testing.T) {
 				continue
 			}
 			text := fmt.Sprintf(format, another(key, value))
-			values, err := chartutil.ReadValues([]byte(text))
+			values, err := common.ReadValues([]byte(text))
 			check(t, err)
 			// Users mirror all images, also one that they do not use yet.
 			if output(values) == unchanged && !strings.Contains(text, "snapshotter") {
@@ -98,9 +99,9 @@ func TestWarnings(t *testing.T) {
 }
 
 func TestWarningsAboutTheCluster(t *testing.T) {
-	values, err := chartutil.ReadValues([]byte("server: {nodeDevices: {n1: [], nl: []}}\ntls: {plainNBD: true}"))
+	values, err := common.ReadValues([]byte("server: {nodeDevices: {n1: [], nl: []}}\ntls: {plainNBD: true}"))
 	check(t, err)
-	values, err = chartutil.ToRenderValues(source(t), values, chartutil.ReleaseOptions{Name: "store", Namespace: "ns"}, nil)
+	values, err = util.ToRenderValues(source(t), values, common.ReleaseOptions{Name: "store", Namespace: "ns"}, nil)
 	check(t, err)
 	live := fake.NewSimpleDynamicClient(scheme.Scheme, fiveServers(t, ""), &corev1.Node{ObjectMeta: metav1.ObjectMeta{Name: "n1"}})
 	files, err := engine.RenderWithClientProvider(source(t), values, installed{live})

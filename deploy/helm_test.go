@@ -8,10 +8,12 @@ import (
 	"strings"
 	"testing"
 
-	"helm.sh/helm/v3/pkg/chart"
-	"helm.sh/helm/v3/pkg/chart/loader"
-	"helm.sh/helm/v3/pkg/chartutil"
-	"helm.sh/helm/v3/pkg/engine"
+	"helm.sh/helm/v4/pkg/chart/common"
+	"helm.sh/helm/v4/pkg/chart/common/util"
+	chart "helm.sh/helm/v4/pkg/chart/v2"
+	"helm.sh/helm/v4/pkg/chart/v2/loader"
+	chartutil "helm.sh/helm/v4/pkg/chart/v2/util"
+	"helm.sh/helm/v4/pkg/engine"
 	appsv1 "k8s.io/api/apps/v1"
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/apimachinery/pkg/api/meta"
@@ -44,14 +46,14 @@ func source(t *testing.T) *chart.Chart {
 // upgrade renders the release `store` as `helm upgrade` does, with its hooks.
 func upgrade(t *testing.T, c *chart.Chart, values string, live ...runtime.Object) (map[string]object, error) {
 	t.Helper()
-	given, err := chartutil.ReadValues([]byte(values))
+	given, err := common.ReadValues([]byte(values))
 	if err == nil {
-		err = chartutil.ProcessDependenciesWithMerge(c, given)
+		err = chartutil.ProcessDependencies(c, given)
 	}
 	if err != nil {
 		t.Fatal(err)
 	}
-	all, err := chartutil.ToRenderValues(c, given, chartutil.ReleaseOptions{Name: "store", Namespace: "ns", IsUpgrade: true}, nil)
+	all, err := util.ToRenderValues(c, given, common.ReleaseOptions{Name: "store", Namespace: "ns", IsUpgrade: true}, nil)
 	if err != nil {
 		return nil, err
 	}

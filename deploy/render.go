@@ -10,10 +10,12 @@ import (
 	"slices"
 	"strings"
 
-	"helm.sh/helm/v3/pkg/chart"
-	"helm.sh/helm/v3/pkg/chart/loader"
-	"helm.sh/helm/v3/pkg/chartutil"
-	"helm.sh/helm/v3/pkg/engine"
+	"helm.sh/helm/v4/pkg/chart/common"
+	"helm.sh/helm/v4/pkg/chart/common/util"
+	"helm.sh/helm/v4/pkg/chart/loader/archive"
+	chart "helm.sh/helm/v4/pkg/chart/v2"
+	"helm.sh/helm/v4/pkg/chart/v2/loader"
+	"helm.sh/helm/v4/pkg/engine"
 	"sigs.k8s.io/yaml"
 )
 
@@ -40,8 +42,8 @@ func renderChart(chart *chart.Chart, values string) (manifests, note string, err
 	if err := yaml.UnmarshalStrict([]byte(values), &given); err != nil {
 		return "", "", fmt.Errorf("values: %w", err)
 	}
-	release := chartutil.ReleaseOptions{Name: "gabion", Namespace: "gabion", Revision: 1, IsInstall: true}
-	all, err := chartutil.ToRenderValues(chart, given, release, chartutil.DefaultCapabilities)
+	release := common.ReleaseOptions{Name: "gabion", Namespace: "gabion", Revision: 1, IsInstall: true}
+	all, err := util.ToRenderValues(chart, given, release, common.DefaultCapabilities)
 	if err != nil {
 		return "", "", err
 	}
@@ -66,13 +68,13 @@ func load() (*chart.Chart, error) {
 	if err != nil {
 		return nil, err
 	}
-	var list []*loader.BufferedFile
+	var list []*archive.BufferedFile
 	err = fs.WalkDir(dir, ".", func(path string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
 			return err
 		}
 		data, err := fs.ReadFile(dir, path)
-		list = append(list, &loader.BufferedFile{Name: path, Data: data})
+		list = append(list, &archive.BufferedFile{Name: path, Data: data})
 		return err
 	})
 	if err != nil {

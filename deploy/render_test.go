@@ -11,8 +11,8 @@ import (
 
 	groupv1beta2 "github.com/kubernetes-csi/external-snapshotter/client/v8/apis/volumegroupsnapshot/v1beta2"
 	snapshotv1 "github.com/kubernetes-csi/external-snapshotter/client/v8/apis/volumesnapshot/v1"
-	"helm.sh/helm/v3/pkg/lint"
-	"helm.sh/helm/v3/pkg/lint/support"
+	"helm.sh/helm/v4/pkg/chart/v2/lint"
+	"helm.sh/helm/v4/pkg/chart/v2/lint/support"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
@@ -356,7 +356,7 @@ func TestDocumentation(t *testing.T) {
 }
 
 func TestLint(t *testing.T) {
-	for _, m := range lint.All("helm/gabion", nil, "gabion", true).Messages {
+	for _, m := range lint.RunAll("helm/gabion", nil, "gabion").Messages {
 		if m.Severity > support.InfoSev {
 			t.Error(m)
 		}

@@ -6,8 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"helm.sh/helm/v3/pkg/chartutil"
-	"helm.sh/helm/v3/pkg/engine"
+	"helm.sh/helm/v4/pkg/chart/common"
+	"helm.sh/helm/v4/pkg/chart/common/util"
+	"helm.sh/helm/v4/pkg/engine"
 	appsv1 "k8s.io/api/apps/v1"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -90,8 +91,8 @@ func TestScalePolicySuitsTheCluster(t *testing.T) {
 		{"v1.36.0", "", 2}, // `helm template` claims its own version
 		{"v1.36.0", "admissionregistration.k8s.io/v1/MutatingAdmissionPolicy", 4},
 	} {
-		cluster := &chartutil.Capabilities{KubeVersion: chartutil.KubeVersion{Version: c.version}, APIVersions: []string{c.api}}
-		values, err := chartutil.ToRenderValues(source(t), nil, chartutil.ReleaseOptions{Name: "gabion"}, cluster)
+		cluster := &common.Capabilities{KubeVersion: common.KubeVersion{Version: c.version}, APIVersions: []string{c.api}}
+		values, err := util.ToRenderValues(source(t), nil, common.ReleaseOptions{Name: "gabion"}, cluster)
 		check(t, err)
 		files, err := engine.Render(source(t), values)
 		check(t, err)

@@ -4,10 +4,9 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"sort"
 	"strings"
 
-	"go.yaml.in/yaml/v3"
+	"go.yaml.in/yaml/v4"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
@@ -22,23 +21,27 @@ func parseKubeconfig(file []byte) (*kubeconfig, error) {
 	}
 	var k kubeconfig
 	if err := yaml.Unmarshal(file, &k); err != nil {
-		line, cause := diagnose(bytes.SplitAfter(file, []byte("\n")), err)
+		line, cause := diagnose(file, err)
 		return nil, fmt.Errorf("%w: not a kubeconfig file: line %d: %s", block.ErrInvalid, line, cause)
 	}
 	return &k, nil
 }
 
 // diagnose returns the line and the cause of an error of the YAML library.
-func diagnose(lines [][]byte, err error) (line int, cause string) {
-	var mismatch *yaml.TypeError
-	message := err.Error()
-	if errors.As(err, &mismatch) {
-		message = mismatch.Errors[0]
-		_, _ = fmt.Sscanf(message, "line %d:", &line)
+func diagnose(file []byte, err error) (line int, cause string) {
+	failure, ok := errors.AsType[*yaml.LoadError](err)
+	if !ok {
+		return 1, causeOf("")
 	}
-	if line < 1 || line > len(lines) {
-		line = failingLine(lines)
+	line, message := failure.Mark.Line, failure.Message
+	switch {
+	case failure.Stage == yaml.ReaderStage: // the reader counts bytes, not lines
+		line = 1 + bytes.Count(file[:min(failure.Mark.Index, len(file))], []byte("\n"))
+	case failure.ContextMsg == "while scanning a quoted scalar", failure.ContextMsg == "while scanning a simple key":
+		line = failure.ContextMark.Line // a closing quote or a colon is missing where the token began
 	}
+	lines := bytes.SplitAfter(file, []byte("\n"))
+	line = min(max(line, 1), len(lines))
 	// Pasted text has faults that the parser notices only on a later line.
 	for i, text := range lines[:line] {
 		text = bytes.TrimLeft(text, " -")
@@ -57,19 +60,6 @@ func diagnose(lines [][]byte, err error) (line int, cause string) {
 	return line, causeOf(message)
 }
 
-// failingLine finds the line of a syntax error, by bisecting for the prefix of the text that fails
-// like the whole. The library's own number is that of the enclosing block or of the previous
-// value, and some of its errors have none.
-func failingLine(lines [][]byte) int {
-	failure := func(n int) string {
-		// Without the empty line, the message about a block on line 1 varies with the prefix.
-		prefix := append([]byte("\n"), bytes.Join(lines[:n], nil)...)
-		return fmt.Sprint(yaml.Unmarshal(prefix, new(kubeconfig)))
-	}
-	whole := failure(len(lines))
-	return 1 + sort.Search(len(lines)-1, func(i int) bool { return failure(i+1) == whole })
-}
-
 const tabIndent = "a tab is used as indentation: indent with spaces"
 
 // causeOf translates a message of the YAML library.
@@ -79,7 +69,7 @@ func causeOf(message string) string {
 		{"into bool", "expected true or false, without quotes"},
 		{"into string", "expected a single value, not a list or a block"},
 		{"into []", `expected a list whose items start with "- "`},
-		{"cannot unmarshal", `expected "key: value" pairs`},
+		{" into ", `expected "key: value" pairs`},
 		{"tab character", tabIndent},
 		{"cannot start any token", "a value starts with a reserved character: put it in quotes"},
 		{"are not allowed in this context", "wrong indentation, a missing colon on the line before, or a value that needs quotes"},
@@ -90,7 +80,7 @@ func causeOf(message string) string {
 		{"expected node content", "a value or a closing bracket is missing"},
 		{"unexpected end of stream", "a quote is not closed"},
 		{"escape", "invalid backslash escape: use single quotes"},
-		{"hexdecimal", "invalid backslash escape: use single quotes"},
+		{"hexadecimal", "invalid backslash escape: use single quotes"},
 		{"anchor", "a value that starts with * is not a valid alias: put it in quotes"},
 		{"control characters", "the line contains a control character"},
 		{"UTF-", "invalid text encoding: save the file as UTF-8"},

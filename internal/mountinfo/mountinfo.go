@@ -1,5 +1,5 @@
 // Package mountinfo reads the kernel's mount table with mount-utils. That library rejects the whole
-// table if one mount has an empty source, and leaves paths escaped; this package corrects both.
+// table if one mount has an empty source; this package corrects such a line.
 package mountinfo
 
 import (
@@ -21,7 +21,7 @@ type Mount struct {
 	Point        string
 	Options      []string
 	Type         string
-	Source       string // "none" if it is empty
+	Source       string // "none" if it is empty; a "#" stays escaped as \043
 	SuperOptions []string
 }
 
@@ -31,7 +31,6 @@ var ErrMalformed = errors.New("malformed mountinfo line")
 var (
 	wellFormed = regexp.MustCompile(`^\d+ \d+ \d+:\d+ (\S+ ){3,}- \S+ \S+ \S`)
 	noSource   = regexp.MustCompile(`( - \S+)  `)
-	escapes    = strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`)
 )
 
 // Read parses a mountinfo file.
@@ -74,8 +73,8 @@ func parseFile(path string) (mounts []Mount, err error) {
 	for _, i := range infos {
 		mounts = append(mounts, Mount{
 			ID: i.ID, Parent: i.ParentID, Major: uint32(i.Major), Minor: uint32(i.Minor),
-			Root: escapes.Replace(i.Root), Point: escapes.Replace(i.MountPoint), Options: i.MountOptions,
-			Type: i.FsType, Source: escapes.Replace(i.Source), SuperOptions: i.SuperOptions,
+			Root: i.Root, Point: i.MountPoint, Options: i.MountOptions,
+			Type: i.FsType, Source: i.Source, SuperOptions: i.SuperOptions,
 		})
 	}
 	return mounts, err

@@ -23,11 +23,11 @@ func TestMountWithoutSourceHidesNoOther(t *testing.T) {
 
 func TestUnusualFields(t *testing.T) {
 	long := "lowerdir=" + strings.Repeat("x", 1<<16)
-	got, err := Parse(`7 3 43:2 /a\040-\040b /x\134040y ro,noatime shared:1 master:2 - ext4 \043s ` +
+	got, err := Parse(`7 3 43:2 /a\040-\040b /x\134040y ro,noatime shared:1 master:2 - ext4 s\011t ` +
 		`rw,context="s0:c1,c2",` + long + "\n")
 	want := []Mount{{
 		ID: 7, Parent: 3, Major: 43, Minor: 2, Root: "/a - b", Point: "/x\\040y", Options: []string{"ro", "noatime"},
-		Type: "ext4", Source: "#s", SuperOptions: []string{"rw", `context="s0:c1,c2"`, long},
+		Type: "ext4", Source: "s\tt", SuperOptions: []string{"rw", `context="s0:c1,c2"`, long},
 	}}
 	if err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("got %.200s, %v", fmt.Sprint(got), err)

@@ -95,7 +95,8 @@ func explainJSON(text []byte, err error) error {
 		return fmt.Errorf("line %d is not valid JSON: %w", line(max(0, e.Offset-1)), err)
 	}
 	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok && e.Field != "" {
-		return fmt.Errorf("line %d: %q must be %s; found %s", line(e.Offset), e.Field, fieldType(e.Field), e.Value)
+		field, _, _ := strings.Cut(e.Field, ".") // without the index of an element
+		return fmt.Errorf("line %d: %q must be %s; found %s", line(e.Offset), field, fieldType(field), e.Value)
 	} else if ok || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return errors.New("the file must hold one complete JSON object")
 	}

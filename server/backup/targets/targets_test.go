@@ -68,7 +68,7 @@ var mistakes = map[string]string{
 	"SECRET":                                        `line 1: the file must consist of "key: value" lines`,
 	"default:\n  url: /a":                           `line 1: the only top-level key is "targets"`,
 	"targets:\n- url: /a":                           `line 2: "targets" must consist of`,
-	"targets:\n\ta: {}":                             "indented with spaces",
+	"targets:\n\ta: {}":                             "line 2: found character that cannot start any token: the file must be YAML, indented with spaces",
 	"targets:\n  SECRET: {url: /a}":                 "line 2: a target's name",
 	"targets:\n  a:\n":                              `line 2: target "a" needs a url`,
 	"targets:\n  a: {url: SECRET}":                  "absolute path",
