@@ -49,7 +49,7 @@ func TestParameters(t *testing.T) {
 		{map[string]string{"fsType": "xfs", driver.FSTypeKey: "ext4"}, parameters{}, "are the same setting"},
 		{map[string]string{"type": "any", "Type": "ssd"}, parameters{}, "are the same setting"},
 		{map[string]string{"iops": "99"}, parameters{}, "it must be a whole number from 100"},
-		{map[string]string{"checksums": "False"}, parameters{policy: &metapb.Policy{Checksums: proto.Bool(false)}}, ""},
+		{map[string]string{"checksums": "False"}, parameters{policy: &metapb.Policy{Checksums: new(false)}}, ""},
 		{map[string]string{"checksums": "crc32"}, parameters{}, "it must be true or false"},
 		{map[string]string{"throughput": "4"}, parameters{}, "it must be a rate from 5MiB/s"},
 		{map[string]string{"kmskeyid": " Team-A.volumes"}, parameters{policy: &metapb.Policy{Encrypted: true}, kmsKeyID: "Team-A.volumes"}, ""},

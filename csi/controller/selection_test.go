@@ -19,7 +19,7 @@ func day(n int) time.Time { return time.Date(2026, 1, n, 0, 0, 0, 0, time.UTC) }
 // it unfinished, "!" incomplete, "?" unreadable, and "/" unreadable and unrelated. With "+" it is of a
 // whole group, with "-" of a partial one, and with "*" of one that omits a volume.
 func recordsOf(words string) (records []succession.Backup) {
-	for _, w := range strings.Fields(words) {
+	for w := range strings.FieldsSeq(words) {
 		state := w[2:]
 		records = append(records, succession.Backup{
 			ID: w[:2], Cluster: w[:1], Moment: succession.Moment{TakenAt: day(int(w[1] - '0'))},

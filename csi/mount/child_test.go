@@ -184,7 +184,7 @@ func waitingChild() string {
 	files, _ := filepath.Glob("/proc/self/task/*/children")
 	for _, file := range files {
 		b, _ := os.ReadFile(file)
-		for _, pid := range strings.Fields(string(b)) {
+		for pid := range strings.FieldsSeq(string(b)) {
 			if len(stuck(pid)) > 0 {
 				return pid
 			}

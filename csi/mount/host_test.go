@@ -194,7 +194,7 @@ func mountLine(t *testing.T, point string) string {
 	t.Helper()
 	b, err := os.ReadFile("/proc/self/mountinfo")
 	testkit.Check(t, err)
-	for _, line := range strings.Split(string(b), "\n") {
+	for line := range strings.SplitSeq(string(b), "\n") {
 		if f := strings.Fields(line); len(f) > 4 && f[4] == point {
 			return line
 		}

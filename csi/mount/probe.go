@@ -121,7 +121,7 @@ func readEnds(f *os.File) error {
 // contentType parses blkid's KEY=value output. A signature without a name still counts as content.
 func contentType(pairs string) string {
 	fields := map[string]string{}
-	for _, word := range strings.Fields(pairs) {
+	for word := range strings.FieldsSeq(pairs) {
 		if k, v, ok := strings.Cut(word, "="); ok {
 			fields[k] = v
 		}

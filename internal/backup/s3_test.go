@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -48,9 +49,7 @@ func (p *flakyProxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "<html>upstream failed</html>", http.StatusInternalServerError)
 		return
 	case 2: // the response breaks off
-		for name, values := range response.Header() {
-			w.Header()[name] = values
-		}
+		maps.Copy(w.Header(), response.Header())
 		w.WriteHeader(response.Code)
 		w.Write(response.Body.Bytes()[:response.Body.Len()/2])
 		http.NewResponseController(w).Flush()

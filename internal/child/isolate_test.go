@@ -103,7 +103,7 @@ func startHost(t *testing.T, dir string, roots []string, env ...string) (io.Writ
 // in the pids hierarchy of cgroup v1, as far as the machine has them.
 func newCgroups(t *testing.T) (roots []string) {
 	mounts := testkit.Must(mountinfo.Read("/proc/self/mountinfo"))
-	for _, line := range strings.Fields(string(testkit.Must(os.ReadFile("/proc/self/cgroup")))) {
+	for line := range strings.FieldsSeq(string(testkit.Must(os.ReadFile("/proc/self/cgroup")))) {
 		own := strings.SplitN(line, ":", 3)
 		for _, m := range mounts {
 			if own[1] == "" && m.Type == "cgroup2" || own[1] == "pids" && m.Point == "/sys/fs/cgroup/pids" {
@@ -134,7 +134,7 @@ func states(root string) (letters string) {
 	for _, pattern := range []string{"/tasks", "/*/tasks", "/*/cgroup.threads"} {
 		for _, list := range testkit.Must(filepath.Glob(root + pattern)) {
 			threads, _ := os.ReadFile(list)
-			for _, id := range strings.Fields(string(threads)) {
+			for id := range strings.FieldsSeq(string(threads)) {
 				status, _ := os.ReadFile("/proc/" + id + "/status")
 				if _, state, ok := strings.Cut(string(status), "State:\t"); ok {
 					letters += state[:1]

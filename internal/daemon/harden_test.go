@@ -112,7 +112,7 @@ func TestHarden(t *testing.T) {
 	if !strings.Contains(said, "marked false death "+strconv.Itoa(int(syscall.SIGKILL))+" arguments [-an-argument another one]") {
 		t.Errorf("it went on as another: %s", said)
 	}
-	for _, line := range strings.Split(said, "\n") {
+	for line := range strings.SplitSeq(said, "\n") {
 		if strings.HasPrefix(line, "missing") && !strings.Contains(line, "run it with CAP_") {
 			t.Errorf("%q names no remedy", line)
 		}

@@ -71,7 +71,7 @@ func (l *Linux) queues(index int) (all []unix.CPUSet) {
 	d := l.device(index)
 	for _, q := range d.list("mq") {
 		var cpus unix.CPUSet
-		for _, c := range strings.Split(d.text("mq/"+q+"/cpu_list"), ",") {
+		for c := range strings.SplitSeq(d.text("mq/"+q+"/cpu_list"), ",") {
 			if n, err := strconv.Atoi(strings.TrimSpace(c)); err == nil {
 				cpus.Set(n)
 			}

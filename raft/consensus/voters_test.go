@@ -16,7 +16,7 @@ import (
 // * leads, x is dead, + was lost a moment ago, ? is well but not for long, ~ is
 // sick.
 func electors(text string) (list []Elector) {
-	for _, word := range strings.Fields(text) {
+	for word := range strings.FieldsSeq(text) {
 		e := Elector{Name: strings.ToLower(word[:1]), Rack: word[1:2], Voter: word[0] < 'a', Alive: true, Fit: true, Healthy: true}
 		switch mark := word[2:]; mark {
 		case "*":

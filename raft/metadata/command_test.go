@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -36,12 +37,7 @@ func (a args) id(i int) string {
 }
 
 func (a args) flag(name string) bool {
-	for _, p := range a.positional() {
-		if p == name {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(a.positional(), name)
 }
 
 // list is the values of key=v or key=(v, w).

@@ -6,8 +6,6 @@ import (
 	"slices"
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -35,7 +33,7 @@ func (g *generator) scrub(c *metapb.Command, v *View) {
 	case k < 5:
 		c.Kind = &metapb.Command_CancelScrub{CancelScrub: &metapb.CancelScrub{VolumeId: vol, Id: scrub}}
 	case k < 7 && v.Volume(key) != nil && !v.Volume(key).GetSource().GetPending():
-		c.Kind = &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: vol, Changes: &metapb.Policy{Checksums: proto.Bool(g.IntN(3) > 0)}}}
+		c.Kind = &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: vol, Changes: &metapb.Policy{Checksums: new(g.IntN(3) > 0)}}}
 	case k < 8:
 		c.Kind = &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: &metapb.Event{Type: g.one(BlocksLost, ReplicasDisagree), VolumeId: vol}}}
 	case k < 11:

@@ -869,7 +869,7 @@ func (v *modelVolume) leave(c *metapb.Leave) error {
 	}
 	for _, run := range v.runs {
 		var others uint32
-		for _, d := range strings.Fields(run) {
+		for d := range strings.FieldsSeq(run) {
 			if d != c.DiskId && v.members[d].in {
 				others++
 			}

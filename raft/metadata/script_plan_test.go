@@ -6,8 +6,6 @@ import (
 	"strconv"
 	"strings"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -34,9 +32,9 @@ func (a args) planning(verb string, c *metapb.Command) {
 		}
 		c.Kind = &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: a.id(0), Changes: changes, AnyDiskType: a.flag("any-type")}}
 	case "pause":
-		c.Kind = &metapb.Command_SetRebalance{SetRebalance: &metapb.SetRebalance{Paused: proto.Bool(!a.flag("undo"))}}
+		c.Kind = &metapb.Command_SetRebalance{SetRebalance: &metapb.SetRebalance{Paused: new(!a.flag("undo"))}}
 	case "limit":
-		c.Kind = &metapb.Command_SetRebalance{SetRebalance: &metapb.SetRebalance{Rate: proto.Int64(a.size("rate", "0"))}}
+		c.Kind = &metapb.Command_SetRebalance{SetRebalance: &metapb.SetRebalance{Rate: new(a.size("rate", "0"))}}
 	case "cordon":
 		c.Kind = &metapb.Command_CordonNode{CordonNode: &metapb.CordonNode{Name: a.positional()[0], Cordoned: !a.flag("undo")}}
 	case "assign":

@@ -3,8 +3,6 @@ package metapb
 import (
 	"fmt"
 	"math"
-
-	"google.golang.org/protobuf/proto"
 )
 
 // Origin returns the origin of a schedule that comes from this policy, which may be nil.
@@ -46,7 +44,7 @@ func tierRow(tier, key, periods string, in func(*Policy) **uint32) PolicyParamet
 			set: func(p *Policy, _ []string, value string) {
 				*in(p) = nil
 				if n, ok := parse(value); ok {
-					*in(p) = proto.Uint32(n)
+					*in(p) = new(n)
 				}
 			},
 		},

@@ -450,7 +450,7 @@ func optionalBoolField(in func(*Policy) **bool) policyField {
 		set: func(p *Policy, names []string, value string) {
 			*in(p) = nil
 			if slices.Contains(names, value) {
-				*in(p) = proto.Bool(value == "true")
+				*in(p) = new(value == "true")
 			}
 		},
 	}

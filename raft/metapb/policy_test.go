@@ -28,7 +28,7 @@ func otherPolicy() *metapb.Policy {
 	return &metapb.Policy{
 		Replicas: 2, Spread: metapb.Policy_NODE, Access: metapb.Policy_SAME_RACK,
 		Durability: metapb.Policy_WRITE_THROUGH, OnFull: metapb.Policy_ERROR, BlockSize: 512, FsType: "xfs", DiskType: "ssd", Encrypted: true,
-		Iops: proto.Uint64(3000), Throughput: proto.Uint64(125 << 20), Checksums: proto.Bool(false),
+		Iops: proto.Uint64(3000), Throughput: proto.Uint64(125 << 20), Checksums: new(false),
 	}
 }
 

@@ -59,7 +59,7 @@ func TestPlaceKeepsTheReplicaSet(t *testing.T) {
 					q.Members = append(q.Members, &metapb.Member{DiskId: d.Id, State: metapb.Member_OUT})
 				}
 			}
-			for _, names := range strings.Fields(c.sets) {
+			for names := range strings.FieldsSeq(c.sets) {
 				var set []string
 				for _, name := range names {
 					set = append(set, all.Disks[name-'a'].Id)

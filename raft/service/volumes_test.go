@@ -20,8 +20,7 @@ import (
 )
 
 func code(err error) codes.Code {
-	var e *metapb.Error
-	if errors.As(err, &e) {
+	if e, ok := errors.AsType[*metapb.Error](err); ok {
 		return e.Code()
 	}
 	return codes.OK

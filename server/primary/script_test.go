@@ -176,7 +176,7 @@ func diskID(name string) block.DiskID { return block.DiskID{UUID: id(name[0])} }
 
 // disksOf are the disks of "A+B".
 func disksOf(names string) (ids []block.DiskID) {
-	for _, n := range strings.Split(names, "+") {
+	for n := range strings.SplitSeq(names, "+") {
 		ids = append(ids, diskID(n))
 	}
 	return ids
@@ -341,7 +341,7 @@ func (s *script) volume(args []string) {
 	}}
 	s.attachment(1)
 	list, _ := option(args, "disks")
-	for _, d := range strings.Split(list, ",") {
+	for d := range strings.SplitSeq(list, ",") {
 		if d != "" {
 			m := newMember(diskID(d), block.Geometry{ExtentSize: scriptExtent}, 0)
 			s.disks.members = append(s.disks.members, m)
@@ -349,7 +349,7 @@ func (s *script) volume(args []string) {
 	}
 	runs, _ := option(args, "runs")
 	out, _ := option(args, "out")
-	for _, r := range strings.Split(runs, ",") {
+	for r := range strings.SplitSeq(runs, ",") {
 		if r == "" {
 			continue
 		}
@@ -414,7 +414,7 @@ func (s *script) disk(name string, args []string) {
 
 func (s *script) mark(args []string) {
 	m := s.member(args[0])
-	for _, r := range strings.Split(args[1], ",") {
+	for r := range strings.SplitSeq(args[1], ",") {
 		var x, region int64
 		if _, err := fmt.Sscanf(r, "%d:%d", &x, &region); err != nil {
 			s.t.Fatal(r, err)

@@ -56,8 +56,7 @@ func wrap(op, name string, err error) error {
 		return nil
 	}
 	kind := block.ErrIO
-	var errno syscall.Errno
-	if errors.As(err, &errno) {
+	if errno, ok := errors.AsType[syscall.Errno](err); ok {
 		if k, ok := kinds[errno]; ok {
 			kind = k
 		}

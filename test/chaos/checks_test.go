@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -168,9 +169,7 @@ func (r *run) verifyEverything() {
 	known := []*volume{r.steady, r.quiet}
 	for _, u := range r.users {
 		known = append(append(known, u.volume, u.previous), u.snapshots...)
-		for name, model := range u.bases {
-			bases[name] = model
-		}
+		maps.Copy(bases, u.bases)
 		for _, b := range u.backups {
 			r.do("backup", "verify", b.id)
 			r.match("backup "+b.id, r.download(b.id), b.content)

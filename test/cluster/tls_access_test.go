@@ -326,7 +326,7 @@ func (r *racks) limitsPlainCallers(t *testing.T) {
 		})
 		plain.callEveryRPC(t, s)
 		for _, change := range []*metapb.ConfigureTLSRequest{
-			{Mode: &required, Force: true}, {Mode: &optional, PlainNbd: proto.Bool(true)}, {Mode: &optional, CertificateLifetime: proto.Int64(int64(time.Hour))},
+			{Mode: &required, Force: true}, {Mode: &optional, PlainNbd: new(true)}, {Mode: &optional, CertificateLifetime: proto.Int64(int64(time.Hour))},
 		} {
 			_, err := c.ConfigureTLS(t.Context(), change)
 			plain.expect(t, "ConfigureTLS", err)

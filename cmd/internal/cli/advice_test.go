@@ -103,7 +103,7 @@ func parseWith(args []string, standIn string) (command string, err error) {
 
 // checkRequiredFlags demands the flags of a command's usage line. A clone needs no size.
 func checkRequiredFlags(cmd *cobra.Command) error {
-	for _, word := range strings.Fields(optionalUsage.ReplaceAllString(cmd.Use, "")) {
+	for word := range strings.FieldsSeq(optionalUsage.ReplaceAllString(cmd.Use, "")) {
 		if flag, ok := strings.CutPrefix(word, "--"); ok && !cmd.Flags().Changed(flag) && !cmd.Flags().Changed("from") {
 			return errors.New("it lacks " + word)
 		}

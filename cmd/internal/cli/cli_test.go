@@ -304,7 +304,7 @@ func TestAttachNamesSeveralServers(t *testing.T) {
 	}
 	code, out, errs := c.gabion(t, "attach", "db")
 	var hosts []string
-	for _, line := range strings.Fields(out) {
+	for line := range strings.FieldsSeq(out) {
 		hosts = append(hosts, strings.Split(line, "/")[2])
 	}
 	if code != 0 || strings.Join(hosts, " ") != "a:1 c:1 d:1" {

@@ -185,7 +185,7 @@ func TestServer(t *testing.T) {
 	}
 	r.gabion(t, "detach", "v", "--node", "here")
 	r.gabion(t, "volume", "delete", "v")
-	for _, line := range strings.Fields(uri) { // B166, at the highest log level
+	for line := range strings.FieldsSeq(uri) { // B166, at the highest log level
 		path, _, _ := strings.Cut(line, "?")
 		if strings.Contains(r.log.String()+started, filepath.Base(path)) {
 			t.Error("a token is in the log")

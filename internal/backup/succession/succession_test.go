@@ -12,7 +12,7 @@ func day(n byte) time.Time { return time.Date(2026, 1, 1+int(n-'0'), 0, 0, 0, 0,
 // dated day 7. Its id is "V-3". Suffixes: "<U-2" restored from that backup, "@2" given the claim at
 // position 2, "+9" follows day 9, and "!" the volume has lost the claim.
 func historyOf(words string) (history []Backup) {
-	for _, w := range strings.Fields(words) {
+	for w := range strings.FieldsSeq(words) {
 		b := Backup{ID: w[1:2] + "-" + w[2:3], Cluster: w[:1], Finished: true, Moment: Moment{Volume: w[1:2], TakenAt: day(w[3])}}
 		b.Position.Index = uint64(w[2] - '0')
 		if _, from, ok := strings.Cut(w, "<"); ok {

@@ -2,6 +2,7 @@ package planner
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"slices"
 )
@@ -60,9 +61,7 @@ func (r *round) separated(parts []part, from *disk) (found []part) {
 		return nil
 	}
 	moving, successors := map[*volume][]part{}, parts[0].family.successors()
-	for v, own := range byVolume(parts) {
-		moving[v] = own
-	}
+	maps.Insert(moving, byVolume(parts))
 	for _, p := range parts {
 		next := moving[successors[p.volume]]
 		if logged(p) && (len(next) != 1 || !slices.Equal(next[0].runs, p.runs)) {

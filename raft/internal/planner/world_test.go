@@ -112,7 +112,7 @@ func newWorld(t *testing.T, disks string) *world {
 		t: t, nodes: map[string]*metapb.Node{}, disks: map[string]*metapb.Disk{}, foreign: map[string]int64{},
 		lag: map[string]int{}, now: time.Minute, history: History{valid: true},
 	}
-	for _, id := range strings.Fields(disks) {
+	for id := range strings.FieldsSeq(disks) {
 		w.addDisk(id, 1000)
 	}
 	return w
@@ -167,7 +167,7 @@ func (w *world) lose(id string) {
 
 // fillTo brings disks to a usage with other files.
 func (w *world) fillTo(used int64, disks string) {
-	for _, id := range strings.Fields(disks) {
+	for id := range strings.FieldsSeq(disks) {
 		w.foreign[id] += used - w.measure().used[id]/mib
 	}
 }

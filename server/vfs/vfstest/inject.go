@@ -39,8 +39,7 @@ func (s *Short) Unwrap() error { return s.Err }
 
 // shortOf returns the number of bytes that a write transfers before it fails with err.
 func shortOf(err error) int {
-	var short *Short
-	if errors.As(err, &short) {
+	if short, ok := errors.AsType[*Short](err); ok {
 		return short.N
 	}
 	return 0

@@ -145,7 +145,7 @@ func (s *replacementSpace) await(what string, met func(processes) bool) (now pro
 		line, err := there.Kubelet(ctx, replacedNode, http.MethodGet, "/containerLogs/"+s.name+"/observer/c", url.Values{"tailLines": {"1"}})
 		list, valid := strings.CutPrefix(line, "processes")
 		now = nil
-		for _, word := range strings.Fields(list) {
+		for word := range strings.FieldsSeq(list) {
 			if fields := strings.Split(word, ":"); len(fields) == 3 {
 				now = append(now, process{id: fields[0], name: fields[1], blocked: fields[2] == "1"})
 			}

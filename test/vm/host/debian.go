@@ -104,7 +104,7 @@ func (d *Debian) writeSources(ctx context.Context) error {
 	}
 	var list bytes.Buffer
 	seen := map[string]bool{}
-	for _, line := range strings.Split(out, "\n") {
+	for line := range strings.SplitSeq(out, "\n") {
 		label, uri, ok := strings.Cut(line, "|")
 		if !ok || seen[line] {
 			continue
@@ -180,7 +180,7 @@ func (d *Debian) newestKernel(ctx context.Context, series string) (Package, erro
 	}
 	var names []string
 	kernelName := regexp.MustCompile(`^linux-image-[0-9].*-` + d.platform.flavour + "$")
-	for _, n := range strings.Fields(out) {
+	for n := range strings.FieldsSeq(out) {
 		if kernelName.MatchString(n) {
 			names = append(names, n)
 		}

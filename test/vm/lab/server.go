@@ -174,7 +174,7 @@ func (s *Server) Volume(name, size string, flags ...string) {
 
 // Attach attaches a volume to a node and returns the export's URI.
 func (s *Server) Attach(name, node string) string {
-	for _, word := range strings.Fields(s.CLI("attach", name, "--node", node)) {
+	for word := range strings.FieldsSeq(s.CLI("attach", name, "--node", node)) {
 		if strings.HasPrefix(word, "nbd://") {
 			return word
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -97,9 +98,7 @@ func (v *Volume) Target(pod string) string {
 // TryCreate creates the volume.
 func (v *Volume) TryCreate(ctx context.Context) error {
 	parameters := map[string]string{"replicas": "1"}
-	for key, value := range v.Parameters {
-		parameters[key] = value
-	}
+	maps.Copy(parameters, v.Parameters)
 	var source *csispec.VolumeContentSource
 	if v.Snapshot != "" {
 		source = &csispec.VolumeContentSource{Type: &csispec.VolumeContentSource_Snapshot{Snapshot: &csispec.VolumeContentSource_SnapshotSource{SnapshotId: v.Snapshot}}}

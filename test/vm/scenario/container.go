@@ -68,7 +68,7 @@ func containerEnds(t *lab.T) {
 
 // childBlocked reports whether a child of a plugin waits uninterruptibly outside its container.
 func childBlocked() bool {
-	for _, id := range strings.Fields(lab.ReadText("/sys/fs/cgroup/gabion-children/cgroup.threads")) {
+	for id := range strings.FieldsSeq(lab.ReadText("/sys/fs/cgroup/gabion-children/cgroup.threads")) {
 		if pid, err := strconv.Atoi(id); err == nil && lab.Parked(pid) > 0 {
 			return true
 		}
