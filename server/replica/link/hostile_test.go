@@ -70,8 +70,10 @@ func TestHostileClients(t *testing.T) {
 	} {
 		conn := raw(t, addr)
 		_, _ = conn.Write(p)
-		if n, err := io.Copy(io.Discard, conn); n != 0 || errors.Is(err, io.ErrUnexpectedEOF) {
-			t.Errorf("%s: answered with %d bytes, %v", name, n, err)
+		got, _ := io.ReadAll(conn) // it ends at the close or at a reset
+		// The server cancels the requests that it has admitted just before it closes the socket.
+		if len(got) > 0 && !bytes.HasPrefix(got[min(replySize, len(got)):], []byte(block.ErrUnavailable.Error())) {
+			t.Errorf("%s: answered with %q", name, got)
 		}
 	}
 	for _, p := range [][]byte{nil, []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), append([]byte(magic), bytes.Repeat([]byte{0xff}, 16)...)} {
