@@ -16,7 +16,7 @@ import (
 	"testing"
 
 	"helm.sh/helm/v4/pkg/chart/v2/loader"
-	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/api/validate/content"
 
 	"github.com/gabion-storage/gabion/deploy"
 )
@@ -211,7 +211,7 @@ func TestPackagedChart(t *testing.T) {
 	}
 	for name, o := range objects {
 		for key, value := range o.GetLabels() {
-			if problems := validation.IsValidLabelValue(value); problems != nil {
+			if problems := content.IsLabelValue(value); problems != nil {
 				t.Errorf("%s: %s=%s: %v", name, key, value, problems)
 			}
 		}
