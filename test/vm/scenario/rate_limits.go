@@ -30,7 +30,7 @@ type throttled struct {
 	server  *lab.Server
 	volume  *lab.Volume
 	path    string
-	excused int // kernel messages of an intended reconnect
+	excused int // kernel messages from before the part under test
 }
 
 func newThrottled(t *lab.T, s *lab.Server, p *lab.Plugin, name string, limits ...string) *throttled {
@@ -140,13 +140,20 @@ func limitsOfAReleasedDevice(t *lab.T) {
 	d := newThrottled(t, s, p, "v")
 	upgrade()
 	awaitOlderDevice(t, p, d.volume)
-	t.Pause(2 * time.Second) // the plugin reconnects again if one of the two receivers has stalled
+	// At the limit, this queue lasts longer than block.MaxThrottleDelay. A busy emulator needs more
+	// than the device's timeout for a much longer queue, and sometimes for the first writes.
+	const queued = 64
+	d.set("--iops", "100")
+	done, stop := d.flood(queued, 4096)
+	exceed := func() {
+		count, overruns := done.Load(), d.overruns()
+		t.Eventually(time.Minute, "the server exceeds the limit, and the queue turns over", func() bool {
+			return done.Load() > count+4*queued && d.overruns() > overruns
+		})
+	}
+	exceed()
 	d.excused = len(t.KernelLines(reconnectMessages))
-	done, stop := d.flood(32, mib) // 6 s at the limit
-	d.set("--throughput", "5")
-	t.Eventually(time.Minute, "the server exceeds the limit", func() bool { return d.overruns() > 0 })
-	count := done.Load()
-	t.Eventually(time.Minute, "the queue turns over", func() bool { return done.Load() > count+96 })
+	exceed()
 	stop()
 	d.undisturbed()
 }
