@@ -20,6 +20,7 @@ import (
 // does not advertise.
 var notYet = []string{
 	"GetSnapshot not supported", "SNAPSHOT_ACCESSIBILITY_CONSTRAINTS not supported", "NodeGetStorageHealth not supported",
+	"ControllerGetNodeInfo not supported", "NodeGetInfo.controller_get_node_info field not supported",
 }
 
 // variant tells a process of this test which suite to run; the suite can run once in a process.
