@@ -11,6 +11,7 @@ import (
 	"github.com/klauspost/compress/gzip"
 	"github.com/klauspost/compress/zstd"
 	"github.com/ulikunitz/xz"
+	"github.com/ulikunitz/xz/lzma"
 )
 
 // magicSize is how many bytes compressionOf needs.
@@ -18,8 +19,9 @@ const magicSize = 10
 
 const gzipMagic = "\x1f\x8b\x08"
 
-// maxZstdWindow is that of `zstd --long=31`, the largest that the program writes.
-const maxZstdWindow = 2 << 30
+// maxWindow limits a decompressor's memory. It is the window of `zstd --long=31`, the largest that
+// zstd or xz writes.
+const maxWindow = 2 << 30
 
 // compressionOf names the compression of the data that starts with head, or returns "".
 func compressionOf(head []byte) string {
@@ -43,9 +45,9 @@ func decompress(compression string, from *bufio.Reader) (io.Reader, error) {
 		r := &paddedGzip{from: from}
 		return r, r.openMember()
 	case "zstd":
-		return zstd.NewReader(from, zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxWindow(maxZstdWindow))
-	case "xz": // the package cannot limit a block's dictionary: DictCap is only a minimum
-		return xz.NewReader(&endsOnce{from: from})
+		return zstd.NewReader(from, zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxWindow(maxWindow))
+	case "xz":
+		return xz.ReaderConfig{DictCap: maxWindow}.NewReader(&endsOnce{from: from})
 	case "bzip2":
 		return bzip2.NewReader(from), nil
 	}
@@ -57,6 +59,8 @@ func unsupportedFeature(err error) string {
 	switch {
 	case errors.Is(err, zstd.ErrWindowSizeExceeded), errors.Is(err, zstd.ErrDecoderSizeExceeded):
 		return "a zstd window or block above the limit"
+	case errors.As(err, new(*lzma.ErrDictSize)):
+		return "an xz dictionary above the limit"
 	case errors.Is(err, zstd.ErrUnknownDictionary):
 		return "a zstd dictionary"
 	case err.Error() == "xz: unsupported filter count", err.Error() == "xz: invalid filter id": // it has no sentinels

@@ -264,9 +264,6 @@ func FuzzInspection(f *testing.F) {
 		if err := new(stream).checkRaw(p, p); err != nil && !errors.Is(err, block.ErrFormat) {
 			t.Error(err)
 		}
-		if compressionOf(p) == "xz" { // its header can ask for 4 GiB
-			return
-		}
 		_, err := io.CopyN(io.Discard, newStream(t.Context(), "image", bytes.NewReader(p), false), headSize)
 		if err != nil && err != io.EOF && !errors.Is(err, block.ErrCorrupt) && !errors.Is(err, block.ErrFormat) {
 			t.Error(err)

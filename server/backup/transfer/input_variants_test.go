@@ -24,6 +24,7 @@ func TestToolsWithOtherSettings(t *testing.T) {
 		"openssl enc -aes-256-cbc -pbkdf2 -a -k test":    "encrypted",
 		"xz --x86 --lzma2=preset=0":                      "unsupported",
 		"xz --delta --lzma2=preset=0":                    "unsupported",
+		"xz --lzma2=preset=0,dict=192MiB":                "",
 		"xz -0 --check=none":                             "",
 		"zstd --long=30 --single-thread":                 "",
 	} {
