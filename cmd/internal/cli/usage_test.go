@@ -131,6 +131,15 @@ func TestCompletionOfFlags(t *testing.T) {
 	}
 }
 
+func TestHelpPrintsSwitchesWithoutValues(t *testing.T) {
+	t.Parallel()
+	eachCommand(func(cmd *cobra.Command) {
+		if usage := cmd.UsageString(); !strings.Contains(usage, "--help ") || strings.Contains(usage, "[=true|false]") {
+			t.Errorf("the help of %s is:\n%s", cmd.CommandPath(), usage)
+		}
+	})
+}
+
 func TestEveryCommandIsInAGroupOfTheHelp(t *testing.T) {
 	t.Parallel()
 	root := rootCommand(&app.App{})

@@ -18,11 +18,24 @@ func (a *App) Finish(cmd *cobra.Command) {
 			_ = cmd.RegisterFlagCompletionFunc(f.Name, a.flagCompletion(f)) // fails if the command has its own
 		})
 	}
+	if !cmd.HasParent() {
+		cmd.SetUsageFunc(withPlainHelpFlag(cmd.UsageFunc()))
+	}
 	if cmd.Args != nil && !cmd.HasSubCommands() {
 		cmd.Args = withArgumentAdvice(cmd.Args)
 	}
 	for _, sub := range cmd.Commands() {
 		a.Finish(sub)
+	}
+}
+
+// withPlainHelpFlag prints --help like the other switches. Cobra adds that flag after Finish, and
+// pflag prints an unwrapped switch as --help[=true|false].
+func withPlainHelpFlag(usage func(*cobra.Command) error) func(*cobra.Command) error {
+	return func(cmd *cobra.Command) error {
+		cmd.InitDefaultHelpFlag()
+		acceptSpellings(cmd.Flags().Lookup("help"))
+		return usage(cmd)
 	}
 }
 
