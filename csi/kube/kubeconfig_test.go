@@ -79,6 +79,7 @@ var malformed = []struct {
 	{5, "    insecure-skip-tls-verify: s3cret", "true or false"},
 	{16, "    token:s3cret", "key: value"},
 	{16, "    token: [s3cret]", "single value"},
+	{16, `    token: "s3cret"# mine`, "space before #"},
 	{16, "    token: *s3cret", "alias"},
 	{16, "    token: @s3cret", "reserved character"},
 	{16, "    token: !!int s3cret", "invalid YAML"},

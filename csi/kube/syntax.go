@@ -2,7 +2,6 @@ package kube
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"strings"
 
@@ -10,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/internal/text/yamlerr"
 )
 
 // parseKubeconfig decodes a kubeconfig. An error has a line number and a cause from a fixed list.
@@ -29,21 +29,9 @@ func parseKubeconfig(file []byte) (*kubeconfig, error) {
 
 // diagnose returns the line and the cause of an error of the YAML library.
 func diagnose(file []byte, err error) (line int, cause string) {
-	failure, ok := errors.AsType[*yaml.LoadError](err)
-	if !ok {
-		return 1, causeOf("")
-	}
-	line, message := failure.Mark.Line, failure.Message
-	switch {
-	case failure.Stage == yaml.ReaderStage: // the reader counts bytes, not lines
-		line = 1 + bytes.Count(file[:min(failure.Mark.Index, len(file))], []byte("\n"))
-	case failure.ContextMsg == "while scanning a quoted scalar", failure.ContextMsg == "while scanning a simple key":
-		line = failure.ContextMark.Line // a closing quote or a colon is missing where the token began
-	}
-	lines := bytes.SplitAfter(file, []byte("\n"))
-	line = min(max(line, 1), len(lines))
+	line, message := yamlerr.Locate(file, err)
 	// Pasted text has faults that the parser notices only on a later line.
-	for i, text := range lines[:line] {
+	for i, text := range bytes.SplitAfter(file, []byte("\n"))[:line] {
 		text = bytes.TrimLeft(text, " -")
 		switch starts := func(s string) bool { return bytes.HasPrefix(text, []byte(s)) }; {
 		case starts("#"):
@@ -79,6 +67,7 @@ func causeOf(message string) string {
 		{"expected ','", "a comma or a closing bracket is missing"},
 		{"expected node content", "a value or a closing bracket is missing"},
 		{"unexpected end of stream", "a quote is not closed"},
+		{"preceding whitespace", "a comment needs a space before #"},
 		{"escape", "invalid backslash escape: use single quotes"},
 		{"hexadecimal", "invalid backslash escape: use single quotes"},
 		{"anchor", "a value that starts with * is not a valid alias: put it in quotes"},

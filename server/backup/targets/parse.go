@@ -11,6 +11,7 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
+	"github.com/gabion-storage/gabion/internal/text/yamlerr"
 	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -46,18 +47,16 @@ func decode(data []byte, key string) (*yaml.Node, error) {
 	var root *yaml.Node
 	for decoder := yaml.NewDecoder(bytes.NewReader(data)); ; {
 		var document yaml.Node
-		err := decoder.Decode(&document)
-		switch syntax, isSyntax := errors.AsType[*yaml.LoadError](err); {
+		switch err := decoder.Decode(&document); {
 		case errors.Is(err, io.EOF) && root == nil:
 			return nil, fmt.Errorf(`the file is empty: it must begin with "%s:"`, key)
 		case errors.Is(err, io.EOF):
 			return root, nil
 		case err != nil && strings.Contains(err.Error(), "anchor"): // the message quotes the value
 			return nil, errors.New(`a value begins with "*" but names no anchor: put it in quotes`)
-		case isSyntax && syntax.Mark.Line > 0:
-			return nil, fmt.Errorf("line %d: %s: the file must be YAML, indented with spaces", syntax.Mark.Line, syntax.Message)
 		case err != nil:
-			return nil, fmt.Errorf("%w: the file must be YAML in UTF-8", err)
+			line, message := yamlerr.Locate(data, err)
+			return nil, fmt.Errorf("line %d: %s: the file must be YAML in UTF-8, indented with spaces", line, message)
 		case len(document.Content) == 0 || isNull(document.Content[0]):
 		case root != nil:
 			return nil, errorAt(&document, "a second YAML document begins: list all %s in one", key)
