@@ -89,7 +89,7 @@ const readOnly = `backup list, backup policy list, completion bash, completion f
 	snapshot group list, snapshot list, standby list, status, support-bundle, tls status, top, ui,
 	version, volume deleted, volume list, volume map, volume show,
 	Controller/ControllerGetCapabilities, Controller/ControllerGetVolume, Controller/ControllerGetVolumeHealth,
-	Controller/ControllerListVolumeHealth, Controller/GetCapacity, Controller/GetSnapshot,
+	Controller/ControllerGetNodeInfo, Controller/ControllerListVolumeHealth, Controller/GetCapacity, Controller/GetSnapshot,
 	Controller/ListSnapshots, Controller/ListVolumes, Controller/ValidateVolumeCapabilities,
 	GroupController/GetVolumeGroupSnapshot, GroupController/GroupControllerGetCapabilities,
 	Identity/GetPluginCapabilities, Identity/GetPluginInfo, Identity/Probe,
