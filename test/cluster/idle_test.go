@@ -82,18 +82,15 @@ func TestRestartWithThousandVolumes(t *testing.T) {
 func TestIdleMemoryAndCPU(t *testing.T) {
 	s := start(t)
 	volume(t, s, "first", "1GiB")
-	rss := func() int64 {
-		t.Helper()
-		n, err := cluster.RSS(s.PID())
-		testkit.Check(t, err)
-		return n
-	}
-	idle := rss()
+	idle := testkit.Must(cluster.RSS(s.PID()))
 	t.Logf("idle: %.1f MiB resident (limit 64)", float64(idle)/(1<<20))
 	if idle > 64<<20 {
 		t.Errorf("an idle server has %d bytes resident", idle)
 	}
 
+	// The first request pages in the code of the data path, which is no cost of a volume.
+	rss := func() int64 { return testkit.Must(cluster.DataRSS(s.PID())) }
+	empty := rss()
 	const volumes = 1000
 	createMany(t, s, volumes, 1)
 	// Let the server release the memory used by the burst of calls, then measure the cost of the
@@ -101,8 +98,8 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 	testkit.Check(t, s.Stop())
 	ready(t, s)
 	closed := rss()
-	perClosed := (closed - idle) / volumes
-	t.Logf("with %d volumes: %.1f MiB resident, %d KiB each (limit 64)", volumes, float64(closed)/(1<<20), perClosed>>10)
+	perClosed := (closed - empty) / volumes
+	t.Logf("with %d volumes: %.1f MiB of data, %d KiB each (limit 64)", volumes, float64(closed)/(1<<20), perClosed>>10)
 
 	open := scaled(100, volumes)
 	for i := range open {
@@ -114,7 +111,7 @@ func TestIdleMemoryAndCPU(t *testing.T) {
 	}
 	opened := rss()
 	perOpen := (opened - closed) / int64(open)
-	t.Logf("%d of them served and idle: %.1f MiB resident, %d KiB each (limit 128)", open, float64(opened)/(1<<20), perOpen>>10)
+	t.Logf("%d of them served and idle: %.1f MiB of data, %d KiB each (limit 128)", open, float64(opened)/(1<<20), perOpen>>10)
 	if perClosed > 64<<10 || perOpen > 2*64<<10 {
 		t.Errorf("an idle volume costs %d bytes, a served one %d more", perClosed, perOpen)
 	}
