@@ -3,10 +3,10 @@ package cluster
 import (
 	"fmt"
 	"os"
-	"strconv"
 	"strings"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 )
 
@@ -21,30 +21,28 @@ func CPUTime(pid int) (time.Duration, error) {
 }
 
 // RSS is a process's resident memory, in bytes.
-func RSS(pid int) (int64, error) { return memoryField(pid, "VmRSS") }
+func RSS(pid int) (int64, error) {
+	status, err := memoryStatus(pid)
+	return int64(status.VmRSS), err
+}
 
 // DataRSS is RSS without the pages of mapped files, such as the binary's code.
 func DataRSS(pid int) (int64, error) {
-	anonymous, err := memoryField(pid, "RssAnon")
-	if err != nil {
-		return 0, err
-	}
-	shared, err := memoryField(pid, "RssShmem")
-	return anonymous + shared, err
+	status, err := memoryStatus(pid)
+	return int64(status.RssAnon + status.RssShmem), err
 }
 
-func memoryField(pid int, name string) (int64, error) {
-	b, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+// memoryStatus fails for a process that has exited, which would otherwise pass every memory limit.
+func memoryStatus(pid int) (procfs.ProcStatus, error) {
+	process, err := procfs.NewProc(pid)
 	if err != nil {
-		return 0, err
+		return procfs.ProcStatus{}, err
 	}
-	for line := range strings.Lines(string(b)) {
-		if f := strings.Fields(line); len(f) == 3 && f[0] == name+":" {
-			kib, err := strconv.ParseInt(f[1], 10, 64)
-			return kib << 10, err
-		}
+	status, err := process.NewStatus()
+	if err == nil && status.VmRSS == 0 {
+		err = fmt.Errorf("/proc/%d/status has no VmRSS", pid)
 	}
-	return 0, fmt.Errorf("/proc/%d/status has no %s", pid, name)
+	return status, err
 }
 
 // Files is how many descriptors a process has open, besides those with which a server probes its
