@@ -1,4 +1,4 @@
-// Package wait has the pauses that a context can cancel.
+// Package wait has the pauses and waits that a context can cancel.
 package wait
 
 import (

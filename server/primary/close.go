@@ -7,7 +7,6 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
@@ -35,7 +34,7 @@ func (v *volume) close(ctx context.Context) error {
 	err := v.syncAll(ctx)
 	v.cancel()
 	v.hangUpAll()
-	if !wait.For(ctx, v.wg.Wait) {
+	if !v.work.Wait(ctx) {
 		return fmt.Errorf("%w: volume %s: timed out waiting for calls to replicas or the metadata service", block.ErrUnavailable, v.name)
 	}
 	return err
@@ -96,7 +95,7 @@ func (v *volume) syncAll(ctx context.Context) error {
 // await calls a replica, but returns when ctx ends even if the disk hangs.
 func (v *volume) await(ctx context.Context, call func() error) error {
 	done := make(chan error, 1)
-	v.wg.Go(func() { done <- call() })
+	v.work.Go(func() { done <- call() })
 	select {
 	case err := <-done:
 		return err

@@ -112,7 +112,7 @@ func (d *device) deferRead(op *core.Op) {
 	start := !d.buffering
 	if start {
 		d.buffering = true
-		d.v.wg.Add(1)
+		d.v.work.Add()
 	}
 	d.mu.Unlock()
 	if start {
@@ -121,7 +121,7 @@ func (d *device) deferRead(op *core.Op) {
 }
 
 func (d *device) runBuffer() {
-	defer d.v.wg.Done()
+	defer d.v.work.Done()
 	s := d.v.scratchPool.Get().(*scratch)
 	for {
 		d.mu.Lock()

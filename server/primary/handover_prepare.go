@@ -59,7 +59,7 @@ func (v *volume) startEarlySyncs() (<-chan error, error) {
 	results := make(chan error, len(replicas))
 	for _, r := range replicas {
 		replica := r.Member
-		v.wg.Go(func() { results <- replica.Sync(v.ctx, s.Generation) })
+		v.work.Go(func() { results <- replica.Sync(v.ctx, s.Generation) })
 	}
 	return results, nil
 }

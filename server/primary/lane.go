@@ -97,11 +97,10 @@ func (l *lane) report() {
 	q.finished, q.synced = q.finished[:0], q.synced[:0]
 	q.mu.Unlock()
 	if len(s.finished)+len(s.synced) > 0 {
-		// Safe: close waits only after the last IO is reported, and a sync holds a count until it is.
-		v.wg.Add(1)
+		v.work.Add()
 		v.mu.Lock()
 		v.pump(s)
-		v.wg.Done()
+		v.work.Done()
 	}
 	v.scratchPool.Put(s)
 }

@@ -49,7 +49,7 @@ func (y *laneSync) chain() bool {
 
 // begin starts the timing that Complete ends, and the count that report ends.
 func (y *laneSync) begin() {
-	y.lane.v.wg.Add(1)
+	y.lane.v.work.Add()
 	y.began = y.lane.meters.flush.Begin(latency.Now())
 }
 
@@ -70,7 +70,7 @@ func (y *laneSync) Settle() { y.lane.report() }
 func (y *laneSync) report() {
 	v := y.lane.v
 	v.core.Synced(y.lane.cp, y.err)
-	v.wg.Done()
+	v.work.Done()
 }
 
 var _ block.Completion = (*laneSync)(nil)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/clock"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/primary/core"
 )
@@ -20,8 +21,8 @@ type volume struct {
 	name        string // the id as text, for fault points
 	ctx         context.Context
 	cancel      context.CancelFunc
-	scratchPool sync.Pool      // of *scratch
-	wg          sync.WaitGroup // every goroutine of this volume
+	scratchPool sync.Pool  // of *scratch
+	work        wait.Group // goroutines, syncs and actions in progress, which close waits for
 
 	mu     sync.Mutex
 	core   *core.Core
@@ -123,10 +124,7 @@ func (v *volume) pump(s *scratch) {
 		v.timer.started(s.out.Start)
 		v.setAlarm()
 		v.checkIdle()
-		v.mu.Unlock()
-		for _, a := range s.out.Actions {
-			v.do(a, s)
-		}
+		v.unlockAndAct(s)
 		for _, r := range s.out.Done {
 			complete(r)
 		}
@@ -141,9 +139,22 @@ func (v *volume) pump(s *scratch) {
 	}
 }
 
+// unlockAndAct releases mu and executes the actions in s.out. They count as work from before the
+// release, so that close also waits for the calls that they are about to start.
+func (v *volume) unlockAndAct(s *scratch) {
+	if len(s.out.Actions) > 0 {
+		v.work.Add()
+		defer v.work.Done()
+	}
+	v.mu.Unlock()
+	for _, a := range s.out.Actions {
+		v.do(a, s)
+	}
+}
+
 // spawn runs f on a new goroutine and reports the IOs that it finished.
 func (v *volume) spawn(f func(s *scratch)) {
-	v.wg.Go(func() {
+	v.work.Go(func() {
 		s := v.scratchPool.Get().(*scratch)
 		f(s)
 		v.finish(s)
@@ -183,7 +194,7 @@ func (v *volume) do(a core.Action, s *scratch) {
 	case core.MoveOver:
 		v.endMigration()
 	default:
-		v.wg.Go(func() {
+		v.work.Go(func() {
 			v.call(a)
 			v.notifyCallDone()
 		})

@@ -29,7 +29,7 @@ func (v *volume) beginWakeup() {
 		v.admitted(true)
 	default:
 		c.Pause()
-		v.wg.Go(v.awaitWakeup)
+		v.work.Go(v.awaitWakeup)
 	}
 }
 
