@@ -62,7 +62,7 @@ type Manager struct {
 
 	life    context.Context // ends with Close
 	cancel  context.CancelFunc
-	running sync.WaitGroup
+	running wait.Group
 
 	mu       sync.Mutex
 	reserved map[int]bool // indexes that a call is trying
@@ -92,13 +92,13 @@ func New(cfg Config) (*Manager, error) {
 	return m, nil
 }
 
-// Close waits for operations in progress, but only briefly for a hanging driver. Devices remain. No
-// method may be called afterwards.
+// Close waits for driver calls and background work, but only briefly for a hanging driver. Devices
+// remain. An operation that has outlasted its caller may still run, but no other may start.
 func (m *Manager) Close() error {
 	m.cancel()
 	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
-	if !wait.For(ctx, func() { m.calls.running.Wait(); m.running.Wait(); m.servers.Wait() }) {
+	if !m.calls.running.Wait(ctx) || !m.running.Wait(ctx) || !m.servers.Wait(ctx) {
 		return fmt.Errorf("%w: a call into the nbd driver has not returned", block.ErrUnavailable)
 	}
 	return nil

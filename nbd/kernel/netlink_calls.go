@@ -3,10 +3,10 @@ package kernel
 import (
 	"context"
 	"fmt"
-	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // watchdog is how long a netlink call may take before its device's sockets are destroyed.
@@ -15,7 +15,7 @@ const watchdog = 2 * time.Second
 // calls makes the kernel's netlink calls, one at a time.
 type calls struct {
 	turn    chan struct{} // cap 1
-	running sync.WaitGroup
+	running wait.Group
 }
 
 func newCalls() *calls { return &calls{turn: make(chan struct{}, 1)} }

@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 const pageSize = 64 << 10
@@ -170,9 +171,9 @@ func (m *Memory) Allocated() int64 {
 type device struct {
 	m       *Memory
 	s       block.Stream
-	running sync.WaitGroup // Async batches
-	async   []asyncBatch   // unfinished batches, in order
-	busy    sync.Mutex     // locked while held requests execute
+	running wait.Group   // Async batches
+	async   []asyncBatch // unfinished batches, in order
+	busy    sync.Mutex   // locked while held requests execute
 
 	moved atomic.Bool
 
@@ -334,7 +335,7 @@ func (d *device) Disconnect() {
 	}
 	d.busy.Lock()   // wait for a Release under way
 	d.busy.Unlock() //nolint:staticcheck // nothing to do in between
-	d.running.Wait()
+	d.running.Wait(context.Background())
 	d.m.mu.Lock()
 	defer d.m.mu.Unlock()
 	delete(d.m.opened, d)

@@ -46,7 +46,7 @@ var (
 type Servers struct {
 	ctx    context.Context
 	greet  func(ctx context.Context, address string) error
-	asking sync.WaitGroup
+	asking wait.Group
 
 	mu sync.Mutex
 	of map[string]*server // by address
@@ -85,8 +85,8 @@ func New(ctx context.Context, greet func(ctx context.Context, address string) er
 	return &Servers{ctx: ctx, greet: greet, of: map[string]*server{}}
 }
 
-// Wait waits for the open questions.
-func (s *Servers) Wait() { s.asking.Wait() }
+// Wait waits for the open questions. It returns false if ctx ends first.
+func (s *Servers) Wait(ctx context.Context) bool { return s.asking.Wait(ctx) }
 
 // at is called with mu held.
 func (s *Servers) at(address string) *server {

@@ -43,7 +43,7 @@ func TestDead(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var asked atomic.Int64
 				s := alive.New(t.Context(), greeter(c.answers, &asked))
-				defer s.Wait()
+				defer s.Wait(context.Background())
 				quiet, dead := time.Now(), false
 				for !dead && time.Since(quiet) < time.Minute {
 					time.Sleep(stall.Tick)
@@ -83,7 +83,7 @@ func TestDeadWhileABacklogDrains(t *testing.T) {
 					}
 					return ctx.Err()
 				})
-				defer s.Wait()
+				defer s.Wait(context.Background())
 				quiet, dead := time.Now(), false
 				for !dead && time.Since(quiet) < time.Minute {
 					time.Sleep(stall.Tick)
@@ -103,7 +103,7 @@ func TestAListenerThatNeverAcceptsIsDead(t *testing.T) {
 	ln := testkit.Must(net.Listen("tcp", "127.0.0.1:0"))
 	ctx, cancel := context.WithCancel(t.Context())
 	s, frozen, quiet := alive.New(ctx, alive.Greet), ln.Addr().String(), time.Now()
-	defer func() { cancel(); s.Wait(); _ = ln.Close() }()
+	defer func() { cancel(); s.Wait(context.Background()); _ = ln.Close() }()
 	testkit.Eventually(t, time.Minute, "the verdict", func() bool {
 		s.Drained(frozen)
 		return s.Dead(frozen, quiet)
@@ -113,7 +113,7 @@ func TestAListenerThatNeverAcceptsIsDead(t *testing.T) {
 func TestAStallOfTheClientIsNoDeath(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := alive.New(t.Context(), greeter(0, new(atomic.Int64)))
-		defer s.Wait()
+		defer s.Wait(context.Background())
 		quiet := time.Now()
 		time.Sleep(time.Hour)
 		if s.Dead(address, quiet) {
@@ -131,7 +131,7 @@ func TestOpen(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := alive.New(t.Context(), greeter(c.answers, new(atomic.Int64)))
-				defer s.Wait()
+				defer s.Wait(context.Background())
 				err := s.Open(t.Context(), address, func(context.Context) bool { return c.replaced }, func(ctx context.Context) error {
 					select {
 					case <-time.After(5 * time.Minute):

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd/kernel"
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
@@ -58,7 +59,7 @@ type Fake struct {
 	before   map[string]func()        // one-shot hooks, by call
 	stuck    map[string]chan struct{} // by call, which hangs until the channel is closed
 	calls    map[string]int
-	running  sync.WaitGroup
+	running  wait.Group
 }
 
 // New returns a machine without devices and servers.
@@ -81,7 +82,7 @@ func (f *Fake) Close() {
 	}
 	f.change()
 	f.mu.Unlock()
-	f.running.Wait()
+	f.running.Wait(context.Background())
 }
 
 // device is an nbd device that exists. Its fields are under Fake.mu.
@@ -399,7 +400,7 @@ func (f *Fake) Mute(on bool) {
 
 // notice makes the driver learn of a socket's end, a moment later. f.mu is held.
 func (f *Fake) notice(d *device, s *socket) {
-	f.running.Add(1)
+	f.running.Add()
 	time.AfterFunc(noticeDelay, func() {
 		defer f.running.Done()
 		f.mu.Lock()
