@@ -11,7 +11,7 @@ import (
 type shortage struct {
 	on          bool
 	announced   bool
-	disk        block.DiskID  // the first disk that refused; zero if placement did
+	disk        block.DiskID  // the last disk that refused; zero if placement did
 	first, last time.Duration // times of the first and last refusal
 }
 
@@ -24,9 +24,9 @@ func (c *Core) SpaceChanged() {
 // note notes that a request waits for space.
 func (s *shortage) note(c *Core, disk block.DiskID) {
 	if !s.on {
-		*s = shortage{on: true, disk: disk, first: c.clock.tick}
+		*s = shortage{on: true, first: c.clock.tick}
 	}
-	s.last = c.clock.tick
+	s.disk, s.last = disk, c.clock.tick
 }
 
 // report tells the planner of refusals. It announces a shortage once it has lasted a while,
