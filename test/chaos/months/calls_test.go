@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	grpcstatus "google.golang.org/grpc/status"
 
+	"github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/internal/testkit/advice"
 	"github.com/gabion-storage/gabion/test/chaos/internal/trial"
 )
@@ -104,6 +105,9 @@ func (w *world) do(command string, args ...string) string { return w.must(w.cli(
 // ask sends a call that needs space, and returns its refusal, if any.
 func (w *world) ask(c call, n want) error {
 	w.demand = max(w.demand, n.bytes)
+	if w.obstacle(n) != nil {
+		w.awaitReports()
+	}
 	for began := time.Now(); ; w.Pass(2 * tick) {
 		_, err := w.try(c)
 		if err == nil {
@@ -120,6 +124,20 @@ func (w *world) ask(c call, n want) error {
 		if time.Since(began) > staleLimit {
 			w.record(justified.broken("the model has room for %d MiB, but %v", n.bytes/mib, err))
 			return err
+		}
+	}
+}
+
+// awaitReports waits until the cluster has counted the latest writes, but at most for staleLimit.
+// The margin of admission covers the lag of reports on real disks. The run fills half of a small
+// disk within that lag, and the cluster would accept work that cannot finish.
+func (w *world) awaitReports() {
+	behind := func(d *disk) bool {
+		return d.accepts() && d.used()-d.account.GetLive()-d.account.GetReclaimable() > d.bytes(fill.Margin)
+	}
+	for began := time.Now(); time.Since(began) < staleLimit; w.Pass(tick) {
+		if w.look(); !slices.ContainsFunc(w.disks, behind) {
+			return
 		}
 	}
 }

@@ -57,7 +57,7 @@ type disk struct {
 	empty          int64 // what its file system used at first
 	dead, draining bool
 	foreign        int64         // the size of another program's file
-	account        *metapb.Space // the cluster's own, only for the evidence
+	account        *metapb.Space // the cluster's own, which no rule relies on
 	neededAt       time.Time     // when it last had a reason to give up deleted data
 }
 
