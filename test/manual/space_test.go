@@ -14,7 +14,10 @@ func percent(fraction float64) string { return fmt.Sprintf("%.0f%%", 100*fractio
 
 func TestMarksOfThePageOnSpace(t *testing.T) {
 	page, margin := read(t, "docs/operate/space.md"), fmt.Sprint(100*fill.Margin, " points")
-	want := []string{percent(fill.LowWater), percent(fill.HighWater), percent(fill.Limit), margin, margin, percent(fill.HighWater - fill.Margin)}
+	want := []string{
+		percent(fill.LowWater), percent(fill.HighWater), percent(fill.Limit), margin,
+		percent(fill.HighWater - fill.Margin), percent(fill.Limit - fill.Margin), percent(fill.HighWater + fill.Margin),
+	}
 	if got := captures(regexp.MustCompile(`([\d.]+(?:%| points))`), page); !slices.Equal(got, want) {
 		t.Errorf("the page has the percentages %q, want %q", got, want)
 	}
