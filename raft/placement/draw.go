@@ -13,8 +13,8 @@ const loadTolerance = 0.01
 
 // draw takes the less loaded of two disks drawn with weights.
 func (p *placer) draw(from []*candidate, run block.RunIndex, replica int) *candidate {
-	seed := mix(binary.BigEndian.Uint64(p.q.Volume.UUID[:8])^
-		mix(binary.BigEndian.Uint64(p.q.Volume.UUID[8:])^mix(uint64(run)<<8|uint64(replica)))) ^ p.q.Salt
+	seed := mix(binary.BigEndian.Uint64(p.q.Volume.UUID[:8]) ^
+		mix(binary.BigEndian.Uint64(p.q.Volume.UUID[8:])^mix(uint64(run)<<8|uint64(replica))))
 	var first, second *candidate
 	best, next := math.Inf(-1), math.Inf(-1)
 	for _, d := range from {

@@ -48,15 +48,6 @@ func (c Cell) maxFileSize(replicas int, rack string, withDrained bool) int64 {
 	return slices.Sorted(maps.Values(largest))[max(len(largest)-replicas, 0)]
 }
 
-// withFileSize adds the file size limit to the reason why a request cannot be placed, if the limit
-// excluded a disk.
-func (p *placer) withFileSize(err error) error {
-	if !p.limited {
-		return err
-	}
-	return fmt.Errorf("%w; only disks whose file system can hold a file of %s qualify, such as XFS", err, block.FormatSize(p.q.FileSize))
-}
-
 // refusal is the error of Place for a shortage.
 func (p *placer) refusal(c Cell, shortage error) error {
 	if !p.limited {
@@ -69,5 +60,5 @@ func (p *placer) refusal(c Cell, shortage error) error {
 	if len(p.q.Runs) > 1 { // the lower runs may fit on the excluded disks
 		return fmt.Errorf("%w: some disks cannot hold the last of these extent groups: place them one at a time", block.ErrTooLarge)
 	}
-	return p.withFileSize(shortage)
+	return fmt.Errorf("%w; only disks whose file system can hold a file of %s qualify, such as XFS", shortage, block.FormatSize(p.q.FileSize))
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Request is the input of Place and ReplaceDisk.
+// Request is the input of Place and CanReplace.
 type Request struct {
 	Volume     block.VolumeID // seeds the draw
 	Policy     *metapb.Policy // every field filled in
@@ -23,7 +23,6 @@ type Request struct {
 	// current primary has not admitted.
 	Members    []*metapb.Member
 	Generation uint64 // of the current primary
-	Salt       uint64 // varies the draw, so that a retry can avoid an unreachable disk
 	FileSize   int64  // bytes that an image file needs to hold the last of the runs; 0: any disk will do
 
 	// Sets are the replica sets of the volume's allocated runs. Place stays on one while it fits.

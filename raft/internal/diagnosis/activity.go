@@ -169,8 +169,7 @@ func (d *diagnoser) findsDisk(topology placement.Cell, vol *metapb.Volume, lost 
 	id := query.ID(vol.GetId())
 	for run := range d.View.Runs(id) {
 		if slices.ContainsFunc(run.GetDisks(), func(disk string) bool { return slices.Contains(lost, disk) }) {
-			_, err := query.ReplaceDisk(topology, d.View, id, run)
-			return err == nil
+			return query.CanReplace(topology, d.View, id, run)
 		}
 	}
 	return false

@@ -155,15 +155,15 @@ func WithinMemberLimit(c placement.Cell, members []*metapb.Member) placement.Cel
 	return c
 }
 
-// ReplaceDisk returns an extent group's placement with one drained or lost disk replaced by a disk
-// that has room for the whole group. It tells whether a drain or a rebuild could start, before
-// the planner has a reason to try.
-func ReplaceDisk(c placement.Cell, v *metadata.View, id block.VolumeID, run *metapb.Run) (*metapb.Run, error) {
+// CanReplace reports whether a disk with room for a whole extent group could replace one of the
+// group's drained or lost disks. It tells whether a drain or a rebuild could start, before the
+// planner has a reason to try.
+func CanReplace(c placement.Cell, v *metadata.View, id block.VolumeID, run *metapb.Run) bool {
 	whole := v.Cluster().GetExtentSize() * block.ExtentsPerRun
 	left := v.Volume(id).GetWantedSize() - int64(run.GetIndex())*whole // the last one may be short
 	q := PlacementRequest(v, id, min(whole, left))
 	q.FileSize = FileSizeFor(v, run.GetIndex(), v.Volume(id).GetWantedSize())
-	return WithinMemberLimit(c, q.Members).ReplaceDisk(q, run)
+	return WithinMemberLimit(c, q.Members).CanReplace(q, run)
 }
 
 // CheckDrain refuses a drain that could never finish: a live volume on these disks has more
