@@ -1,11 +1,8 @@
 package consensus
 
 import (
-	"bytes"
 	"context"
 	"fmt"
-	"io"
-	"log"
 	"log/slog"
 	"slices"
 	"sync"
@@ -18,14 +15,15 @@ import (
 // (a peer that is down is one every heartbeat) passes once per interval. One that routine
 // work causes too is only information, until it has lasted for a while.
 type logger struct {
+	hclog.Logger // a null logger, for the methods that the libraries do not call
+
 	to         *slog.Logger
-	name       string
 	args       []any
 	logLimiter *logLimiter
 }
 
 func newLogger(to *slog.Logger, name string) hclog.Logger {
-	return &logger{to: to.With("component", name), name: name, logLimiter: &logLimiter{seen: map[string]seen{}}}
+	return &logger{Logger: hclog.NewNullLogger(), to: to.With("component", name), logLimiter: &logLimiter{seen: map[string]seen{}}}
 }
 
 // logLimiter remembers the warnings of the last interval. Messages are constants of
@@ -116,44 +114,11 @@ func (l *logger) Info(msg string, args ...any)  { l.Log(hclog.Info, msg, args...
 func (l *logger) Warn(msg string, args ...any)  { l.Log(hclog.Warn, msg, args...) }
 func (l *logger) Error(msg string, args ...any) { l.Log(hclog.Error, msg, args...) }
 
-func (l *logger) enabled(lv slog.Level) bool { return l.to.Enabled(context.Background(), lv) }
-func (l *logger) IsTrace() bool              { return false }
-func (l *logger) IsDebug() bool              { return l.enabled(slog.LevelDebug) }
-func (l *logger) IsInfo() bool               { return l.enabled(slog.LevelInfo) }
-func (l *logger) IsWarn() bool               { return l.enabled(slog.LevelWarn) }
-func (l *logger) IsError() bool              { return l.enabled(slog.LevelError) }
-func (l *logger) ImpliedArgs() []any         { return l.args }
-func (l *logger) Name() string               { return l.name }
-func (l *logger) SetLevel(hclog.Level)       {} // the handler of slog decides
-func (l *logger) GetLevel() hclog.Level      { return hclog.Debug }
-
 func (l *logger) With(args ...any) hclog.Logger {
 	c := *l
 	c.args = append(slices.Clip(l.args), args...)
 	return &c
 }
 
-func (l *logger) Named(name string) hclog.Logger {
-	c := *l
-	c.name = l.name + "." + name
-	return &c
-}
-
-func (l *logger) ResetNamed(name string) hclog.Logger {
-	c := *l
-	c.name = name
-	return &c
-}
-
-func (l *logger) StandardLogger(opts *hclog.StandardLoggerOptions) *log.Logger {
-	return log.New(l.StandardWriter(opts), "", 0)
-}
-
-func (l *logger) StandardWriter(*hclog.StandardLoggerOptions) io.Writer { return lines{l} }
-
-type lines struct{ l *logger }
-
-func (w lines) Write(p []byte) (int, error) {
-	w.l.Info(string(bytes.TrimSpace(p)))
-	return len(p), nil
-}
+// Named implements hclog.Logger. Log lines name only the component.
+func (l *logger) Named(string) hclog.Logger { return l }

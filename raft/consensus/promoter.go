@@ -17,6 +17,8 @@ const (
 // promoter passes the choice of voters to autopilot: at most one step per round, and only from a
 // survey that includes the previous step.
 type promoter struct {
+	*autopilot.StablePromoter // stateless; it lets every server vote
+
 	stable     time.Duration
 	members    func() []hraft.Server // of Raft's latest configuration
 	registered func() int            // the number of servers, including those that are no members yet
@@ -86,21 +88,3 @@ func (p promoter) electors(s *autopilot.State, now time.Time) (list []Elector, s
 func (p promoter) FilterFailedServerRemovals(_ *autopilot.Config, _ *autopilot.State, failed *autopilot.FailedServers) *autopilot.FailedServers {
 	return &autopilot.FailedServers{StaleNonVoters: failed.StaleNonVoters}
 }
-
-// GetServerExt implements autopilot.Promoter.
-func (p promoter) GetServerExt(*autopilot.Config, *autopilot.ServerState) any { return nil }
-
-// GetStateExt implements autopilot.Promoter.
-func (p promoter) GetStateExt(*autopilot.Config, *autopilot.State) any { return nil }
-
-// GetNodeTypes implements autopilot.Promoter: every server could vote.
-func (p promoter) GetNodeTypes(_ *autopilot.Config, s *autopilot.State) map[hraft.ServerID]autopilot.NodeType {
-	types := map[hraft.ServerID]autopilot.NodeType{}
-	for id := range s.Servers {
-		types[id] = autopilot.NodeVoter
-	}
-	return types
-}
-
-// IsPotentialVoter implements autopilot.Promoter.
-func (p promoter) IsPotentialVoter(t autopilot.NodeType) bool { return t == autopilot.NodeVoter }
