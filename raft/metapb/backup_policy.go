@@ -32,7 +32,7 @@ func tierRow(tier, key, periods string, in func(*Policy) **uint32) PolicyParamet
 	}
 	return PolicyParameter{
 		Name: tier + " backups to keep", Flag: "backup-keep-" + tier, Key: key,
-		Unset: "0", Change: ChangeInClone, Online: true, optional: true,
+		Unset: "0", InClone: true, Online: true,
 		help: "also keep the last scheduled backup of this `NUMBER` of " + periods,
 		syntax: &valueSyntax{choices: fmt.Sprintf("a whole number from 0 to %d", MaxKeep), accepts: func(text string) bool {
 			n, ok := parse(text)

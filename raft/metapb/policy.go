@@ -15,14 +15,13 @@ import (
 // policyTable has one row for each field of Policy. The CLI, the CSI controller, the metadata
 // service and the state machine all read it.
 //
-// Stored Raft logs must replay identically, so a released row keeps its Values and its Change. A
-// new row is optional and has no default, because existing volumes lack the field, and setting the
-// field must require a feature level (raft/metadata/level.go).
+// Stored Raft logs must replay identically, so a released row keeps its Values and InClone. A new
+// row has no default, which would make it required, because existing volumes lack the field. Setting
+// the field must require a feature level (raft/metadata/level.go).
 var policyTable = []PolicyParameter{
 	{
 		Name: "replicas", Flag: "replicas", Key: "replicas",
 		Values:      []string{"1", "2", "3"},
-		Change:      ChangeNever,
 		Online:      true,
 		help:        "number of replicas, each on a different node",
 		defaultHelp: "; 0 uses the cluster's default",
@@ -32,7 +31,6 @@ var policyTable = []PolicyParameter{
 	{
 		Name: "spread", Flag: "spread", Key: "spread",
 		Values:       []string{"rack", "node"},
-		Change:       ChangeNever,
 		Online:       true,
 		help:         "failure domain to spread the replicas across",
 		defaultValue: "rack",
@@ -41,7 +39,6 @@ var policyTable = []PolicyParameter{
 	{
 		Name: "access", Flag: "access", Key: "access",
 		Values:       []string{"cluster", "rack"},
-		Change:       ChangeNever,
 		help:         "where the volume can be used: in the whole cluster, or in one rack",
 		defaultValue: "cluster",
 		field:        enumField(func(p *Policy) *Policy_Access { return &p.Access }),
@@ -49,7 +46,7 @@ var policyTable = []PolicyParameter{
 	{
 		Name: "durability", Flag: "durability", Key: "durability",
 		Values:      []string{"flush", "write-through"},
-		Change:      ChangeInClone,
+		InClone:     true,
 		Online:      true,
 		help:        "when a write is durable: after a flush, or when it is acknowledged",
 		defaultHelp: "\n(default write-through for one replica, otherwise flush)",
@@ -59,7 +56,7 @@ var policyTable = []PolicyParameter{
 	{
 		Name: "on-full", Flag: "on-full", Key: "on-full",
 		Values:       []string{"wait", "error"},
-		Change:       ChangeInClone,
+		InClone:      true,
 		Online:       true,
 		help:         "whether a write waits or fails when the disks are full",
 		defaultValue: "wait",
@@ -68,86 +65,75 @@ var policyTable = []PolicyParameter{
 	{
 		Name: "block size", Flag: "block-size", Key: "blockSize",
 		Values:       []string{"4096", "512"},
-		Change:       ChangeNever,
 		help:         "block size reported to clients, in bytes",
 		defaultValue: "4096",
 		field:        numberField(func(p *Policy) *uint32 { return &p.BlockSize }),
 	},
 	{
 		Name: "file system", Key: "csi.storage.k8s.io/fstype",
-		Values:   []string{"ext4", "xfs"},
-		Change:   ChangeInClone, // CSI is stricter: it refuses a clone if both name one and they differ
-		help:     "file system that the CSI node plugin formats the volume with",
-		optional: true,
-		field:    stringField(func(p *Policy) *string { return &p.FsType }),
+		Values:  []string{"ext4", "xfs"},
+		InClone: true, // CSI is stricter: it refuses a clone if both name one and they differ
+		help:    "file system that the CSI node plugin formats the volume with",
+		field:   stringField(func(p *Policy) *string { return &p.FsType }),
 	},
 	{
 		Name: "disk type", Flag: "type", Key: "type",
-		Change:   ChangeNever,
-		Online:   true,
-		help:     "`TYPE` of the disks that hold the replicas, such as nvme, ssd or hdd; or any",
-		optional: true,
-		syntax:   &valueSyntax{accepts: isLabel, choices: labelSyntax},
-		field:    stringField(func(p *Policy) *string { return &p.DiskType }),
+		Online: true,
+		help:   "`TYPE` of the disks that hold the replicas, such as nvme, ssd or hdd; or any",
+		syntax: &valueSyntax{accepts: isLabel, choices: labelSyntax},
+		field:  stringField(func(p *Policy) *string { return &p.DiskType }),
 	},
 	{
 		Name: "encrypted", Flag: "encrypted", Key: "encrypted",
-		Values:   []string{"false", "true"},
-		Unset:    "false",
-		Change:   ChangeNever,
-		help:     "encrypt the volume on its consumer, with LUKS2",
-		optional: true,
-		field:    boolField(func(p *Policy) *bool { return &p.Encrypted }),
+		Values: []string{"false", "true"},
+		Unset:  "false",
+		help:   "encrypt the volume on its consumer, with LUKS2",
+		field:  boolField(func(p *Policy) *bool { return &p.Encrypted }),
 	},
 	{
 		Name: "iops", Flag: "iops", Key: "iops",
-		Unset:    Unlimited,
-		Change:   ChangeInClone,
-		Online:   true,
-		help:     "most requests per second, as a `NUMBER`; or unlimited",
-		optional: true,
-		syntax:   iopsRate.syntax(),
-		field:    iopsRate.field(func(p *Policy) **uint64 { return &p.Iops }),
+		Unset:   Unlimited,
+		InClone: true,
+		Online:  true,
+		help:    "most requests per second, as a `NUMBER`; or unlimited",
+		syntax:  iopsRate.syntax(),
+		field:   iopsRate.field(func(p *Policy) **uint64 { return &p.Iops }),
 	},
 	{
 		Name: "throughput", Flag: "throughput", Key: "throughput",
-		Unset:    Unlimited,
-		Change:   ChangeInClone,
-		Online:   true,
-		help:     "highest `RATE` of reads and writes together, in MiB/s unless it has a unit; or unlimited",
-		optional: true,
-		syntax:   throughputRate.syntax(),
-		field:    throughputRate.field(func(p *Policy) **uint64 { return &p.Throughput }),
+		Unset:   Unlimited,
+		InClone: true,
+		Online:  true,
+		help:    "highest `RATE` of reads and writes together, in MiB/s unless it has a unit; or unlimited",
+		syntax:  throughputRate.syntax(),
+		field:   throughputRate.field(func(p *Policy) **uint64 { return &p.Throughput }),
 	},
 	{
 		Name: "checksums", Flag: "checksums", Key: "checksums",
-		Values:   []string{"true", "false"},
-		Unset:    "true",
-		Change:   ChangeInClone,
-		Online:   true,
-		help:     "keep a checksum of every block, verify it on every read, and scrub the volume",
-		optional: true,
-		field:    optionalBoolField(func(p *Policy) **bool { return &p.Checksums }),
+		Values:  []string{"true", "false"},
+		Unset:   "true",
+		InClone: true,
+		Online:  true,
+		help:    "keep a checksum of every block, verify it on every read, and scrub the volume",
+		field:   optionalBoolField(func(p *Policy) **bool { return &p.Checksums }),
 	},
 	{
 		Name: "locality", Flag: "locality", Key: "locality",
-		Values:   []string{"none", "consumer"},
-		Unset:    "none",
-		Change:   ChangeInClone,
-		Online:   true,
-		help:     "whether one replica follows the consumer to its node",
-		optional: true,
-		field:    enumField(func(p *Policy) *Policy_Locality { return &p.Locality }),
+		Values:  []string{"none", "consumer"},
+		Unset:   "none",
+		InClone: true,
+		Online:  true,
+		help:    "whether one replica follows the consumer to its node",
+		field:   enumField(func(p *Policy) *Policy_Locality { return &p.Locality }),
 	},
 	{
 		Name: "preallocate", Flag: "preallocate", Key: "preallocate",
-		Values:   []string{"false", "true"},
-		Unset:    "false",
-		Change:   ChangeInClone,
-		Online:   true,
-		help:     "reserve and zero all of the volume's space in the background, from its first write on",
-		optional: true,
-		field:    optionalBoolField(func(p *Policy) **bool { return &p.Preallocate }),
+		Values:  []string{"false", "true"},
+		Unset:   "false",
+		InClone: true,
+		Online:  true,
+		help:    "reserve and zero all of the volume's space in the background, from its first write on",
+		field:   optionalBoolField(func(p *Policy) **bool { return &p.Preallocate }),
 	},
 	scheduleRow("snapshot", "take snapshots", func(p *Policy) *string { return &p.SnapshotSchedule }),
 	keepRow("snapshot", func(p *Policy) *uint32 { return &p.SnapshotKeep }),
@@ -159,33 +145,30 @@ var policyTable = []PolicyParameter{
 	{
 		Name: "backup target", Flag: "backup-target", Key: "backupTarget",
 		Unset:       DefaultBackupTarget,
-		Change:      ChangeInClone,
+		InClone:     true,
 		Online:      true,
 		help:        "`NAME` of the target for scheduled backups, from the servers' --backup-targets file",
 		defaultHelp: ` (default "` + DefaultBackupTarget + `")`,
-		optional:    true,
 		syntax:      &valueSyntax{accepts: isLabel, choices: labelSyntax},
 		field:       stringField(func(p *Policy) *string { return &p.BackupTarget }),
 	},
 	{
 		Name: "backup policy", Flag: "backup-policy", Key: "backupPolicy",
-		Values:   []string{"inherit", "none"},
-		Unset:    "inherit",
-		Change:   ChangeInClone,
-		Online:   true,
-		help:     "whether a volume without a backup schedule follows the backup policy of its namespace or the cluster",
-		optional: true,
-		field:    enumField(func(p *Policy) *Policy_Inheritance { return &p.BackupPolicy }),
+		Values:  []string{"inherit", "none"},
+		Unset:   "inherit",
+		InClone: true,
+		Online:  true,
+		help:    "whether a volume without a backup schedule follows the backup policy of its namespace or the cluster",
+		field:   enumField(func(p *Policy) *Policy_Inheritance { return &p.BackupPolicy }),
 	},
 	{
 		Name: "schedule group", Flag: "schedule-group", Key: "scheduleGroup",
-		Unset:    NoSchedule,
-		Change:   ChangeInClone,
-		Online:   true,
-		help:     "`NAME` of the group of volumes whose scheduled snapshots and backups capture one moment; or none",
-		optional: true,
-		syntax:   &valueSyntax{accepts: isLabel, choices: labelSyntax},
-		field:    stringField(func(p *Policy) *string { return &p.ScheduleGroup }),
+		Unset:   NoSchedule,
+		InClone: true,
+		Online:  true,
+		help:    "`NAME` of the group of volumes whose scheduled snapshots and backups capture one moment; or none",
+		syntax:  &valueSyntax{accepts: isLabel, choices: labelSyntax},
+		field:   stringField(func(p *Policy) *string { return &p.ScheduleGroup }),
 	},
 }
 
@@ -227,14 +210,15 @@ type PolicyParameter struct {
 	Key    string   // in a StorageClass
 	Values []string // the accepted values, for an enum in the order of its numbers from 1; nil: see Choices
 	Unset  string   // the value that an unset field means, if any
-	Change PolicyChange
-	Online bool // it can change on an existing volume
+	Online bool     // it can change on an existing volume
+	// InClone lets a clone that stays on its source's disks have another value. Otherwise it keeps
+	// its source's value, because they share blocks on disk.
+	InClone bool
 
 	help         string
 	defaultValue string
 	defaultHelp  string                             // follows help, and describes defaultFunc
 	defaultFunc  func(*Policy, *InitCluster) string // sees the defaults of earlier rows
-	optional     bool                               // a stored volume may leave it unset
 	syntax       *valueSyntax                       // in place of Values
 	field        policyField
 }
@@ -249,16 +233,6 @@ type valueSyntax struct {
 	hint      string
 	respell   func(string) string // optional; see Respell
 }
-
-// PolicyChange says whether a clone that stays on its source's disks can have another value.
-type PolicyChange int
-
-const (
-	// ChangeNever means that it keeps its source's value, because they share blocks on disk.
-	ChangeNever PolicyChange = iota
-	// ChangeInClone means that a clone may be created with another value than its source.
-	ChangeInClone
-)
 
 // PolicyParameters returns the rows of the policy table. Callers must not modify their Values.
 func PolicyParameters() []PolicyParameter { return slices.Clone(policyTable) }
@@ -351,11 +325,11 @@ func (x *Policy) WithDefaults(cluster *InitCluster) *Policy {
 	return p
 }
 
-// Validate returns ErrInvalid if a required parameter is unset or a value is not accepted. An enum
-// value from a newer release passes: metadata.Validate refuses it.
+// Validate returns ErrInvalid if a parameter with a default is unset or a value is not accepted. An
+// enum value from a newer release passes: metadata.Validate refuses it.
 func (x *Policy) Validate() error {
 	for _, r := range policyTable {
-		if !r.optional && !r.isSet(x) {
+		if required := r.defaultValue != "" || r.defaultFunc != nil; required && !r.isSet(x) {
 			return fmt.Errorf("%w: the policy's %s must be %s", block.ErrInvalid, r.Name, r.choices())
 		}
 		if value := r.Get(x); value != "" && !r.valid(value) {
@@ -383,7 +357,7 @@ func (x *Policy) Differences(requested *Policy) (list []PolicyDifference) {
 
 // CloneConflicts returns the Differences that a clone of a volume with this policy cannot have.
 func (x *Policy) CloneConflicts(clone *Policy) []PolicyDifference {
-	return slices.DeleteFunc(x.Differences(clone), func(d PolicyDifference) bool { return d.Change != ChangeNever })
+	return slices.DeleteFunc(x.Differences(clone), func(d PolicyDifference) bool { return d.InClone })
 }
 
 // NeedsMoreThan reports whether the policy needs space that an old one does not: for more replicas,

@@ -190,7 +190,7 @@ func scheduleRow(kind, help string, in func(*Policy) *string) PolicyParameter {
 	field.set = func(p *Policy, _ []string, value string) { *in(p) = normalSchedule(value) }
 	return PolicyParameter{
 		Name: kind + " schedule", Flag: kind + "-schedule", Key: kind + "Schedule",
-		Unset: NoSchedule, Change: ChangeInClone, Online: true, optional: true, field: field,
+		Unset: NoSchedule, InClone: true, Online: true, field: field,
 		help: help + " on this `SCHEDULE`: a cron expression in UTC, an interval such as 6h, or none",
 		syntax: &valueSyntax{choices: scheduleChoices, ambiguous: mayMeanMonths, hint: scheduleHint, respell: respellSchedule, accepts: func(text string) bool {
 			_, err := ParseSchedule(normalSchedule(text))
@@ -202,7 +202,7 @@ func scheduleRow(kind, help string, in func(*Policy) *string) PolicyParameter {
 func keepRow(kind string, in func(*Policy) *uint32) PolicyParameter {
 	return PolicyParameter{
 		Name: kind + "s to keep", Flag: kind + "-keep", Key: kind + "Keep",
-		Unset: formatNumber(DefaultKeep), Change: ChangeInClone, Online: true, optional: true, field: numberField(in),
+		Unset: formatNumber(DefaultKeep), InClone: true, Online: true, field: numberField(in),
 		help: fmt.Sprintf("`NUMBER` of scheduled %ss to keep", kind), defaultHelp: fmt.Sprintf(" (default %d)", DefaultKeep),
 		syntax: &valueSyntax{choices: fmt.Sprintf("a whole number from 1 to %d", MaxKeep), accepts: func(text string) bool {
 			n, ok := parseCount(text)
