@@ -299,8 +299,8 @@ func TestB140FiftyCreatesAtOnce(t *testing.T) {
 	if got := volumes(100, 50); got != 5 {
 		t.Fatalf("after deleting 5, %d more were created", got)
 	}
-	if s.View().Provisioned() != 100<<40 || s.View().Capacity("", 1).Available != 0 {
-		t.Errorf("provisioned %d, capacity %+v", s.View().Provisioned(), s.View().Capacity("", 1))
+	if left := s.View().CapacityFor(&metapb.Policy{Replicas: 1}, ""); s.View().Provisioned() != 100<<40 || left.Available != 0 {
+		t.Errorf("provisioned %d, capacity %+v", s.View().Provisioned(), left)
 	}
 }
 

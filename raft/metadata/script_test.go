@@ -69,7 +69,7 @@ func (s *script) run(t *testing.T, d *datadriven.TestData) string {
 	case "nodes":
 		return named(s.showNodes())
 	case "capacity":
-		c := s.View().Capacity(a.str("rack", ""), a.num("replicas", 1))
+		c := s.View().CapacityFor(&metapb.Policy{Replicas: uint32(a.num("replicas", 1))}, a.str("rack", ""))
 		if d.HasArg("type") {
 			c = s.View().CapacityFor(a.policy(), a.str("rack", ""))
 		}

@@ -376,12 +376,6 @@ func (v *View) Promises() placement.Promises {
 	return p
 }
 
-// Capacity is the space that can still be provisioned with the given replica count in a rack, or in
-// the cluster if rack is empty.
-func (v *View) Capacity(rack string, replicas int) placement.Capacity {
-	return v.placementView().Capacity(v.Promises(), rack, replicas)
-}
-
 // CapacityFor is the space that can still be provisioned under a policy: in a rack or, if rack is
 // empty, wherever the policy allows.
 func (v *View) CapacityFor(p *metapb.Policy, rack string) placement.Capacity {
