@@ -18,6 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/consensus"
+	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -102,6 +103,27 @@ func newWorld(t *testing.T, config ...func(*Config)) *world {
 	return w
 }
 
+// withStubs completes a Config for a server without disks, volumes, backups or TLS.
+func withStubs(c Config) Config {
+	none := fmt.Errorf("%w: this server has only metadata", block.ErrPrecondition)
+	c.Authority = noTLS{}
+	c.HandOver = func(context.Context, block.VolumeID, string) error { return none }
+	c.HandOverIfSmooth = func(context.Context, block.VolumeID, string, string) error { return none }
+	c.ChangeDisk = func(context.Context, *metapb.ChangeDiskRequest) (block.DiskID, error) { return block.DiskID{}, none }
+	c.DiffImages = func(context.Context, *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error) { return nil, none }
+	c.ListImages = func(context.Context, *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) { return nil, none }
+	c.RunBackupJob = func(context.Context, *metapb.BackupJob, func(*metapb.BackupJobUpdate) error) error { return none }
+	c.BackupPolicies = func() []*metapb.SetBackupPolicyRequest { return nil }
+	c.BackupFindings = func() []*metapb.BackupFinding { return nil }
+	return c
+}
+
+// noTLS is the Authority of a server that has no keys.
+type noTLS struct{ access.Authority }
+
+func (noTLS) Stored() *metapb.Security             { return nil }
+func (noTLS) Describe() (*metapb.ServerTLS, error) { return nil, block.ErrUnsupported }
+
 func (w *world) start() {
 	w.t.Helper()
 	machine := NewMachine()
@@ -112,7 +134,7 @@ func (w *world) start() {
 	})
 	testkit.Check(w.t, err)
 	w.node = node
-	c := Config{Consensus: node, Machine: machine, Log: log, Faults: w.faults, DefaultReplicas: 1, Clock: w.clock.Now}
+	c := withStubs(Config{Consensus: node, Machine: machine, Log: log, Faults: w.faults, DefaultReplicas: 1, Clock: w.clock.Now})
 	w.config(&c)
 	w.service = newService(c)
 	w.listen = loopback.Listen(w.t)

@@ -54,10 +54,10 @@ func newModel(b *testing.B, nodes, volumes int) *model {
 		Dir: b.TempDir(), Node: "n0", Cluster: clusterID, Bootstrap: true, Listen: "127.0.0.1:0", Machine: machine, Log: log,
 	}))
 	b.Cleanup(func() { node.Close() })
-	m.Service = assemble(Config{
+	m.Service = assemble(withStubs(Config{
 		Consensus: node, Machine: machine, Log: log, Clock: m.clock.Now,
 		RebuildAfter: 10 * time.Minute, ScrubInterval: DefaultScrubInterval, CorruptionLimit: DefaultCorruptionLimit,
-	})
+	}))
 	b.Cleanup(func() { m.Stop(context.Background()) })
 	for state, changed := node.Leadership(); !state.Leads; state, changed = node.Leadership() {
 		<-changed

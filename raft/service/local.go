@@ -30,26 +30,17 @@ func (s *localAPI) ChangeDisk(ctx context.Context, in *metapb.ChangeDiskRequest)
 	if err := s.checkOwnName(in.GetNode()); err != nil {
 		return nil, err
 	}
-	if s.changeDisk == nil {
-		return nil, fmt.Errorf("%w: this server cannot have disks", block.ErrPrecondition)
-	}
 	id, err := s.changeDisk(ctx, in)
 	return &metapb.ChangeDiskResponse{Disk: id.String()}, err
 }
 
 // DiffImages implements the API, for the disks of this server.
 func (s *localAPI) DiffImages(ctx context.Context, in *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error) {
-	if s.diffImages == nil {
-		return nil, fmt.Errorf("%w: this server cannot have disks", block.ErrPrecondition)
-	}
 	return s.diffImages(ctx, in)
 }
 
 // ListImages implements the API, for the disks of this server.
 func (s *localAPI) ListImages(ctx context.Context, in *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) {
-	if s.listImages == nil {
-		return nil, fmt.Errorf("%w: this server cannot have disks", block.ErrPrecondition)
-	}
 	if epoch := s.store.view().Epoch(); epoch != in.GetEpoch() {
 		return nil, fmt.Errorf("%w: this server's state is of metadata epoch %d, not %d", block.ErrUnavailable, epoch, in.GetEpoch())
 	}
@@ -65,11 +56,8 @@ func (s *localAPI) HandOver(ctx context.Context, in *metapb.HandOverRequest) (*m
 	if err := checkWhy(in.GetWhy()); err != nil {
 		return nil, err
 	}
-	if in.GetIfSmooth() && s.handOverIfSmooth != nil {
+	if in.GetIfSmooth() {
 		return &metapb.HandOverResponse{}, s.handOverIfSmooth(ctx, id, in.GetTo(), in.GetWhy())
-	}
-	if in.GetIfSmooth() || s.handOver == nil {
-		return nil, fmt.Errorf("%w: this server serves no volumes", block.ErrPrecondition)
 	}
 	return &metapb.HandOverResponse{}, s.handOver(ctx, id, in.GetTo())
 }

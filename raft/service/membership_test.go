@@ -42,7 +42,7 @@ func startPeer(t *testing.T, name, rack, dir string, founds bool) *peer {
 		Policy: consensus.Policy{Segment: 1 << 20}, Timing: consensus.Timing{Survey: 200 * time.Millisecond, Stable: time.Second},
 	})
 	testkit.Check(t, err)
-	p.service = New(Config{Consensus: p.node, Machine: machine, Log: log, Process: proc, DefaultReplicas: 1, DownAfter: time.Second})
+	p.service = New(withStubs(Config{Consensus: p.node, Machine: machine, Log: log, Process: proc, DefaultReplicas: 1, DownAfter: time.Second}))
 	p.listen = loopback.Listen(t)
 	go func() { p.served <- p.service.Serve(p.listen) }()
 	if p.Client, err = client.Dial([]string{p.listen.Addr().String()}); err != nil {

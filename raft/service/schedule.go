@@ -74,9 +74,6 @@ func (s *backupAPI) RunBackupJob(in *metapb.BackupJob, stream grpc.ServerStreami
 	if err != nil {
 		return err
 	}
-	if s.runBackupJob == nil {
-		return fmt.Errorf("%w: this server runs no backup jobs", block.ErrUnsupported)
-	}
 	if call.Recorded {
 		s.gate.Audit(call, in, nil)
 	}

@@ -55,7 +55,7 @@ func (s *backupAPI) ListBackupPolicies(ctx context.Context, _ *metapb.ListBackup
 // checkUndeclared refuses a change that setDeclaredPolicies would undo.
 func (s *backupAPI) checkUndeclared(namespace string) error {
 	same := func(p *metapb.SetBackupPolicyRequest) bool { return p.GetNamespace() == namespace }
-	if s.backupPolicies == nil || !slices.ContainsFunc(s.backupPolicies(), same) {
+	if !slices.ContainsFunc(s.backupPolicies(), same) {
 		return nil
 	}
 	return fmt.Errorf("%w: %s is declared in the file of the servers' --backup-policies, which is the chart's value backups.policies: change or remove it there",

@@ -224,7 +224,7 @@ func (c *three) start(i int) {
 	config.Machine = machine
 	node, err := consensus.Open(config)
 	testkit.Check(c.t, err)
-	s := New(Config{Consensus: node, Machine: machine, Log: config.Log, DefaultReplicas: 1})
+	s := New(withStubs(Config{Consensus: node, Machine: machine, Log: config.Log, DefaultReplicas: 1}))
 	l, err := net.Listen("tcp", c.listen[i])
 	testkit.Check(c.t, err)
 	served := make(chan error, 1)

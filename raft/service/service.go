@@ -41,6 +41,7 @@ type Config struct {
 	// Without these, the server supports only plain connections.
 	Guard         *socket.Guard
 	Authenticator access.Authenticator
+
 	Authority     access.Authority
 	TokenReviewer TokenReviewer // nil outside Kubernetes
 
@@ -56,21 +57,19 @@ type Config struct {
 	InitialDeleteRetention time.Duration
 
 	// HandOver hands a volume that this server serves over to the named node, or to any if to is
-	// empty. It is nil if the server serves no volumes.
+	// empty.
 	HandOver func(ctx context.Context, id block.VolumeID, to string) error
 	// HandOverIfSmooth is like HandOver, but declines if clients might notice more than a short pause.
 	HandOverIfSmooth func(ctx context.Context, id block.VolumeID, to, why string) error
-	// ChangeDisk prepares, opens or releases a disk of this server. It is nil if the server cannot
-	// have disks.
+	// ChangeDisk prepares, opens or releases a disk of this server.
 	ChangeDisk func(context.Context, *metapb.ChangeDiskRequest) (block.DiskID, error)
 	// DiffImages compares two images on a disk of this server, and ListImages lists a disk's images.
-	// Both are nil if the server cannot have disks.
 	DiffImages func(context.Context, *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error)
 	ListImages func(context.Context, *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error)
-	// RunBackupJob runs an authorized job. It is nil if the server runs none.
+	// RunBackupJob runs an authorized job.
 	RunBackupJob func(ctx context.Context, job *metapb.BackupJob, send func(*metapb.BackupJobUpdate) error) error
 	// BackupPolicies returns the policies that this server sets while it leads, each with all its
-	// settings. BackupFindings returns what it has found in the targets. Both may be nil.
+	// settings. BackupFindings returns what it has found in the targets.
 	BackupPolicies func() []*metapb.SetBackupPolicyRequest
 	BackupFindings func() []*metapb.BackupFinding
 
@@ -179,11 +178,9 @@ func (s *Service) startRounds() {
 			l.LogRetry("cannot change the overcommit ratio; retrying", s.updateOvercommit(ctx, c.Overcommit))
 		})
 	}
-	if c.BackupPolicies != nil {
-		l.WhileLeading(leader.MaintainEvery, func(ctx context.Context, _ uint64) {
-			l.LogRetry("cannot set a declared backup policy; retrying", s.setDeclaredPolicies(ctx))
-		})
-	}
+	l.WhileLeading(leader.MaintainEvery, func(ctx context.Context, _ uint64) {
+		l.LogRetry("cannot set a declared backup policy; retrying", s.setDeclaredPolicies(ctx))
+	})
 	if c.Started != nil { // otherwise no heartbeats are expected
 		l.WhileLeading(time.Second, l.AbdicateIfUnreachable)
 	}
@@ -199,7 +196,7 @@ func (s *Service) initialise() error {
 	}
 	_, err = s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
 		ClusterId: s.config.Consensus.Cluster().String(), ExtentSize: s.config.ExtentSize,
-		DefaultReplicas: s.config.DefaultReplicas, Overcommit: s.config.Overcommit, Security: s.security.Stored(),
+		DefaultReplicas: s.config.DefaultReplicas, Overcommit: s.config.Overcommit, Security: s.config.Authority.Stored(),
 		DeleteRetention: int64(s.config.InitialDeleteRetention),
 	}}})
 	return err

@@ -70,10 +70,7 @@ func (s *statusAPI) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (
 		s.observer.addPlan(in)
 		s.observer.addInventory(in)
 		in.DrainObstacles, in.AwaitedClients = s.corruption.Obstacles(v), access.AwaitedClients(v.Security(), in.Now)
-		in.LateScrubs = s.scrubs.Late()
-		if s.backupFindings != nil {
-			in.BackupFindings = s.backupFindings()
-		}
+		in.LateScrubs, in.BackupFindings = s.scrubs.Late(), s.backupFindings()
 		out = in.Status(s.observer.quorum(v))
 		out.Space = s.space.Recent(v).Total().Shown()
 	}

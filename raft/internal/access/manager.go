@@ -42,8 +42,8 @@ type Authority interface {
 // Manager answers the calls that concern TLS, credentials and enrollment.
 type Manager struct {
 	Env
-	Authority Authority // nil: no support for TLS
-	Reviews   *Reviews  // nil outside Kubernetes
+	Authority Authority
+	Reviews   *Reviews // nil outside Kubernetes
 	Nodes     *liveness.Tracker
 	DownAfter time.Duration
 	Clock     func() time.Time
@@ -56,8 +56,6 @@ type Manager struct {
 	Readmit func(ctx context.Context, node, directory string) error
 }
 
-var errNoAuthority = fmt.Errorf("%w: this server runs without support for TLS", block.ErrUnsupported)
-
 // secured is like Cluster, but requires TLS to be enabled.
 func (m *Manager) secured(ctx context.Context) (*metadata.View, error) {
 	v, err := m.Cluster(ctx)
@@ -66,24 +64,14 @@ func (m *Manager) secured(ctx context.Context) (*metadata.View, error) {
 		return nil, err
 	case v.Security() == nil:
 		return nil, metadata.ErrTLSOff
-	case m.Authority == nil:
-		return nil, errNoAuthority
 	}
 	return v, nil
-}
-
-// Stored returns the state that this server uses, or nil while TLS is off.
-func (m *Manager) Stored() *metapb.Security {
-	if m.Authority == nil {
-		return nil
-	}
-	return m.Authority.Stored()
 }
 
 // NewestTrust prefers the stored state while it is ahead of the log: at bootstrap, during a replay,
 // and on a server that is joining.
 func (m *Manager) NewestTrust(v *metadata.View) *metapb.Trust {
-	if stored := m.Stored(); stored.GetVersion() > v.Security().GetVersion() {
+	if stored := m.Authority.Stored(); stored.GetVersion() > v.Security().GetVersion() {
 		return stored.GetTrust()
 	}
 	return v.Security().GetTrust()
@@ -130,14 +118,11 @@ const (
 
 // GetServerTLS implements the API.
 func (m *Manager) GetServerTLS(in *metapb.GetServerTLSRequest) (*metapb.ServerTLS, error) {
-	if m.Authority == nil {
-		return nil, errNoAuthority
-	}
 	out, err := m.Authority.Describe()
 	if err != nil {
 		return nil, err
 	}
-	if stored := m.Stored(); in.KnownVersion != nil && stored.GetVersion() > in.GetKnownVersion() {
+	if stored := m.Authority.Stored(); in.KnownVersion != nil && stored.GetVersion() > in.GetKnownVersion() {
 		out.Security = stored
 	}
 	return out, nil

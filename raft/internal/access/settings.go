@@ -57,11 +57,8 @@ func requestedSettings(v *metadata.View, in *metapb.ConfigureTLSRequest) *metapb
 
 // enableCommand collects the keys of all servers and creates the CA.
 func (m *Manager) enableCommand(ctx context.Context, v *metadata.View, in *metapb.ConfigureTLSRequest) (*metapb.SecurityCommand, error) {
-	switch {
-	case in.GetMode() != metapb.TLSMode_TLS_OPTIONAL:
+	if in.GetMode() != metapb.TLSMode_TLS_OPTIONAL {
 		return nil, metadata.ErrTLSOff
-	case m.Authority == nil:
-		return nil, errNoAuthority
 	}
 	servers := m.survey(ctx, v.Nodes(), 0)
 	if err := checkAnswered(servers); err != nil {
