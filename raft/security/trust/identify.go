@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -80,11 +79,8 @@ func (v *view) registered(leaf *x509.Certificate, id *metapb.Identity) bool {
 
 // SaysRemoved reports whether err is another server's refusal of a node that was removed.
 func SaysRemoved(err error, node string) bool {
-	identity := "server:" + node
-	if e, ok := errors.AsType[*metapb.Error](err); ok && e.Detail(detail.Removed) != "" {
-		return e.Detail(detail.Removed) == identity
-	}
-	return strings.Contains(err.Error(), identity+" was removed") // older servers send only the text
+	e, ok := errors.AsType[*metapb.Error](err)
+	return ok && e.Detail(detail.Removed) == "server:"+node
 }
 
 func (v *view) revoked(id *metapb.Identity) bool {

@@ -16,7 +16,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -228,12 +227,7 @@ func TestRemovalIsRecognisedWithoutItsText(t *testing.T) {
 	_, refusal := k.Identify(signed(k, "server:n2", testkit.Must(pki.NewKey())))
 	reworded := status.Convert(metapb.ToStatus(refusal)).Proto()
 	reworded.Message = "other words"
-	for name, sent := range map[string]error{
-		"reworded":     status.ErrorProto(reworded),
-		"older server": status.Error(codes.Unauthenticated, refusal.Error()),
-	} {
-		if err := metapb.FromStatus(sent); !SaysRemoved(err, "n2") || SaysRemoved(err, "n3") {
-			t.Errorf("%s: %v must name n2 alone", name, err)
-		}
+	if err := metapb.FromStatus(status.ErrorProto(reworded)); !SaysRemoved(err, "n2") || SaysRemoved(err, "n3") {
+		t.Errorf("%v must name n2 alone", err)
 	}
 }
