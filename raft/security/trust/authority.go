@@ -17,15 +17,8 @@ import (
 
 // Bootstrap creates and adopts the first state of a cluster that requires TLS.
 func (k *Keeper) Bootstrap(plainNBD bool, lifetime time.Duration) error {
-	keys, err := k.Keys()
-	if err != nil {
-		return err
-	}
-	state, err := k.NewCA(&metapb.Security{
-		Version: 1, CertificateLifetime: int64(lifetime),
-		Trust:       &metapb.Trust{Mode: metapb.TLSMode_TLS_REQUIRED, PlainNbd: plainNBD},
-		Credentials: []*metapb.Credential{{Identity: k.identity(), Fingerprint: pki.Fingerprint(keys.PublicDER), SealingKey: keys.SealingKey()}},
-	})
+	required := &metapb.Trust{Mode: metapb.TLSMode_TLS_REQUIRED, PlainNbd: plainNBD}
+	state, err := k.Successor(&metapb.Security{CertificateLifetime: int64(lifetime), Trust: required}, 1)
 	if err != nil {
 		return err
 	}
