@@ -44,11 +44,7 @@ func (rec nodeRecord) flapping(now time.Time) bool {
 }
 
 // Flapping reports whether a node keeps failing and returning.
-func (o *Observations) Flapping(node string) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.records[node].flapping(o.clock())
-}
+func (o *Observations) Flapping(node string) bool { return o.record(node).flapping(o.clock()) }
 
 // impairmentOf returns the worst impairment of a reported disk and its node; mu is held.
 func (o *Observations) impairmentOf(d *metapb.Disk) metapb.Disk_Impairment {

@@ -27,9 +27,7 @@ func (s *slowness) blocks() bool {
 
 // slownessAt returns the report of a node that is up, and otherwise an empty one.
 func (o *Observations) slownessAt(node string) slowness {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if rec := o.records[node]; rec.slowness != nil && o.isUp(rec) {
+	if rec := o.record(node); rec.slowness != nil && o.isUp(rec) {
 		return *rec.slowness
 	}
 	return slowness{}

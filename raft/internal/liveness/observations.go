@@ -68,12 +68,16 @@ func (o *Observations) Snapshot() *Observations {
 	}
 }
 
+func (o *Observations) record(node string) nodeRecord {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.records[node]
+}
+
 // LastSeen returns when this leader last heard from a node (zero if never), and whether that time,
 // or the start of the term, is within downAfter.
 func (o *Observations) LastSeen(node string) (at time.Time, recent bool) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	rec := o.records[node]
+	rec := o.record(node)
 	if rec.heard {
 		at = rec.seen
 	}
@@ -96,17 +100,13 @@ func (o *Observations) Up(node string) bool { return o.UpFor(node, 0) }
 
 // UpFor reports whether a node is up and did not return from being down within d.
 func (o *Observations) UpFor(node string, d time.Duration) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	rec := o.records[node]
+	rec := o.record(node)
 	return o.isUp(rec) && o.clock().Sub(rec.back) >= d
 }
 
 // heardWithin reports whether a node gave a real sign of life, or answered a probe, within d.
 func (o *Observations) heardWithin(node string, d time.Duration) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	rec := o.records[node]
+	rec := o.record(node)
 	return rec.heard && o.clock().Sub(rec.seen) < d || o.clock().Sub(rec.probed) < d
 }
 
@@ -197,19 +197,11 @@ func (o *Observations) Conditions(v *metadata.View) (list []*metapb.Condition) {
 }
 
 // Settings returns the flags in a node's last heartbeat of this term, or nil.
-func (o *Observations) Settings(node string) *metapb.ServerSettings {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.records[node].settings
-}
+func (o *Observations) Settings(node string) *metapb.ServerSettings { return o.record(node).settings }
 
 // ClockSkew returns how far a node's clock was ahead of this server's at its last heartbeat, less
 // the heartbeat's delay. It is 0 if that is unknown.
-func (o *Observations) ClockSkew(node string) time.Duration {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.records[node].skew
-}
+func (o *Observations) ClockSkew(node string) time.Duration { return o.record(node).skew }
 
 // OwnSettings is like Settings, for this server.
 func (o *Observations) OwnSettings() *metapb.ServerSettings { return o.Settings(o.self) }

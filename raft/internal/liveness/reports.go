@@ -72,12 +72,14 @@ func (u *Usage) Revision() uint64 {
 	return u.revision
 }
 
-// Used is the bytes that a volume's image takes on a disk.
-func (u *Usage) Used(volume, disk string) int64 {
+func (u *Usage) image(volume, disk string) imageSpace {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	return u.images[disk][volume].used
+	return u.images[disk][volume]
 }
+
+// Used is the bytes that a volume's image takes on a disk.
+func (u *Usage) Used(volume, disk string) int64 { return u.image(volume, disk).used }
 
 // Known reports whether a disk's node has reported its usage to this leader.
 func (u *Usage) Known(disk string) bool {
@@ -88,18 +90,10 @@ func (u *Usage) Known(disk string) bool {
 
 // Detail returns the space of a volume's image on a disk with sharing taken into account, or nil if
 // its node has not measured it. The caller must not change it.
-func (u *Usage) Detail(volume, disk string) *metapb.ImageUsage {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return u.images[disk][volume].detail
-}
+func (u *Usage) Detail(volume, disk string) *metapb.ImageUsage { return u.image(volume, disk).detail }
 
 // Charged is like Used, but counts shared blocks once where they have been measured.
-func (u *Usage) Charged(volume, disk string) int64 {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return u.images[disk][volume].charged()
-}
+func (u *Usage) Charged(volume, disk string) int64 { return u.image(volume, disk).charged() }
 
 // ChargedOn returns the sum of Charged over the images of a disk.
 func (u *Usage) ChargedOn(disk string) (sum int64) {
@@ -121,9 +115,7 @@ func (s imageSpace) charged() int64 {
 // Preallocation returns the progress of a volume's image on a disk, or nil. The caller must not
 // change it.
 func (u *Usage) Preallocation(volume, disk string) *metapb.Preallocation {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return u.images[disk][volume].preallocation
+	return u.image(volume, disk).preallocation
 }
 
 // Owned returns the bytes that a volume's image takes on a disk for itself, and whether the disk is
