@@ -94,10 +94,7 @@ func (v *View) checkClonable(source *volume, r rules) error {
 // onWorkingDisks reports whether each extent group of a volume has an in-sync replica on a disk
 // that has not failed.
 func (v *View) onWorkingDisks(vol *volume) bool {
-	working := map[diskNumber]bool{}
-	for _, m := range vol.members {
-		working[v.number(m.DiskId)] = !isOut(m) && v.diskOf(m).GetState() != metapb.Disk_FAILED
-	}
+	working := v.disksWhere(vol, func(m *metapb.Member) bool { return !isOut(m) && v.diskOf(m).GetState() != metapb.Disk_FAILED })
 	for _, r := range entries(vol.runs) {
 		if r.among(working) == 0 {
 			return false

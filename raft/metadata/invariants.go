@@ -251,10 +251,7 @@ func checkMembers(v *View, vol *volume) error {
 }
 
 func checkRuns(v *View, vol *volume) error {
-	members := make(map[diskNumber]bool, len(vol.members)) // true: in
-	for _, m := range vol.members {
-		members[v.number(m.DiskId)] = m.State == metapb.Member_IN
-	}
+	members := v.disksIn(vol)
 	all := v.Geometry().Runs(vol.WantedSize)
 	for index, r := range entries(vol.runs) {
 		if int64(index) >= all {

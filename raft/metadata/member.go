@@ -161,15 +161,18 @@ func (d *draft) checkInMembers(v *volume) error {
 	return nil
 }
 
-// disksIn returns the disks of the in-sync members.
+// disksIn maps the disk of each member to whether it is in sync.
 func (v *View) disksIn(vol *volume) map[diskNumber]bool {
-	in := make(map[diskNumber]bool, len(vol.members))
+	return v.disksWhere(vol, func(m *metapb.Member) bool { return m.State == metapb.Member_IN })
+}
+
+// disksWhere maps the disk of each member to the result of a test.
+func (v *View) disksWhere(vol *volume, test func(*metapb.Member) bool) map[diskNumber]bool {
+	disks := make(map[diskNumber]bool, len(vol.members))
 	for _, m := range vol.members {
-		if m.State == metapb.Member_IN {
-			in[v.number(m.DiskId)] = true
-		}
+		disks[v.number(m.DiskId)] = test(m)
 	}
-	return in
+	return disks
 }
 
 // registered returns the disk with an id in text form, or the zero disk.

@@ -189,9 +189,5 @@ func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
 
 // admittedDisks returns the disks of the members that are in sync and admitted in this generation.
 func (v *View) admittedDisks(vol *volume) map[diskNumber]bool {
-	admitted := make(map[diskNumber]bool, len(vol.members))
-	for _, m := range vol.members {
-		admitted[v.number(m.DiskId)] = admittedNow(vol, m)
-	}
-	return admitted
+	return v.disksWhere(vol, func(m *metapb.Member) bool { return admittedNow(vol, m) })
 }
