@@ -91,12 +91,7 @@ func (m *Mover) BeginTerm(term uint64) {
 }
 
 // Wake asks for a round of planning soon.
-func (m *Mover) Wake() {
-	select {
-	case m.wakeups <- struct{}{}:
-	default:
-	}
-}
+func (m *Mover) Wake() { offer(m.wakeups, struct{}{}) }
 
 // writesWait records a primary's report of a full disk, and returns the time of the first.
 func (m *Mover) writesWait(w planner.Waiting) (since time.Time) {
