@@ -39,8 +39,10 @@ func (d *deadSockets) listen(m *Manager) (stop func()) {
 	if d.listeners++; d.listeners == 1 {
 		var ctx context.Context
 		ctx, d.stop = context.WithCancel(m.life)
-		d.ready = make(chan struct{})
-		ready := sync.OnceFunc(func() { close(d.ready) })
+		// An earlier feed may still be starting, so each one closes only its own channel.
+		active := make(chan struct{})
+		d.ready = active
+		ready := sync.OnceFunc(func() { close(active) })
 		m.running.Go(func() { d.feed(ctx, m, ready) })
 	}
 	ready := d.ready
