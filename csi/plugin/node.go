@@ -35,11 +35,7 @@ func (p *Plugin) registerWithKubelet(context.Context) error {
 		return err
 	}
 	p.registration = kubelet.New(p.socket, p.Node, p.log)
-	p.serving.Go(func() {
-		if err := p.registration.Serve(l); err != nil {
-			p.group.Fail(err)
-		}
-	})
+	p.serve(p.registration.Serve, l)
 	return nil
 }
 

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -18,6 +19,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/kube"
+	"github.com/gabion-storage/gabion/csi/kube/eviction"
 	"github.com/gabion-storage/gabion/csi/kube/fence"
 	"github.com/gabion-storage/gabion/csi/kube/scaler"
 	"github.com/gabion-storage/gabion/csi/kubelet"
@@ -87,7 +89,7 @@ func (p *Plugin) steps() []daemon.Step {
 			daemon.Step{Name: "kernel devices", Start: p.openDevices, Stop: func(context.Context) error { return p.Devices.Close() }},
 			daemon.Step{Name: "child processes", Start: p.isolateChildren},
 			// From here on, existing devices are supervised, independently of CSI calls.
-			daemon.Loop("device watch", p.watchDevices),
+			daemon.Loop("device watch", func(ctx context.Context) { p.Devices.Manager.Run(ctx) }),
 			daemon.Loop("event watch", p.watchEvents),
 			// This stops after the exports, whose clients must not get the errors of a failed device.
 			daemon.Step{Name: "release of devices", Stop: p.releaseDevices},
@@ -114,7 +116,7 @@ func (p *Plugin) steps() []daemon.Step {
 		steps = append(steps, daemon.Step{Name: "Kubernetes client", Start: p.dialKube, Stop: func(context.Context) error { return p.kubeAPI.Close() }})
 	}
 	if p.Fence {
-		steps = append(steps, daemon.Loop("fencing", func(ctx context.Context) { p.fencer().Run(ctx) }))
+		steps = append(steps, daemon.Loop("fencing", p.fenceNodes))
 	}
 	if p.ScaleServers.Enabled() {
 		steps = append(steps, daemon.Loop("scaling", p.scaleServers))
@@ -231,13 +233,6 @@ func (p *Plugin) isolateChildren(context.Context) error {
 	return nil
 }
 
-// watchDevices stops the plugin if supervision fails, since a restart may fix it.
-func (p *Plugin) watchDevices(ctx context.Context) {
-	if err := p.Devices.Manager.Run(ctx); err != nil && ctx.Err() == nil {
-		p.group.Fail(err)
-	}
-}
-
 // watchEvents tells a device when its volume has a new primary, and flushes it on request.
 // Devices also check the primary themselves, and a snapshot records a missed flush.
 func (p *Plugin) watchEvents(ctx context.Context) {
@@ -285,8 +280,14 @@ func (p *Plugin) serversDown(ctx context.Context) (int64, error) {
 	return status.GetNodes() - status.GetNodesUp(), err
 }
 
-func (p *Plugin) fencer() *fence.Fencer {
-	return fence.New(fence.Config{API: p.kubeAPI, Cluster: p.client, Grace: p.FenceGrace, Log: p.log})
+func (p *Plugin) fenceNodes(ctx context.Context) {
+	fence.New(fence.Config{API: p.kubeAPI, Cluster: p.client, Grace: p.FenceGrace, Log: p.log}).Run(ctx)
+}
+
+func (p *Plugin) guardServers(ctx context.Context) {
+	g := eviction.Guard{API: p.kubeAPI, Cluster: p.client, Log: p.log, RebootTime: p.RebootTime}
+	g.Namespace, g.StatefulSet, _ = strings.Cut(p.GuardServers.String(), "/")
+	g.Run(ctx)
 }
 
 func (p *Plugin) startCSI(context.Context) error {
@@ -306,12 +307,17 @@ func (p *Plugin) startCSI(context.Context) error {
 		}
 	}
 	p.driver = driver.New(config)
+	p.serve(p.driver.Serve, p.listener)
+	return nil
+}
+
+// serve answers on l in the background. A failure ends the plugin.
+func (p *Plugin) serve(serve func(net.Listener) error, l net.Listener) {
 	p.serving.Go(func() {
-		if err := p.driver.Serve(p.listener); err != nil {
+		if err := serve(l); err != nil {
 			p.group.Fail(err)
 		}
 	})
-	return nil
 }
 
 func (p *Plugin) stopCSI(ctx context.Context) error {

@@ -16,7 +16,6 @@ type conditions struct {
 // memory holds the observations of one device.
 type memory struct {
 	made      time.Time // when this process created it; zero if it was discovered
-	shown     Condition // the last one reported
 	trouble   string    // why the last attempt failed
 	nextCheck time.Time // time of the next metadata check
 	warned    time.Time // see mayWarn
@@ -105,7 +104,7 @@ func (c *conditions) prune(present map[string]bool, listed time.Time) {
 // condition returns a device's condition without a netlink call to the driver or contacting a
 // server.
 func (m *Manager) condition(n Node, r *record) Condition {
-	now := Condition{Health: Waiting, Since: time.Now()}
+	now := Condition{Health: Waiting}
 	m.conditions.with(n.Backend, func(k *memory) {
 		switch {
 		case r != nil && r.Index == n.Index && r.Phase == phaseEnding && r.Refused != "":
@@ -122,10 +121,6 @@ func (m *Manager) condition(n Node, r *record) Condition {
 		if now.Health == Waiting && k.trouble != "" {
 			now.Reason = k.trouble
 		}
-		if k.shown.Health == now.Health && !k.shown.Since.IsZero() {
-			now.Since = k.shown.Since
-		}
-		k.shown = now
 	})
 	return now
 }

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -16,7 +15,6 @@ type Device struct {
 	Path         string // /dev/nbdN
 	Major, Minor uint32
 	Size         int64 // bytes
-	BlockSize    int64 // bytes
 	ReadOnly     bool
 	Condition    Condition
 }
@@ -66,25 +64,10 @@ const (
 	Zombie
 )
 
-func (h Health) String() string {
-	switch h {
-	case Connected:
-		return "connected"
-	case Waiting:
-		return "waiting"
-	case Refused:
-		return "refused"
-	case Zombie:
-		return "zombie"
-	}
-	return fmt.Sprintf("health(%d)", uint8(h))
-}
-
 // Condition is a device's health with a sentence for an operator.
 type Condition struct {
 	Health Health
-	Reason string    // empty if connected
-	Since  time.Time // when this process first observed this health
+	Reason string // empty if connected
 }
 
 // Lost reports whether the device failed because acknowledged but unflushed writes were lost.

@@ -2,6 +2,7 @@ package kernel
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -24,4 +25,19 @@ func (m *Manager) CreateOlderDevice(ctx context.Context, id block.VolumeID, sock
 		return err
 	}
 	return m.change(ctx, r, Change{Timeout: olderTimeout})
+}
+
+// String names a health in the messages of failed tests.
+func (h Health) String() string {
+	switch h {
+	case Connected:
+		return "connected"
+	case Waiting:
+		return "waiting"
+	case Refused:
+		return "refused"
+	case Zombie:
+		return "zombie"
+	}
+	return fmt.Sprintf("health(%d)", uint8(h))
 }

@@ -88,7 +88,7 @@ func TestH76KilledWhileMoving(t *testing.T) {
 				r.one.Serve()
 				ctx, cancel := context.WithCancel(context.Background())
 				defer cancel()
-				r.killAt(point, func(m *kernel.Manager) { _ = m.Run(ctx) })
+				r.killAt(point, func(m *kernel.Manager) { m.Run(ctx) })
 				m, stop := r.run()
 				defer stop()
 				time.Sleep(5 * time.Second)

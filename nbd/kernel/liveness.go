@@ -19,9 +19,9 @@ const (
 // errUnanswered means that the caller stopped waiting for a server that is alive.
 var errUnanswered = fmt.Errorf("%w: the server runs but has not answered yet", block.ErrUnavailable)
 
-// answers waits for a reply to a request in flight or, if ask is set, for a reply on each socket,
-// sending probe reads as needed. It waits for a slow server until ctx ends.
-func (m *Manager) answers(ctx context.Context, r *record, ask bool) error {
+// answers waits for a reply on each socket, sending probe reads as needed. It waits for a slow server
+// until ctx ends.
+func (m *Manager) answers(ctx context.Context, r *record) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var probed chan error
@@ -45,7 +45,7 @@ func (m *Manager) answers(ctx context.Context, r *record, ask bool) error {
 			return fmt.Errorf("%w: the connections of %s are closed", block.ErrUnavailable, r.path())
 		case h.receiverStalled(now):
 			return errors.Join(errUnread, m.endSockets(ctx, r))
-		case ask && heard >= min(n.Queues, len(now)), !ask && (n.InFlight == 0 || heard > 0):
+		case heard >= min(n.Queues, len(now)):
 			return nil
 		case heard > 0 && !unread && time.Since(began) > oneSocketTime:
 			return nil // an error reply also proves that the server responds

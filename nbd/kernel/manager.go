@@ -74,14 +74,11 @@ func New(cfg Config) (*Manager, error) {
 	if cfg.DeadTimeout = cmp.Or(cfg.DeadTimeout, defaultDeadTimeout); cfg.DeadTimeout < minDeadTimeout {
 		return nil, fmt.Errorf("%w: an outage limit of %v: it must be at least %v", block.ErrInvalid, cfg.DeadTimeout, minDeadTimeout)
 	}
-	if cfg.Log == nil {
-		cfg.Log = slog.New(slog.DiscardHandler)
-	}
 	if err := os.MkdirAll(cfg.State, 0o700); err != nil {
 		return nil, fmt.Errorf("%w: the state directory: %w", block.ErrPrecondition, err)
 	}
 	m := &Manager{
-		cfg: cfg, state: state{cfg.State}, calls: newCalls(),
+		cfg: cfg, state: state{cfg.State}, calls: &calls{turn: make(chan struct{}, 1)},
 		lanes:       &lanes{dir: cfg.State, of: make(map[block.VolumeID]*lane)},
 		conditions:  conditions{of: make(map[string]*memory)},
 		deadSockets: newDeadSockets(),
@@ -247,11 +244,11 @@ func (m *Manager) repair(ctx context.Context, r *record, ask bool) error {
 	case err != nil || !ask && !moves:
 		return err
 	case ask:
-		return m.answers(ctx, r, true)
+		return m.answers(ctx, r)
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.Timeout+oneSocketTime)
 	defer cancel()
-	if err := m.answers(ctx, r, true); !errors.Is(err, errUnanswered) {
+	if err := m.answers(ctx, r); !errors.Is(err, errUnanswered) {
 		return err
 	}
 	return nil
@@ -301,12 +298,9 @@ func (m *Manager) device(index int) (Device, error) {
 	if err != nil && !errors.Is(err, block.ErrCorrupt) {
 		return Device{}, err
 	}
-	if n.BlockSize == 0 && r != nil {
-		n.BlockSize = r.BlockSize
-	}
 	return Device{
 		Identity: i, Index: n.Index, Path: devicePath(n.Index), Major: n.Major, Minor: n.Minor,
-		Size: n.Size, BlockSize: n.BlockSize, ReadOnly: n.ReadOnly, Condition: m.condition(n, r),
+		Size: n.Size, ReadOnly: n.ReadOnly, Condition: m.condition(n, r),
 	}, nil
 }
 

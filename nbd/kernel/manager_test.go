@@ -24,7 +24,7 @@ func TestAttachAndDetach(t *testing.T) {
 			t.Errorf("Find before: %v", err)
 		}
 		d := r.attach(m, v)
-		if d.Identity != v.Identity || d.Size != v.Size || d.BlockSize != 4096 || d.Path != "/dev/nbd0" || d.Condition.Health != kernel.Connected {
+		if d.Identity != v.Identity || d.Size != v.Size || testkit.Must(r.f.Node(d.Index)).BlockSize != 4096 || d.Path != "/dev/nbd0" || d.Condition.Health != kernel.Connected {
 			t.Errorf("Attach: %+v", d)
 		}
 		again := r.attach(m, v)

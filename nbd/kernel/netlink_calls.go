@@ -18,8 +18,6 @@ type calls struct {
 	running wait.Group
 }
 
-func newCalls() *calls { return &calls{turn: make(chan struct{}, 1)} }
-
 // call is one netlink call.
 type call struct {
 	name    string

@@ -72,7 +72,7 @@ func (m *Manager) keepsUp(ctx context.Context, r *record) error {
 	if !wait.Within(ctx, drainTime, answerPoll, drained) {
 		return fmt.Errorf("%w: %s takes more than %v to answer its requests, and can grow when it is less busy", block.ErrUnavailable, r.path(), drainTime)
 	}
-	return m.answers(ctx, r, true)
+	return m.answers(ctx, r)
 }
 
 // boundWaits gives a device the timeouts for a resize. On a patient device, requests that were sent

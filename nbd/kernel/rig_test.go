@@ -113,13 +113,11 @@ func (r *rig) run(change ...func(*kernel.Config)) (_ *kernel.Manager, stop func(
 	r.t.Helper()
 	m := r.manager(change...)
 	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() { done <- m.Run(ctx) }()
+	done := make(chan struct{})
+	go func() { defer close(done); m.Run(ctx) }()
 	return m, sync.OnceFunc(func() {
 		cancel()
-		if err := <-done; err != nil {
-			r.t.Error(err)
-		}
+		<-done
 		if err := m.Close(); err != nil {
 			r.t.Error(err)
 		}

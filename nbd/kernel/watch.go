@@ -25,7 +25,7 @@ const (
 // Run keeps the devices connected until ctx ends. It adopts existing devices, including those of
 // other processes, reconnects them indefinitely when their sockets die, and disconnects those that
 // have failed permanently. Call it once.
-func (m *Manager) Run(ctx context.Context) error {
+func (m *Manager) Run(ctx context.Context) {
 	w := &watch{m: m, supervisors: make(map[block.VolumeID]bool), checks: make(chan struct{}, maxChecks)}
 	defer m.deadSockets.listen(m)()
 	w.running.Go(func() { w.observe(ctx) })
@@ -50,7 +50,6 @@ func (m *Manager) Run(ctx context.Context) error {
 		}
 	}
 	w.running.Wait()
-	return nil
 }
 
 // Moved reports that a volume's primary may have changed. Its device, if any, is
