@@ -10,6 +10,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/csi/driver/drivertest"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -83,7 +84,7 @@ func TestHealth(t *testing.T) {
 	listed, err := c.ListVolumes(t.Context(), &csispec.ListVolumesRequest{})
 	testkit.Check(t, err)
 	for i, e := range listed.GetEntries() {
-		if abnormal, message, ok := driver.Condition(e.GetStatus()); !ok || abnormal != (i%3 == 1) || abnormal && message != "A. a. B. b. C. c." {
+		if abnormal, message, ok := drivertest.Condition(e.GetStatus()); !ok || abnormal != (i%3 == 1) || abnormal && message != "A. a. B. b. C. c." {
 			t.Errorf("v%d: %v, %q, %v", i, abnormal, message, ok)
 		}
 	}

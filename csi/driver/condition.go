@@ -33,25 +33,3 @@ func SetCondition(m proto.Message, abnormal bool, message string) {
 	unknown := protowire.AppendTag(r.GetUnknown(), conditionField, protowire.BytesType)
 	r.SetUnknown(protowire.AppendBytes(unknown, c))
 }
-
-// Condition reads what SetCondition wrote; ok is false if there is none.
-func Condition(m proto.Message) (abnormal bool, message string, ok bool) {
-	c, n := protowire.ConsumeBytes(valueOf(m.ProtoReflect().GetUnknown(), conditionField, protowire.BytesType))
-	flag, _ := protowire.ConsumeVarint(valueOf(c, abnormalField, protowire.VarintType))
-	message, _ = protowire.ConsumeString(valueOf(c, messageField, protowire.BytesType))
-	return flag != 0, message, n >= 0
-}
-
-// valueOf returns the encoded value of a field of message b, or nil.
-func valueOf(b []byte, number protowire.Number, kind protowire.Type) []byte {
-	for {
-		n, k, size := protowire.ConsumeField(b)
-		switch {
-		case size < 0:
-			return nil
-		case n == number && k == kind:
-			return b[protowire.SizeTag(n):size]
-		}
-		b = b[size:]
-	}
-}

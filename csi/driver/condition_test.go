@@ -6,13 +6,14 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/csi/driver/drivertest"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // The encoding matches that of the removed message, and survives a round trip.
 func TestCondition(t *testing.T) {
 	in := &csispec.ListVolumesResponse_VolumeStatus{PublishedNodeIds: []string{"n1"}}
-	if _, _, ok := Condition(in); ok {
+	if _, _, ok := drivertest.Condition(in); ok {
 		t.Error("there is one before it was set")
 	}
 	SetCondition(in, true, "A.")
@@ -23,12 +24,12 @@ func TestCondition(t *testing.T) {
 	}
 	out := &csispec.ListVolumesResponse_VolumeStatus{}
 	testkit.Check(t, proto.Unmarshal(wire, out))
-	if abnormal, message, ok := Condition(out); !abnormal || message != "A." || !ok || out.GetPublishedNodeIds()[0] != "n1" {
+	if abnormal, message, ok := drivertest.Condition(out); !abnormal || message != "A." || !ok || out.GetPublishedNodeIds()[0] != "n1" {
 		t.Errorf("%v %q %v", abnormal, message, ok)
 	}
 	well := &csispec.NodeGetVolumeStatsResponse{}
 	SetCondition(well, false, "")
-	if abnormal, message, ok := Condition(well); abnormal || message == "" || !ok {
+	if abnormal, message, ok := drivertest.Condition(well); abnormal || message == "" || !ok {
 		t.Errorf("%v %q %v", abnormal, message, ok)
 	}
 }

@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"strings"
 	"unicode"
-	"unicode/utf8"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // ErrPending means that an earlier call on the same volume is still running. The caller should
@@ -71,23 +71,19 @@ const maxSentence = 1000
 
 // sentence is an error's text in one line of bounded length.
 func sentence(err error) string {
-	text := err.Error()
+	line := err.Error()
 	if s, ok := status.FromError(err); ok && s.Code() != codes.OK {
-		text = s.Message()
+		line = s.Message()
 	}
-	text = strings.ToValidUTF8(text, "?")
-	text = strings.Map(func(r rune) rune {
+	line = strings.Map(func(r rune) rune {
 		if unicode.IsControl(r) {
 			return ' '
 		}
 		return r
-	}, text)
-	if len(text) <= maxSentence {
-		return text
+	}, strings.ToValidUTF8(line, "?"))
+	if len(line) <= maxSentence {
+		return line
 	}
-	cut := maxSentence
-	for !utf8.RuneStart(text[cut]) {
-		cut--
-	}
-	return fmt.Sprintf("%s… (%d bytes more)", text[:cut], len(text)-cut)
+	kept := text.Truncate(line, maxSentence)
+	return fmt.Sprintf("%s… (%d bytes more)", kept, len(line)-len(kept))
 }

@@ -160,19 +160,25 @@ func turnOf(method string, req any) string {
 	return ""
 }
 
-// object returns the subject of a call: a volume or snapshot id, or the name to create.
-func object(req any) string {
+// subject returns what a call is about, and its key in the log: an id, or the name to create.
+func subject(req any) (key, value string) {
 	switch r := req.(type) {
 	case interface{ GetVolumeId() string }:
-		return shorten(r.GetVolumeId())
+		return "volume_id", r.GetVolumeId()
 	case interface{ GetSnapshotId() string }:
-		return shorten(r.GetSnapshotId())
+		return "snapshot_id", r.GetSnapshotId()
 	case interface{ GetGroupSnapshotId() string }:
-		return shorten(r.GetGroupSnapshotId())
+		return "group_snapshot_id", r.GetGroupSnapshotId()
 	case interface{ GetName() string }:
-		return shorten(r.GetName())
+		return "name", r.GetName()
 	}
-	return ""
+	return "", ""
+}
+
+// object returns the subject of a call, for a message.
+func object(req any) string {
+	_, value := subject(req)
+	return shorten(value)
 }
 
 // about returns a request's log attributes: only ids and sizes, never fields that may hold a
@@ -183,16 +189,7 @@ func about(req any) (list []slog.Attr) {
 			list = append(list, slog.String(key, shorten(value)))
 		}
 	}
-	switch r := req.(type) {
-	case interface{ GetVolumeId() string }:
-		text("volume_id", r.GetVolumeId())
-	case interface{ GetSnapshotId() string }:
-		text("snapshot_id", r.GetSnapshotId())
-	case interface{ GetGroupSnapshotId() string }:
-		text("group_snapshot_id", r.GetGroupSnapshotId())
-	case interface{ GetName() string }:
-		text("name", r.GetName())
-	}
+	text(subject(req))
 	if r, ok := req.(interface{ GetSourceVolumeId() string }); ok {
 		text("source", r.GetSourceVolumeId())
 	}

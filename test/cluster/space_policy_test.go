@@ -14,6 +14,7 @@ import (
 
 	"github.com/gabion-storage/gabion/csi/controller"
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/csi/driver/drivertest"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -164,7 +165,7 @@ func TestRestoreConvergesToItsClass(t *testing.T) {
 	abnormal := func(v *csispec.Volume) bool {
 		out, err := csi.ControllerGetVolume(ctx, &csispec.ControllerGetVolumeRequest{VolumeId: v.VolumeId})
 		testkit.Check(t, err)
-		abnormal, _, _ := driver.Condition(out.Status)
+		abnormal, _, _ := drivertest.Condition(out.Status)
 		return abnormal
 	}
 

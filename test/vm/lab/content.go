@@ -10,7 +10,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/csi/driver/drivertest"
 )
 
 // Fill copies a file to the start of the volume over the network, as a consumer outside the
@@ -114,7 +114,7 @@ func (v *Volume) Abnormal() (message string) {
 		if err != nil {
 			return err
 		}
-		if abnormal, m, _ := driver.Condition(a); abnormal {
+		if abnormal, m, _ := drivertest.Condition(a); abnormal {
 			message = m
 		}
 		return nil
