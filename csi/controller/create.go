@@ -17,10 +17,11 @@ import (
 type order struct {
 	// Its Size is the usable one, and its Claim may lack either name. See request.
 	*metapb.CreateVolumeRequest
-	sizes     span
-	sourceID  string    // the volume or snapshot to clone; it excludes Load
-	populator string    // as in metapb.ClaimState
-	byName    selection // finds the real backup if that of Load is latest
+	sizes      span
+	sourceID   string // the volume or snapshot to clone; it excludes Load
+	sourceKind kind
+	populator  string    // as in metapb.ClaimState
+	byName     selection // finds the real backup if that of Load is latest
 
 	volumeContext map[string]string
 	contentSource *csispec.VolumeContentSource
@@ -81,7 +82,7 @@ func (c *Controller) orderOf(ctx context.Context, in *csispec.CreateVolumeReques
 		err = c.chooseByHandle(ctx, o, source.GetSnapshot().GetSnapshotId())
 	default:
 		o.Load = nil
-		o.sourceID, err = sourceID(source)
+		o.sourceKind, o.sourceID, err = sourceOf(source)
 	}
 	return o, err
 }

@@ -13,14 +13,11 @@ import (
 // checkSource checks that a clone can have its source's content. If a volume with the name exists,
 // the source may have been deleted, so the comparison is left to the metadata service.
 func (c *Controller) checkSource(ctx context.Context, o *order) error {
-	k, id, err := sourceOf(o.contentSource)
-	if err != nil {
+	if _, err := c.named(ctx, o.Name); !errors.Is(err, block.ErrNotFound) {
 		return err
 	}
-	if _, err = c.named(ctx, o.Name); !errors.Is(err, block.ErrNotFound) {
-		return err
-	}
-	from, err := c.find(ctx, k, id)
+	k := o.sourceKind
+	from, err := c.find(ctx, k, o.sourceID)
 	if err != nil {
 		return err
 	}
@@ -41,22 +38,16 @@ func (c *Controller) checkSource(ctx context.Context, o *order) error {
 	return nil
 }
 
-// sourceID returns the volume or snapshot that a content source names.
-func sourceID(s *csispec.VolumeContentSource) (string, error) {
-	k, id, err := sourceOf(s)
-	if err != nil {
-		return "", err
-	}
-	return parseID(k, id)
-}
-
-// sourceOf returns the kind and id of a content source.
+// sourceOf returns the volume or snapshot that a content source names.
 func sourceOf(s *csispec.VolumeContentSource) (k kind, id string, err error) {
 	switch t := s.GetType().(type) {
 	case *csispec.VolumeContentSource_Snapshot:
-		return snapshot, t.Snapshot.GetSnapshotId(), nil
+		k, id = snapshot, t.Snapshot.GetSnapshotId()
 	case *csispec.VolumeContentSource_Volume:
-		return volume, t.Volume.GetVolumeId(), nil
+		k, id = volume, t.Volume.GetVolumeId()
+	default:
+		return "", "", fmt.Errorf("%w: volume_content_source names neither a snapshot nor a volume", block.ErrInvalid)
 	}
-	return "", "", fmt.Errorf("%w: volume_content_source names neither a snapshot nor a volume", block.ErrInvalid)
+	id, err = parseID(k, id)
+	return k, id, err
 }

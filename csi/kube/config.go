@@ -45,7 +45,7 @@ type access struct {
 	serverName string // name in the certificate, if it differs from the URL's host
 	ca         []byte // PEM; empty selects the system roots
 	skipVerify bool
-	cert, key  []byte // PEM
+	identity   []tls.Certificate // the client's, if it has one
 	token      string
 	tokenFile  string // read for each call
 	useProxy   bool   // follow HTTPS_PROXY and NO_PROXY, as kubectl does with a kubeconfig
@@ -56,19 +56,12 @@ func (a access) client() (*Client, error) {
 	if !ok {
 		return nil, fmt.Errorf("%w: the Kubernetes API server %.200q: expected a URL such as https://10.0.0.1:6443", block.ErrInvalid, a.server)
 	}
-	config := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: a.serverName, InsecureSkipVerify: a.skipVerify}
+	config := &tls.Config{MinVersion: tls.VersionTLS12, ServerName: a.serverName, InsecureSkipVerify: a.skipVerify, Certificates: a.identity}
 	if len(a.ca) > 0 {
 		config.RootCAs = x509.NewCertPool()
 		if !config.RootCAs.AppendCertsFromPEM(a.ca) {
 			return nil, fmt.Errorf("%w: the certificate authority of the Kubernetes API is not PEM", block.ErrInvalid)
 		}
-	}
-	if len(a.cert) > 0 || len(a.key) > 0 {
-		pair, err := tls.X509KeyPair(a.cert, a.key)
-		if err != nil {
-			return nil, fmt.Errorf("%w: the client certificate for the Kubernetes API: %w", block.ErrInvalid, err)
-		}
-		config.Certificates = []tls.Certificate{pair}
 	}
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.TLSClientConfig = config

@@ -164,25 +164,23 @@ func (l loader) cluster(a *access, c clusterEntry) (err error) {
 	return nil
 }
 
-func (l loader) user(a *access, u userEntry) (err error) {
+func (l loader) user(a *access, u userEntry) error {
 	a.token = strings.TrimSpace(u.Token.value)
 	if u.TokenFile != "" {
 		a.tokenFile = l.path(u.TokenFile)
 	} else if strings.ContainsFunc(a.token, unicode.IsControl) { // no HTTP request could carry it
 		return u.Token.fault(block.ErrInvalid, "the token contains a line break or a control character")
 	}
-	if a.cert, err = l.material(u.CertData, u.Cert); err != nil {
+	cert, certErr := l.material(u.CertData, u.Cert)
+	key, keyErr := l.material(u.KeyData, u.Key)
+	if err := cmp.Or(certErr, keyErr); err != nil || len(cert)+len(key) == 0 {
 		return err
 	}
-	if a.key, err = l.material(u.KeyData, u.Key); err != nil {
-		return err
-	}
-	if len(a.cert) == 0 && len(a.key) == 0 {
-		return nil
-	}
-	if _, err := tls.X509KeyPair(a.cert, a.key); err != nil {
+	pair, err := tls.X509KeyPair(cert, key)
+	if err != nil {
 		return cmp.Or(u.CertData, u.Cert, u.KeyData, u.Key).fault(block.ErrInvalid, "the client certificate and key are not a matching PEM pair")
 	}
+	a.identity = []tls.Certificate{pair}
 	return nil
 }
 

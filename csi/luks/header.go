@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strconv"
 
+	"github.com/gabion-storage/gabion/csi/internal/kms"
 	"github.com/gabion-storage/gabion/csi/luks/transit"
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -56,7 +57,7 @@ func parseHeader(dump []byte) (header, error) {
 		var t storedToken
 		err := json.Unmarshal(text, &t) // a bad token must not stop a passphrase from working
 		h.foreignToken = t.Type != tokenType
-		if err == nil && !h.foreignToken && transit.ValidName(t.KeyID) && t.Ciphertext.Version() > 0 {
+		if err == nil && !h.foreignToken && kms.ValidKeyID(t.KeyID) && t.Ciphertext.Version() > 0 {
 			h.token = t.token
 		}
 	}

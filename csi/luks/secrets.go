@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/csi/internal/kms"
 	"github.com/gabion-storage/gabion/csi/luks/transit"
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -56,7 +57,7 @@ func (a *Attacher) secretsOf(secret map[string]string, keyID string) (s secrets,
 		return s, err
 	}
 	for _, name := range s.accepted {
-		if !transit.ValidName(name) {
+		if !kms.ValidKeyID(name) {
 			return s, fmt.Errorf("%w: %.80q is not the name of a transit key: correct kmsKeyId, or %s or %sNAME in the Secret",
 				block.ErrInvalid, name, previousIDsKey, nextIDPrefix)
 		}

@@ -71,6 +71,24 @@ func inChild(t task) (Content, error) {
 	return Content{}, runError(children().Name, failed.Err)
 }
 
+// perform is inChild for a task without a result.
+func perform(t task) error {
+	_, err := inChild(t)
+	return err
+}
+
+// releaseAll performs the tasks that release views or layers. It continues after ErrInUse.
+func releaseAll(tasks []task) (inUse error) {
+	for _, t := range tasks {
+		if err := perform(t); errors.Is(err, block.ErrInUse) {
+			inUse = err
+		} else if err != nil {
+			return err
+		}
+	}
+	return inUse
+}
+
 func (t task) do() (c Content, err error) {
 	switch t.Do {
 	case doProbe:

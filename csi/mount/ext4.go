@@ -14,7 +14,7 @@ import (
 // checkExt4 leaves an error count of 0, so that any later count means that the mount has had an
 // error.
 func checkExt4(device string) error {
-	if _, err := inChild(task{Do: doRecover, Device: device}); err != nil {
+	if err := perform(task{Do: doRecover, Device: device}); err != nil {
 		return err
 	}
 	if err := e2fsck("-p", device); err != nil {

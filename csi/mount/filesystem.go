@@ -32,8 +32,7 @@ func (l *Linux) Format(f Format) error {
 	if err != nil {
 		return err
 	}
-	_, err = inChild(task{Do: doSync, Device: f.Device})
-	return err
+	return perform(task{Do: doSync, Device: f.Device})
 }
 
 func formatExt4(blank bool, mkfs func(string, ...string) error) error {
@@ -111,8 +110,7 @@ func (l *Linux) Grow(device, point string, t FS) error {
 // ErrReadOnly if the file system was mounted read-only or became so after an error, which newer
 // kernels report in no other way. It may block indefinitely.
 func (l *Linux) Writable(point string) error {
-	_, err := inChild(task{Do: doWritable, Point: point})
-	return err
+	return perform(task{Do: doWritable, Point: point})
 }
 
 func writable(point string) error {

@@ -15,8 +15,7 @@ import (
 // and otherwise the device's own page cache. It freezes nothing, and may block indefinitely. It
 // returns ErrInUse if the device has a user whose cache it cannot reach.
 func (l *Linux) Flush(device string) error {
-	_, err := inChild(task{Do: doFlush, Device: device})
-	return err
+	return perform(task{Do: doFlush, Device: device})
 }
 
 func flush(device string) error {

@@ -27,8 +27,7 @@ func NewLinux() *Linux { return &Linux{} }
 // Try mounts and unmounts a file system without making it visible at any path. It skips the
 // journal of a read-only device, because nothing reads the trial mount.
 func (l *Linux) Try(f FileSystem) error {
-	_, err := inChild(mountTask(doTry, f, ""))
-	return err
+	return perform(mountTask(doTry, f, ""))
 }
 
 func try(f FileSystem) error {
@@ -55,8 +54,7 @@ func needsReplay(f FileSystem, err error) bool { return f.ReadOnly && errors.Is(
 // crash an incomplete layer may remain: see ReleaseLayers. A layer claims its device, so a second
 // Mount returns ErrInUse: use BindFS.
 func (l *Linux) Mount(f FileSystem, point string) error {
-	_, err := inChild(mountTask(doMount, f, point))
-	return err
+	return perform(mountTask(doMount, f, point))
 }
 
 func mountAt(f FileSystem, point string) error {
@@ -255,8 +253,7 @@ func bind(source, target string, readOnly bool, check func(*unix.Stat_t) error) 
 
 // Unmount removes the topmost mount at point. It fails if the mount is in use.
 func (l *Linux) Unmount(point string) error {
-	_, err := inChild(task{Do: doUnmount, Point: point})
-	return err
+	return perform(task{Do: doUnmount, Point: point})
 }
 
 // A mount can be briefly busy without being in use, because a forked process holds its parent's

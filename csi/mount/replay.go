@@ -173,19 +173,13 @@ func (l *Linux) ReleaseLayers(volume block.VolumeID) error {
 	if err != nil {
 		return err
 	}
-	var inUse error
+	var unmounted []task
 	for _, v := range layers {
-		if slices.ContainsFunc(table, func(e Entry) bool { return e.Number == v.Of && e.Layer != Number{} }) {
-			continue
-		}
-		_, err := inChild(task{Do: doReleaseLayer, View: v})
-		if errors.Is(err, block.ErrInUse) {
-			inUse = err
-		} else if err != nil {
-			return err
+		if !slices.ContainsFunc(table, func(e Entry) bool { return e.Number == v.Of && e.Layer != Number{} }) {
+			unmounted = append(unmounted, task{Do: doReleaseLayer, View: v})
 		}
 	}
-	return inUse
+	return releaseAll(unmounted)
 }
 
 // layersOf lists a volume's layers, including incomplete ones. It does not load the driver.

@@ -84,14 +84,13 @@ func isViewOf(path string, volume block.VolumeID) (Number, bool) {
 // BindView creates a read-only view of a volume's device n and binds its node at the file
 // target. After an error an unbound view may remain: ReleaseViews removes it.
 func (l *Linux) BindView(volume block.VolumeID, n Number, target string) error {
-	_, err := inChild(task{Do: doBindView, View: view{Volume: volume, Of: n}, Point: target})
-	return err
+	return perform(task{Do: doBindView, View: view{Volume: volume, Of: n}, Point: target})
 }
 
 // GrowViews makes every view of a volume as large as the volume's device.
 func (l *Linux) GrowViews(volume block.VolumeID) error {
 	for path := range viewsOf(volume) {
-		if _, err := inChild(task{Do: doGrowView, View: view{Volume: volume}, Device: path}); err != nil {
+		if err := perform(task{Do: doGrowView, View: view{Volume: volume}, Device: path}); err != nil {
 			return err
 		}
 	}
@@ -109,19 +108,13 @@ func (l *Linux) ReleaseViews(volume block.VolumeID) error {
 	if err != nil {
 		return err
 	}
-	var inUse error
+	var unbound []task
 	for path, n := range views {
-		if slices.ContainsFunc(table, func(e Entry) bool { return e.View == n }) {
-			continue
-		}
-		_, err := inChild(task{Do: doReleaseView, View: view{Volume: volume}, Device: path})
-		if errors.Is(err, block.ErrInUse) {
-			inUse = err
-		} else if err != nil {
-			return err
+		if !slices.ContainsFunc(table, func(e Entry) bool { return e.View == n }) {
+			unbound = append(unbound, task{Do: doReleaseView, View: view{Volume: volume}, Device: path})
 		}
 	}
-	return inUse
+	return releaseAll(unbound)
 }
 
 func bindView(v view, target string) error {

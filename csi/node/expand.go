@@ -18,11 +18,8 @@ type expandRequest struct {
 }
 
 func (s *Service) parseExpand(in *csispec.NodeExpandVolumeRequest) (r expandRequest, err error) {
-	if in.GetVolumeId() == "" {
-		return r, missing("volume id")
-	}
-	if in.GetVolumePath() == "" {
-		return r, missing("volume path")
+	if err := required(in.GetVolumeId(), in.GetVolumePath(), "volume path"); err != nil {
+		return r, err
 	}
 	c := in.GetCapacityRange()
 	r.required, r.limit = c.GetRequiredBytes(), c.GetLimitBytes()

@@ -14,6 +14,7 @@ import (
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
 	"github.com/gabion-storage/gabion/csi/driver"
+	"github.com/gabion-storage/gabion/csi/driver/drivertest"
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/node/nodetest"
@@ -591,7 +592,7 @@ func (r *rig) condition(s spec, path string) (abnormal bool, message string) {
 	r.t.Helper()
 	out, err := r.svc.NodeGetVolumeStats(context.Background(), &csispec.NodeGetVolumeStatsRequest{VolumeId: s.id.String(), VolumePath: path})
 	r.must(err)
-	abnormal, message, ok := driver.Condition(out)
+	abnormal, message, ok := drivertest.Condition(out)
 	if !ok {
 		r.t.Fatal("no condition")
 	}
@@ -725,7 +726,7 @@ func TestB086SilentPublish(t *testing.T) {
 	r.must(r.publish(s, r.target("a")))
 	r.stop()
 	host := hanging{r.plugin, make(chan struct{}), make(chan struct{})}
-	r.svc = node.New(node.Config{Name: "n1", Attacher: r.plugin, Volumes: r.plugin, Mounter: host, Log: slog.New(slog.NewTextHandler(r.log, nil))})
+	r.svc = node.New(node.Config{Name: "n1", StateDir: r.state, Attacher: r.plugin, Volumes: r.plugin, Mounter: host, Log: slog.New(slog.NewTextHandler(r.log, nil))})
 	ctx, cancel := context.WithCancel(t.Context())
 	go func() { <-host.asked; cancel() }()
 	_, err := r.svc.NodePublishVolume(ctx, &csispec.NodePublishVolumeRequest{

@@ -52,6 +52,17 @@ func (r stageRequest) marker() string { return r.point + "/device" }
 
 func missing(what string) error { return fmt.Errorf("%w: %s is missing", block.ErrInvalid, what) }
 
+// required checks that a request has a volume id, and the path that what describes.
+func required(id, path, what string) error {
+	switch {
+	case id == "":
+		return missing("volume id")
+	case path == "":
+		return missing(what)
+	}
+	return nil
+}
+
 func parseID(id string) (block.VolumeID, error) {
 	if id == "" {
 		return block.VolumeID{}, missing("volume id")
@@ -65,11 +76,8 @@ func parseID(id string) (block.VolumeID, error) {
 }
 
 func (s *Service) parsePath(id, path, what string) (r pathRequest, err error) {
-	switch {
-	case id == "":
-		return r, missing("volume id")
-	case path == "":
-		return r, missing(what)
+	if err := required(id, path, what); err != nil {
+		return r, err
 	}
 	if u, err := block.ParseUUID(id); err == nil {
 		r.id = block.VolumeID{UUID: u}
@@ -83,9 +91,6 @@ func (s *Service) parsePath(id, path, what string) (r pathRequest, err error) {
 
 // existing resolves a path whose parent must be there.
 func (s *Service) existing(path, what string) (string, error) {
-	if path == "" {
-		return "", missing(what)
-	}
 	p, err := s.cfg.Mounter.Resolve(path)
 	if isNotFound(err) {
 		return "", fmt.Errorf("%w: %s %s: its parent directory does not exist; check that the chart value node.kubeletDir is the kubelet's directory, and not a link to it", block.ErrPrecondition, what, path)
@@ -94,11 +99,8 @@ func (s *Service) existing(path, what string) (string, error) {
 }
 
 func (s *Service) parseStage(in *csispec.NodeStageVolumeRequest) (r stageRequest, err error) {
-	if in.GetVolumeId() == "" {
-		return r, missing("volume id")
-	}
-	if in.GetStagingTargetPath() == "" {
-		return r, missing("staging target path")
+	if err := required(in.GetVolumeId(), in.GetStagingTargetPath(), "staging target path"); err != nil {
+		return r, err
 	}
 	r, err = s.parseStaged(in)
 	r.secret, r.kmsKeyID = in.GetSecrets(), in.GetVolumeContext()[kms.KeyID]
@@ -137,11 +139,8 @@ func (s *Service) parseStaged(in stagedRequest) (r stageRequest, err error) {
 }
 
 func (s *Service) parsePublish(in *csispec.NodePublishVolumeRequest) (r publishRequest, err error) {
-	if in.GetVolumeId() == "" {
-		return r, missing("volume id")
-	}
-	if in.GetTargetPath() == "" {
-		return r, missing("target path")
+	if err := required(in.GetVolumeId(), in.GetTargetPath(), "target path"); err != nil {
+		return r, err
 	}
 	if r.stageRequest, err = s.parseStaged(in); err != nil {
 		return r, err

@@ -27,7 +27,7 @@ const (
 	detachTimeout = time.Minute
 )
 
-// Config configures a Node service. All fields except StateDir and MaxVolumes are required.
+// Config configures a Node service. All fields except MaxVolumes are required.
 type Config struct {
 	Name     string // the node id that volumes are published to
 	Rack     string
@@ -36,7 +36,6 @@ type Config struct {
 	Mounter  Mounter
 	// StateDir stores the options that volumes were staged with, to detect a repeated call with
 	// different ones. It belongs on a file system that a reboot clears, and losing it is harmless.
-	// "" disables it.
 	StateDir string
 	Log      *slog.Logger
 	// MaxVolumes is how many volumes the scheduler may attach to this node. 0 selects the default.

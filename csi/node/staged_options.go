@@ -25,9 +25,6 @@ func (s *Service) optionsPath(id block.VolumeID) string {
 }
 
 func (s *Service) saveOptions(id block.VolumeID, staging string, options []string) {
-	if s.cfg.StateDir == "" {
-		return
-	}
 	if options == nil {
 		options = []string{}
 	}
@@ -46,9 +43,6 @@ func (s *Service) saveOptions(id block.VolumeID, staging string, options []strin
 
 // loadOptions returns the options that a volume was staged with at a path, if that is known.
 func (s *Service) loadOptions(id block.VolumeID, staging string) ([]string, bool) {
-	if s.cfg.StateDir == "" {
-		return nil, false
-	}
 	var m stagedOptions
 	b, err := os.ReadFile(s.optionsPath(id))
 	if err != nil || json.Unmarshal(b, &m) != nil || m.Staging != staging || m.Options == nil {
@@ -58,9 +52,6 @@ func (s *Service) loadOptions(id block.VolumeID, staging string) ([]string, bool
 }
 
 func (s *Service) forget(id block.VolumeID) {
-	if s.cfg.StateDir == "" {
-		return
-	}
 	name := filepath.Base(s.optionsPath(id))
 	temporary, _ := fs.Glob(os.DirFS(s.cfg.StateDir), "*"+name+".*") // left by a crash
 	for _, file := range append(temporary, name) {

@@ -21,11 +21,8 @@ const usageTimeout = 5 * time.Second
 // NodeGetVolumeStats implements the Node service. It bypasses the volume's operation queue, and
 // omits the usage if the file system does not respond in time.
 func (s *Service) NodeGetVolumeStats(ctx context.Context, in *csispec.NodeGetVolumeStatsRequest) (*csispec.NodeGetVolumeStatsResponse, error) {
-	if in.GetVolumeId() == "" {
-		return nil, missing("volume id")
-	}
-	if in.GetVolumePath() == "" {
-		return nil, missing("volume path")
+	if err := required(in.GetVolumeId(), in.GetVolumePath(), "volume path"); err != nil {
+		return nil, err
 	}
 	id, err := parseID(in.GetVolumeId())
 	if err != nil {

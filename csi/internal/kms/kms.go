@@ -18,7 +18,7 @@ const (
 
 var keyName = regexp.MustCompile(`^\w([\w.-]{0,126}\w)?$`)
 
-// ValidKeyID reports whether a transit key can have the name.
+// ValidKeyID reports whether a transit key can have the name. It is then safe in a URL's path.
 func ValidKeyID(name string) bool { return keyName.MatchString(name) }
 
 // NamesKeys reports whether a key of a volume context or a Secret holds names of transit keys.

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gabion-storage/gabion/csi/internal/kms"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
 )
@@ -35,13 +36,7 @@ func settingKeys() []string {
 // IsSetting reports whether a key of a Secret is meant for New, even if it is misspelt.
 func IsSetting(key string) bool { return strings.HasPrefix(strings.ToLower(key), "vault") }
 
-var (
-	name       = regexp.MustCompile(`^\w([\w.-]{0,126}\w)?$`)
-	credential = regexp.MustCompile(`^[!-~]+$`)
-)
-
-// ValidName reports whether a transit key can have the name. It is then safe in a URL's path.
-func ValidName(s string) bool { return name.MatchString(s) }
+var credential = regexp.MustCompile(`^[!-~]+$`)
 
 // New returns a client with the settings of a Secret. It does not contact the service. Its errors
 // quote no value, because a credential may have been put under the wrong key. All clients of a
@@ -67,7 +62,7 @@ func New(secret map[string]string, logins *Logins) (*Client, error) {
 	c.mount = cmp.Or(strings.Trim(get(mountKey), "/"), "transit")
 	c.authMount = cmp.Or(strings.Trim(get(authMountKey), "/"), "approle")
 	for key, path := range map[string]string{namespaceKey: c.namespace, mountKey: c.mount, authMountKey: c.authMount} {
-		if path != "" && slices.ContainsFunc(strings.Split(path, "/"), func(s string) bool { return !ValidName(s) }) {
+		if path != "" && slices.ContainsFunc(strings.Split(path, "/"), func(s string) bool { return !kms.ValidKeyID(s) }) {
 			return nil, invalid(key, "must be a path of names with letters, digits, underscores, hyphens and dots")
 		}
 	}

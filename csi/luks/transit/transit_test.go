@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/csi/internal/kms"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
@@ -149,7 +150,7 @@ func FuzzSettings(f *testing.F) {
 	f.Add("http://[::1]", "..", "a?b")
 	f.Fuzz(func(t *testing.T, address, mount, name string) {
 		c, err := New(secret{addressKey: address, mountKey: mount, tokenKey: "t"}, new(Logins))
-		if err != nil || !ValidName(name) {
+		if err != nil || !kms.ValidKeyID(name) {
 			return
 		}
 		path := "/v1/" + c.mount + "/decrypt/" + name
