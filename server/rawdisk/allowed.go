@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path"
 	"path/filepath"
@@ -21,19 +20,11 @@ const maxAllowFile = 1 << 20
 // patternsIn reads an allow file, and describes what it ignores. Nothing caches the result, so that
 // a change needs no restart. A missing file allows nothing.
 func patternsIn(allowFile string) (patterns, problems []string) {
-	f, err := os.Open(allowFile)
+	content, err := text.ReadBytes(allowFile, maxAllowFile)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	} else if err != nil {
 		return nil, []string{err.Error()}
-	}
-	defer f.Close()
-	content, err := io.ReadAll(io.LimitReader(f, maxAllowFile+1))
-	switch {
-	case err != nil:
-		return nil, []string{err.Error()}
-	case len(content) > maxAllowFile:
-		return nil, []string{"the file is larger than " + block.FormatSize(maxAllowFile)}
 	}
 	return parsePatterns(content)
 }
