@@ -56,13 +56,18 @@ func (a *App) Connect(ctx context.Context, limit time.Duration, secure func(cont
 	return err
 }
 
-// Call makes one call of the metadata API, such as metapb.MetadataClient.Drain, within WithClient.
-func Call[In, Out proto.Message](ctx context.Context, a *App, method func(metapb.MetadataClient, context.Context, In, ...grpc.CallOption) (Out, error), in In) (out Out, err error) {
+// Ask is WithClient for a function with a result.
+func (a *App) Ask[T any](ctx context.Context, f func(context.Context, *client.Client) (T, error)) (out T, err error) {
 	err = a.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
-		out, err = method(c, ctx, in)
+		out, err = f(ctx, c)
 		return err
 	})
 	return out, err
+}
+
+// Call makes one call of the metadata API, such as metapb.MetadataClient.Drain, within WithClient.
+func (a *App) Call[In, Out proto.Message](ctx context.Context, method func(metapb.MetadataClient, context.Context, In, ...grpc.CallOption) (Out, error), in In) (Out, error) {
+	return a.Ask(ctx, func(ctx context.Context, c *client.Client) (Out, error) { return method(c, ctx, in) })
 }
 
 // WithVolume is like WithClient, for a command that acts on the volume with this name or id.

@@ -41,15 +41,6 @@ func CheckRestoredName(ctx context.Context, c metapb.MetadataClient, name string
 	return r.GetVolume(), err
 }
 
-// PrintReady prints the volumes that a group's restore has created.
-func (a *App) PrintReady(volumes []*metapb.Volume) error {
-	return a.Print(view.All(view.VolumeOf, volumes), func(t *Table) {
-		for _, v := range volumes {
-			t.Line(Label(v) + " is ready")
-		}
-	})
-}
-
 // CompleteGroup completes the name of a group snapshot.
 func (a *App) CompleteGroup(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
 	return a.completions(cmd, func(ctx context.Context, c *client.Client) ([]string, error) {

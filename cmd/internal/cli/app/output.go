@@ -33,6 +33,15 @@ func (a *App) PrintLine(v any, line string) error {
 	return a.Print(v, func(t *Table) { t.Line(line) })
 }
 
+// PrintEach writes v as JSON, or else one line for each item.
+func (a *App) PrintEach[T any](v any, items []T, line func(T) string) error {
+	return a.Print(v, func(t *Table) {
+		for _, item := range items {
+			t.Line(line(item))
+		}
+	})
+}
+
 // WantsJSON reports whether -o json is in effect.
 func (a *App) WantsJSON() bool { return a.output == "json" }
 
@@ -98,6 +107,11 @@ func Choose(b bool, yes, no string) string {
 // PrintVolume reports a change: v in JSON, otherwise the sentence.
 func (a *App) PrintVolume(v *metapb.Volume, sentence string) error {
 	return a.PrintLine(view.VolumeOf(v), sentence)
+}
+
+// PrintVolumes is PrintVolume for several volumes with the same outcome, such as "is ready".
+func (a *App) PrintVolumes(volumes []*metapb.Volume, outcome string) error {
+	return a.PrintEach(view.All(view.VolumeOf, volumes), volumes, func(v *metapb.Volume) string { return Label(v) + " " + outcome })
 }
 
 // Label names a volume in a message, such as "volume db (10GiB)".

@@ -54,7 +54,8 @@ With --group, NAME is a group snapshot, and each of its snapshots is backed up.`
 			if m.Clear(); err != nil && b.Missing == nil {
 				return err
 			}
-			return printBackup(a, createdView{b, to.location})
+			made := createdView{b, to.location}
+			return printResult(a, made, made.sentence(), b.Missing, "backup "+b.ID, "overwrite the volume's lost blocks, and back it up again")
 		})
 	})
 	return cmd
@@ -69,8 +70,4 @@ type createdView struct {
 func (b createdView) sentence() string {
 	return fmt.Sprintf("backup %s of volume %s as of %s is %s: read %s, uploaded %s to %s",
 		b.ID, text.Quote(b.VolumeName), app.LocalTime(b.TakenAt), b.State, block.FormatSize(b.Read), block.FormatSize(b.Uploaded), b.Location)
-}
-
-func printBackup(a *app.App, b createdView) error {
-	return printResult(a, b, b.sentence(), b.Missing, "backup "+b.ID, "overwrite the volume's lost blocks, and back it up again")
 }

@@ -19,10 +19,8 @@ import (
 
 // backUpGroup backs up each snapshot of a group. A repeated call skips the finished ones.
 func backUpGroup(ctx context.Context, to *place, group string, options transfer.BackupOptions) error {
-	var members []*metapb.Volume
-	err := to.app.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
-		members, err = apiclient.Group(ctx, c, group)
-		return err
+	members, err := to.app.Ask(ctx, func(ctx context.Context, c *client.Client) ([]*metapb.Volume, error) {
+		return apiclient.Group(ctx, c, group)
 	})
 	if err != nil {
 		return err
@@ -36,20 +34,13 @@ func backUpGroup(ctx context.Context, to *place, group string, options transfer.
 			}
 			made = append(made, createdView{b, to.location})
 		}
-		return to.app.Print(made, func(t *app.Table) {
-			for _, b := range made {
-				t.Line(b.sentence())
-			}
-		})
+		return to.app.PrintEach(made, made, createdView.sentence)
 	})
 }
 
 // restoreGroup restores every volume of the group snapshot that a backup belongs to.
 func restoreGroup(ctx context.Context, from *place, id, prefix string, flags *newVolumeFlags, options transfer.Options) error {
-	if err := from.resolve(ctx, id); err != nil {
-		return err
-	}
-	return from.withRepository(ctx, func(ctx context.Context, repo repository) error {
+	return from.withRepository(ctx, []string{id}, func(ctx context.Context, repo repository) error {
 		members, err := backupsOfGroup(ctx, repo, id)
 		if err != nil {
 			return err
@@ -75,7 +66,7 @@ func restoreGroup(ctx context.Context, from *place, id, prefix string, flags *ne
 				}
 				volumes = append(volumes, v)
 			}
-			return from.app.PrintReady(volumes)
+			return from.app.PrintVolumes(volumes, "is ready")
 		})
 	})
 }

@@ -216,10 +216,8 @@ expire unless a policy adopts them.
 The command asks before it deletes the cluster's policy.`,
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, _ []string) error {
-		var p policyView
-		err := a.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
-			p, err = findPolicy(ctx, c, in.Namespace)
-			return err
+		p, err := a.Ask(ctx, func(ctx context.Context, c *client.Client) (policyView, error) {
+			return findPolicy(ctx, c, in.Namespace)
 		})
 		if err == nil && in.Namespace == "" { // between the calls, because an answer has no time limit
 			warning := "the cluster's backup policy covers " + text.Count(p.Volumes, "volume")

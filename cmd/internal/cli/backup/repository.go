@@ -30,15 +30,15 @@ type repository interface {
 func repositoryAction(verb string, p *place, f func(ctx context.Context, repo repository, args []string, m *meter) error) app.RunFunc {
 	return longAction(p.app, verb, func(ctx context.Context, args []string, m *meter) error {
 		p.meter = m
-		if err := p.resolve(ctx, args...); err != nil {
-			return err
-		}
-		return p.withRepository(ctx, func(ctx context.Context, repo repository) error { return f(ctx, repo, args, m) })
+		return p.withRepository(ctx, args, func(ctx context.Context, repo repository) error { return f(ctx, repo, args, m) })
 	})
 }
 
-// withRepository runs f with the repository of a resolved place.
-func (p *place) withRepository(ctx context.Context, f func(context.Context, repository) error) error {
+// withRepository resolves a place for the backups with these ids, and runs f with its repository.
+func (p *place) withRepository(ctx context.Context, ids []string, f func(context.Context, repository) error) error {
+	if err := p.resolve(ctx, ids...); err != nil {
+		return err
+	}
 	if p.name != "" {
 		return p.withName(ctx, p.name, func(ctx context.Context, t remote.Target) error { return f(ctx, named{t}) })
 	}

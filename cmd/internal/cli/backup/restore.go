@@ -114,10 +114,7 @@ func restoreVolume(ctx context.Context, from *place, id, name string, flags *new
 	if err != nil {
 		return err
 	}
-	if err := from.resolve(ctx, id); err != nil {
-		return err
-	}
-	return from.withRepository(ctx, func(ctx context.Context, repo repository) error {
+	return from.withRepository(ctx, []string{id}, func(ctx context.Context, repo repository) error {
 		if flags.policy.Unencrypted() {
 			b, _ := repo.Get(ctx, id) // RestoreTo reports an error
 			if err := flags.checkEncryption(b); err != nil {
@@ -129,10 +126,7 @@ func restoreVolume(ctx context.Context, from *place, id, name string, flags *new
 }
 
 func restoreInPlace(ctx context.Context, from *place, id, name string, discard bool, yes string) error {
-	if err := from.resolve(ctx, id); err != nil {
-		return err
-	}
-	return from.withRepository(ctx, func(ctx context.Context, repo repository) error {
+	return from.withRepository(ctx, []string{id}, func(ctx context.Context, repo repository) error {
 		return withCluster(ctx, from.app, from.meter, name, func(ctx context.Context, c transfer.Cluster, v *metapb.Volume) error {
 			from.meter.Clear()
 			b, err := transfer.Restorable(ctx, repo, id)

@@ -56,14 +56,12 @@ func longAction(a *app.App, verb string, f func(ctx context.Context, args []stri
 // withCluster runs a transfer. If name is not empty, f also gets that volume or snapshot. Only the
 // first contact is bound by the default --timeout.
 func withCluster(ctx context.Context, a *app.App, m *meter, name string, f func(context.Context, transfer.Cluster, *metapb.Volume) error) error {
-	var found *metapb.GetVolumeResponse
-	err := a.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
-		if name == "" {
-			_, err = c.GetStatus(ctx, &metapb.GetStatusRequest{})
-		} else {
-			found, err = a.FindVolume(ctx, c, name)
+	found, err := a.Ask(ctx, func(ctx context.Context, c *client.Client) (*metapb.GetVolumeResponse, error) {
+		if name != "" {
+			return a.FindVolume(ctx, c, name)
 		}
-		return err
+		_, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
+		return nil, err
 	})
 	if err != nil {
 		return err

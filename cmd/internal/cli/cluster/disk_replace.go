@@ -72,7 +72,7 @@ func diskReplaceCommand(a *app.App) *cobra.Command {
 }
 
 func (r *replacement) run(ctx context.Context, given string) error {
-	list, err := app.Call(ctx, r.App, metapb.MetadataClient.ListDisks, &metapb.ListDisksRequest{})
+	list, err := r.Call(ctx, metapb.MetadataClient.ListDisks, &metapb.ListDisksRequest{})
 	if err != nil {
 		return err
 	}
@@ -163,7 +163,7 @@ func (r *replacement) instruction(stage metapb.SwapProgress_Stage) string {
 func (r *replacement) addAndRetire(ctx context.Context) error {
 	old := r.old
 	in := &metapb.AddDiskRequest{Node: old.GetNode(), Path: r.in.Path, Type: *cmp.Or(r.in.Type, &old.AssignedType), Overwrite: r.in.Overwrite}
-	added, err := app.Call(ctx, r.App, metapb.MetadataClient.AddDisk, in)
+	added, err := r.Call(ctx, metapb.MetadataClient.AddDisk, in)
 	if err != nil {
 		return err
 	}
@@ -178,12 +178,12 @@ func (r *replacement) addAndRetire(ctx context.Context) error {
 
 // retire drains and removes the old disk.
 func (r *replacement) retire(ctx context.Context) error {
-	if _, err := app.Call(ctx, r.App, metapb.MetadataClient.Drain, &metapb.DrainRequest{Disk: r.old.GetId()}); err != nil {
+	if _, err := r.Call(ctx, metapb.MetadataClient.Drain, &metapb.DrainRequest{Disk: r.old.GetId()}); err != nil {
 		return err
 	}
 	if _, err := awaitDrain(ctx, r.App, r.cmd, []*metapb.Disk{r.old}); err != nil {
 		return err
 	}
-	_, err := app.Call(ctx, r.App, metapb.MetadataClient.RemoveDisk, &metapb.RemoveDiskRequest{Disk: r.old.GetId()})
+	_, err := r.Call(ctx, metapb.MetadataClient.RemoveDisk, &metapb.RemoveDiskRequest{Disk: r.old.GetId()})
 	return err
 }

@@ -52,20 +52,18 @@ func drainCommand(a *app.App, kind string, cmd *cobra.Command) *cobra.Command {
 		if undo && wait {
 			return process.Usagef("--undo takes effect at once: omit --wait")
 		}
-		var disks []*metapb.Disk
 		in, name := &metapb.DrainRequest{Undo: undo}, args[0]
-		err := a.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
+		disks, err := a.Ask(ctx, func(ctx context.Context, c *client.Client) (_ []*metapb.Disk, err error) {
 			if kind == "disk" {
 				if in.Disk, err = app.ResolveDisk(ctx, c, name); err != nil {
-					return err
+					return nil, err
 				}
 				name = app.DiskNamer(ctx, c)(in.Disk)
 			} else {
 				in.Node = name
 			}
 			r, err := c.Drain(ctx, in)
-			disks = r.GetDisks()
-			return err
+			return r.GetDisks(), err
 		})
 		if err == nil && wait {
 			disks, err = awaitDrain(ctx, a, cmd, disks)

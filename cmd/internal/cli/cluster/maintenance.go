@@ -12,7 +12,6 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/units"
-	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/view"
 )
@@ -65,11 +64,8 @@ Repeat the command to change that time.`,
 
 // awaitRestart announces a stop from which the server returns, and waits for its permit.
 func awaitRestart(ctx context.Context, a *app.App, cmd *cobra.Command, node string) error {
-	err := a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
-		_, err := c.SetDeparture(ctx, &metapb.SetDepartureRequest{Node: node, Departure: &metapb.Departure{Stage: metapb.Departure_STOPPING, Returns: true}})
-		return err
-	})
-	if err != nil {
+	stop := &metapb.Departure{Stage: metapb.Departure_STOPPING, Returns: true}
+	if _, err := a.Call(ctx, metapb.MetadataClient.SetDeparture, &metapb.SetDepartureRequest{Node: node, Departure: stop}); err != nil {
 		return fmt.Errorf("the maintenance has started, but --wait is not possible: %w", err)
 	}
 	return awaitStop(ctx, a, cmd, &metapb.PermitStopRequest{Node: node, Returns: true})
@@ -105,10 +101,7 @@ func setMaintenance(ctx context.Context, a *app.App, args []string, period time.
 	if len(args) > 0 {
 		shown.Node, subject = args[0], "node "+args[0]
 	}
-	err = a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
-		r, err := c.SetMaintenance(ctx, &metapb.SetMaintenanceRequest{Node: shown.Node, Duration: int64(period)})
-		shown.Until, absent = view.Time(r.GetUntil()), r.GetAbsent()
-		return err
-	})
-	return shown, subject, absent, err
+	r, err := a.Call(ctx, metapb.MetadataClient.SetMaintenance, &metapb.SetMaintenanceRequest{Node: shown.Node, Duration: int64(period)})
+	shown.Until = view.Time(r.GetUntil())
+	return shown, subject, r.GetAbsent(), err
 }

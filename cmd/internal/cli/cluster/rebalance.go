@@ -85,7 +85,7 @@ func parseRate(text string) (int64, error) {
 }
 
 func configureRebalance(ctx context.Context, a *app.App, in *metapb.ConfigureRebalanceRequest) error {
-	settings, err := app.Call(ctx, a, metapb.MetadataClient.ConfigureRebalance, in)
+	settings, err := a.Call(ctx, metapb.MetadataClient.ConfigureRebalance, in)
 	if err != nil {
 		return err
 	}

@@ -203,15 +203,12 @@ func acceptLoss(ctx context.Context, a *app.App, o lossOptions) error {
 		if o.all {
 			request.Disks = v.GetMissingDisks()
 		}
-		if _, err := app.Call(ctx, a, metapb.MetadataClient.AcceptLoss, request); err != nil {
+		if _, err := a.Call(ctx, metapb.MetadataClient.AcceptLoss, request); err != nil {
 			return err
 		}
 	}
-	return a.Print(view.All(viewClosed, volumes), func(t *app.Table) {
-		for _, v := range volumes {
-			t.Line("opened volume " + text.Quote(v.GetName()))
-		}
-	})
+	opened := view.All(viewClosed, volumes)
+	return a.PrintEach(opened, opened, func(v closedView) string { return "opened volume " + text.Quote(v.Name) })
 }
 
 // selectLosses returns the volumes to open, and the ids of the named disks.

@@ -105,10 +105,8 @@ func renewAll(ctx context.Context, a *app.App, paths []string) error {
 			views = append(views, stored)
 		}
 	}
-	return errors.Join(failed, a.Print(views, func(t *app.Table) {
-		for _, v := range views {
-			t.Line(v.sentence(app.Choose(v.Renewed, "renewed", app.Choose(v.External, "not renewed by the cluster", "not due"))))
-		}
+	return errors.Join(failed, a.PrintEach(views, views, func(v storedView) string {
+		return v.sentence(app.Choose(v.Renewed, "renewed", app.Choose(v.External, "not renewed by the cluster", "not due")))
 	}))
 }
 

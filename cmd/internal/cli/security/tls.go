@@ -51,17 +51,20 @@ func tlsRequireCommand(a *app.App) *cobra.Command {
 client credentials first, including those that are not connected now. To keep
 plain NBD clients, run "gabion tls set --plain-nbd" first.` + tlsWaitHelp,
 		RunE: a.Action(func(ctx context.Context, _ []string) error {
-			return changeTLS(ctx, a, tlsChange{
-				request: func(ctx context.Context, c metapb.MetadataClient, _ *metapb.Trust) error {
-					_, err := c.ConfigureTLS(ctx, &metapb.ConfigureTLSRequest{Mode: metapb.TLSMode_TLS_REQUIRED.Enum(), Force: force})
-					return err
-				},
-				show: showMode,
-			})
+			return configureTLS(ctx, a, &metapb.ConfigureTLSRequest{Mode: metapb.TLSMode_TLS_REQUIRED.Enum(), Force: force}, showMode)
 		}),
 	}
 	cmd.Flags().BoolVar(&force, "force", false, "disconnect the remaining plain clients")
 	return cmd
+}
+
+// configureTLS is changeTLS for a request that does not depend on the present settings.
+func configureTLS(ctx context.Context, a *app.App, in *metapb.ConfigureTLSRequest, show func(*app.Table, tlsView)) error {
+	request := func(ctx context.Context, c metapb.MetadataClient, _ *metapb.Trust) error {
+		_, err := c.ConfigureTLS(ctx, in)
+		return err
+	}
+	return changeTLS(ctx, a, tlsChange{request: request, show: show})
 }
 
 func tlsAllowPlainCommand(a *app.App) *cobra.Command {
@@ -113,13 +116,7 @@ Kernel devices are plain while plain NBD is allowed. To end that, pass
 		if in.PlainNbd == nil && in.CertificateLifetime == nil {
 			return process.Usagef("nothing to change: give --plain-nbd or --certificate-lifetime")
 		}
-		return changeTLS(ctx, a, tlsChange{
-			request: func(ctx context.Context, c metapb.MetadataClient, _ *metapb.Trust) error {
-				_, err := c.ConfigureTLS(ctx, &in)
-				return err
-			},
-			show: showTLSSettings,
-		})
+		return configureTLS(ctx, a, &in, showTLSSettings)
 	})
 	return cmd
 }

@@ -59,10 +59,8 @@ A replica whose disk was rolled back to an older state counts as stale.`,
 func declareLost(ctx context.Context, a *app.App, volume string, disks []string, yes string) error {
 	var found *metapb.GetVolumeResponse
 	var ids, names []string
-	err := a.WithClient(ctx, func(ctx context.Context, c *client.Client) (err error) {
-		if found, err = a.FindVolume(ctx, c, volume); err != nil {
-			return err
-		}
+	err := a.WithVolume(ctx, volume, func(ctx context.Context, c *client.Client, v *metapb.GetVolumeResponse) error {
+		found = v
 		diskName := app.DiskNamer(ctx, c)
 		for _, text := range disks {
 			id, err := app.ResolveDisk(ctx, c, text)
@@ -80,7 +78,7 @@ func declareLost(ctx context.Context, a *app.App, volume string, disks []string,
 	if err := a.Confirm(app.VolumeConfirmation(found.GetVolume(), warning), yes); err != nil {
 		return err
 	}
-	v, err := app.Call(ctx, a, metapb.MetadataClient.DeclareLost, &metapb.DeclareLostRequest{Volume: app.RefByID(found), Version: found.GetVolume().GetVersion(), Disks: ids})
+	v, err := a.Call(ctx, metapb.MetadataClient.DeclareLost, &metapb.DeclareLostRequest{Volume: app.RefByID(found), Version: found.GetVolume().GetVersion(), Disks: ids})
 	if err != nil {
 		return err
 	}

@@ -47,21 +47,19 @@ volumes still have the group's content.`,
 		},
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
-		var members []*metapb.Volume
-		err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (err error) {
+		members, err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) ([]*metapb.Volume, error) {
 			if _, err := a.FindVolume(ctx, c, args[0]); err == nil { // the user has probably left out the name
-				return fmt.Errorf("%w: %s is a volume or a snapshot: give the group snapshot a name of its own, before its volumes", block.ErrExists, text.Quote(args[0]))
+				return nil, fmt.Errorf("%w: %s is a volume or a snapshot: give the group snapshot a name of its own, before its volumes", block.ErrExists, text.Quote(args[0]))
 			}
 			in.Name, in.SourceIds = args[0], nil
 			for _, name := range args[1:] {
 				found, err := a.FindVolume(ctx, c, name)
 				if err != nil {
-					return err
+					return nil, err
 				}
 				in.SourceIds = append(in.SourceIds, found.GetVolume().GetId())
 			}
-			members, err = cuts.CutGroup(ctx, c, in)
-			return err
+			return cuts.CutGroup(ctx, c, in)
 		})
 		if err != nil {
 			return err
@@ -109,15 +107,13 @@ source, after --prefix. After an interruption, repeat the command.`,
 		ValidArgsFunction: app.FirstArgument(a.CompleteGroup),
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
-		var restored []*metapb.Volume
-		err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (err error) {
-			restored, err = restoreGroup(ctx, c, cuts, args[0], prefix)
-			return err
+		restored, err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) ([]*metapb.Volume, error) {
+			return restoreGroup(ctx, c, cuts, args[0], prefix)
 		})
 		if err != nil {
 			return err
 		}
-		return a.PrintReady(restored)
+		return a.PrintVolumes(restored, "is ready")
 	})
 	cmd.Flags().StringVar(&prefix, "prefix", "", app.PrefixHelp)
 	return cmd

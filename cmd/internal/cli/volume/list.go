@@ -55,7 +55,7 @@ func listCommand(a *app.App) *cobra.Command {
 			return a.Print(volumes, func(t *app.Table) { showVolumeList(t, volumes) })
 		}),
 	}
-	addVolumeFilter(a, cmd, &filter)
+	addVolumeFilter(cmd, &filter)
 	return cmd
 }
 
@@ -125,21 +125,17 @@ type volumeFilter struct {
 
 const unhealthy = "unhealthy"
 
-func addVolumeFilter(a *app.App, cmd *cobra.Command, filter *volumeFilter) {
+func addVolumeFilter(cmd *cobra.Command, filter *volumeFilter) {
 	f := cmd.Flags()
-	f.Var(healthFlag{&filter.health}, "health", "list only volumes in one of these states; unhealthy means any but healthy")
+	f.Var(app.Flag(new(string), "STATE[,...]", strings.Clone, filter.addHealth), "health", "list only volumes in one of these states; unhealthy means any but healthy")
 	f.Var(app.NameFlag(&filter.node), "node", "list only volumes with a replica or their primary on this `NODE`")
 	f.Var(app.NameFlag(&filter.primary), "primary", "list only volumes whose primary is this `NODE`")
 	f.Var(app.NameFlag(&filter.consumer), "consumer", "list only volumes that are attached to this `HOST`")
 	f.Var(app.NameFlag(&filter.disk), "disk", "list only volumes with a replica on this `DISK` (NODE:PATH, or an id prefix)")
 	addNamespaceFilter(cmd, &filter.namespace, "is")
 	f.Var(app.NameFlag(&filter.claim), "claim", "list only volumes of the Kubernetes claim `[NAMESPACE/]NAME`")
-	for flag, complete := range map[string]cobra.CompletionFunc{
-		"health": cobra.FixedCompletions(healthChoices(), cobra.ShellCompDirectiveNoFileComp),
-		"node":   a.CompleteNode, "primary": a.CompleteNode, "disk": a.CompleteDisk,
-	} {
-		_ = cmd.RegisterFlagCompletionFunc(flag, complete) // fails only for an unknown flag
-	}
+	states := cobra.FixedCompletions(healthChoices(), cobra.ShellCompDirectiveNoFileComp)
+	_ = cmd.RegisterFlagCompletionFunc("health", states) // fails only for an unknown flag
 }
 
 func (f *volumeFilter) patternArgument(_ *cobra.Command, args []string) error {
@@ -195,24 +191,18 @@ func (f *volumeFilter) passes(v *view.ListedVolume) bool {
 		(f.claim == "" || claim != nil && (claim.Name == f.claim || claim.String() == f.claim))
 }
 
-// healthFlag is a list of healthChoices.
-type healthFlag struct{ states *[]string }
-
 func healthChoices() []string { return append(slices.Clone(view.HealthNames), unhealthy) }
 
-func (f healthFlag) Type() string { return "STATE[,...]" }
-
-func (f healthFlag) String() string { return strings.Join(*f.states, ",") }
-
-func (f healthFlag) Set(s string) error {
-	for word := range strings.SplitSeq(s, ",") {
+// addHealth adds a list of healthChoices to the filter.
+func (f *volumeFilter) addHealth(list string) (string, error) {
+	for word := range strings.SplitSeq(list, ",") {
 		var state string
 		if err := app.NewOptionalChoice(&state, healthChoices()...).Set(word); err != nil {
-			return err
+			return "", err
 		}
-		*f.states = append(*f.states, state)
+		f.health = append(f.health, state)
 	}
-	return nil
+	return strings.Join(f.health, ","), nil
 }
 
 // addNamespaceFilter adds kubectl's flags to a list. Commands that change something get no -n,

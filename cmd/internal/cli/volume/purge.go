@@ -12,7 +12,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
-	"github.com/gabion-storage/gabion/raft/view"
 )
 
 func purgeCommand(a *app.App) *cobra.Command {
@@ -71,9 +70,5 @@ func purgeNamespace(ctx context.Context, a *app.App, c *client.Client, namespace
 			return fmt.Errorf("volume %s, after %d of %d: %w", text.Quote(v.Name), i, len(list), err)
 		}
 	}
-	return a.Print(view.All(view.VolumeOf, list), func(t *app.Table) {
-		for _, v := range list {
-			t.Line(app.Label(v) + " is purged")
-		}
-	})
+	return a.PrintVolumes(list, "is purged")
 }

@@ -43,15 +43,14 @@ To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
 		Args:              app.ExactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
-		var v *metapb.Volume
-		err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) error {
+		v, err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (*metapb.Volume, error) {
 			source, err := a.FindVolume(ctx, c, args[0])
-			if err == nil {
-				v, err = cuts.Cut(ctx, c, &metapb.CutVolumeRequest{
-					Source: app.RefByID(source), Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true, SkipFlush: noFlush,
-				})
+			if err != nil {
+				return nil, err
 			}
-			return err
+			return cuts.Cut(ctx, c, &metapb.CutVolumeRequest{
+				Source: app.RefByID(source), Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true, SkipFlush: noFlush,
+			})
 		})
 		if err != nil {
 			return err

@@ -211,11 +211,7 @@ func (u undeleter) namespace(ctx context.Context, namespace string) error {
 		}
 		done = append(done, v)
 	}
-	err = u.Print(view.All(view.VolumeOf, done), func(t *app.Table) {
-		for _, v := range done {
-			t.Line(u.outcome(v))
-		}
-	})
+	err = u.PrintEach(view.All(view.VolumeOf, done), done, u.outcome)
 	if len(unclear) > 0 {
 		return app.WithAdvice(text.Error(block.ErrInvalid, text.JoinErrors(unclear)), "Undelete one volume of each of these claims by its id. The other claims are done")
 	}

@@ -59,15 +59,15 @@ func createCommand(a *app.App) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		var v *metapb.Volume
-		err = withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (err error) {
+		v, err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (_ *metapb.Volume, err error) {
 			in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: policy}
 			if from != "" {
-				v, err = clone(ctx, a, c, cuts, from, in, flags)
-			} else if in.Size, err = policy.StoredSize(size); err == nil {
-				v, err = c.CreateVolume(ctx, in)
+				return clone(ctx, a, c, cuts, from, in, flags)
 			}
-			return err
+			if in.Size, err = policy.StoredSize(size); err != nil {
+				return nil, err
+			}
+			return c.CreateVolume(ctx, in)
 		})
 		if err != nil {
 			return err
