@@ -2,7 +2,6 @@ package web
 
 import (
 	"context"
-	"net/http"
 	"slices"
 
 	"github.com/gabion-storage/gabion/raft/apiclient"
@@ -34,8 +33,4 @@ func viewDeleted(volume *metapb.Volume) deletedRow {
 		Deletion: *v.Deletion, ID: v.ID, Name: v.Name, Claim: claim, Used: v.Used, Exclusive: v.Exclusive,
 		text: searchable(v.Name, claim),
 	}
-}
-
-func (s *site) serveDeleted(r *http.Request) (reading[pageView[deletedRow]], error) {
-	return serveSearch(r, s.deleted, func(q search, v deletedRow) bool { return q.matches(v.text, v.ID) })
 }

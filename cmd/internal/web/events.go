@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"net/http"
 	"slices"
 	"time"
 
@@ -69,8 +68,4 @@ func viewEvent(g *metapb.EventGroup, claim string) eventView {
 		Type: e.Type, Message: e.Message, VolumeID: e.VolumeID, Volume: e.VolumeName, Server: e.Node, Actor: e.Actor,
 		Claim: claim, Several: g.GetSeveralVolumes(), text: searchable(e.Type, e.Message, e.VolumeName, claim, e.Node, e.Actor),
 	}
-}
-
-func (s *site) serveEvents(r *http.Request) (reading[pageView[eventView]], error) {
-	return serveSearch(r, s.events, func(q search, e eventView) bool { return q.matches(e.text, e.VolumeID) })
 }

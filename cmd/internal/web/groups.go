@@ -3,7 +3,6 @@ package web
 import (
 	"cmp"
 	"context"
-	"net/http"
 	"slices"
 	"time"
 
@@ -64,8 +63,4 @@ func viewGroup(members []*metapb.Volume, claims map[string]string) groupRow {
 	}
 	row.Members, row.text = head(row.Members, maxGroupMembers), searchable(words...)
 	return row
-}
-
-func (s *site) serveGroups(r *http.Request) (reading[pageView[groupRow]], error) {
-	return serveSearch(r, s.groups, func(q search, g groupRow) bool { return q.matches(g.text, g.ID) })
 }

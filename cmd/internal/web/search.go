@@ -75,13 +75,15 @@ func find[T any](all []T, page int, match func(T) bool) pageView[T] {
 	return out
 }
 
-// serveSearch answers a request for a page of a cached list.
-func serveSearch[T any](r *http.Request, list *cache[[]T], match func(search, T) bool) (reading[pageView[T]], error) {
-	q, err := parseSearch(r.URL.Query())
-	if err != nil {
-		return reading[pageView[T]]{}, err
-	}
-	return derive(list.get(), func(all []T) pageView[T] {
-		return find(all, q.page, func(row T) bool { return match(q, row) })
-	}), nil
+// searched answers requests for a page of a cached list. key returns a row's searchable text and id.
+func searched[T any](list *cache[[]T], key func(T) (text, id string)) http.HandlerFunc {
+	return endpoint(func(r *http.Request) (reading[pageView[T]], error) {
+		q, err := parseSearch(r.URL.Query())
+		if err != nil {
+			return reading[pageView[T]]{}, err
+		}
+		return derive(list.get(), func(all []T) pageView[T] {
+			return find(all, q.page, func(row T) bool { return q.matches(key(row)) })
+		}), nil
+	})
 }
