@@ -60,7 +60,8 @@ type conn struct {
 	patient    bool            // the client sent PATIENT; see patient.go
 	client     net.Addr        // the relay's client, unless it is on the relay's host
 	export     string          // kept for reopening; contains a token
-	observer   Observer        // the first Device's Observer, or nil
+	observer   Observer        // or nil; it outlasts the Devices
+	unobserve  func()          // releases observer
 	size       int64           // as last reported by the Device
 	info       block.Info
 	plain      atomic.Bool // it is in transmission, and its client does not resend
@@ -201,6 +202,9 @@ func (c *conn) closeSocket() {
 
 // over logs and unregisters a closed connection.
 func (c *conn) over() {
+	if c.observer != nil {
+		c.unobserve()
+	}
 	c.entry.Leave()
 	c.logEnd()
 	c.srv.gone(c)

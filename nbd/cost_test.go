@@ -52,9 +52,16 @@ func (d *handedOff) Disconnect() {
 
 // observed counts what an Observer is told.
 type observed struct {
-	block.Device
-	mu                sync.Mutex
-	started, finished int
+	mu                          sync.Mutex
+	started, finished, released int
+}
+
+func (d *observed) observe(string) (nbd.Observer, func()) {
+	return d, func() {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.released++
+	}
 }
 
 func (d *observed) Started(n int) {
@@ -93,7 +100,6 @@ func TestRequestsAllocateNothing(t *testing.T) {
 		h.done.Go(h.work)
 		return h
 	}
-	watch := func(d block.Device, _ block.Stream) block.Device { return &observed{Device: d} }
 	for _, c := range []struct {
 		name   string
 		wrap   func(block.Device, block.Stream) block.Device
@@ -107,13 +113,16 @@ func TestRequestsAllocateNothing(t *testing.T) {
 		{"write 128 KiB", nil, true, 128 << 10, 0},
 		{"read 4 KiB handed off", handoff, false, 4096, 0},
 		{"write 4 KiB handed off", handoff, true, 4096, 0},
-		{"read 4 KiB observed", watch, false, 4096, 0},
+		{"read 4 KiB observed", nil, false, 4096, 0},
 		{"refused", nil, false, 4096, 0x8000},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := serve(t, func(cfg *nbd.Config, s *served) {
 				if c.wrap != nil {
 					cfg.Exports = wrapped{s.exports, c.wrap}
+				}
+				if strings.HasSuffix(c.name, "observed") {
+					cfg.Observe = new(observed).observe
 				}
 			})
 			const depth = 32
@@ -163,13 +172,10 @@ func TestRequestsAllocateNothing(t *testing.T) {
 
 // An Observer sees each request start and end exactly once, whatever its outcome.
 func TestObserver(t *testing.T) {
-	var d *observed
+	d := new(observed)
 	s := serve(t, func(c *nbd.Config, s *served) {
 		parked(s.volume)
-		c.Exports = wrapped{s.exports, func(dev block.Device, _ block.Stream) block.Device {
-			d = &observed{Device: dev}
-			return d
-		}}
+		c.Observe = d.observe
 	})
 	p := s.enter(t, false)
 	p.write(1, 0, block4k(2))

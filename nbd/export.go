@@ -9,11 +9,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/pojntfx/go-nbd/pkg/protocol"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
 // The options that name an export: EXPORT_NAME, GO and INFO.
@@ -203,7 +204,9 @@ func (n *negotiation) open(name string) error {
 	n.dev, n.info, n.export = dev, dev.Info(), name
 	n.size, n.moving.term = n.info.Size, n.info.Term
 	n.failover.guard.Open(n.info)
-	n.observer, _ = dev.(Observer)
+	if observe := n.srv.cfg.Observe; observe != nil && !n.relayed {
+		n.observer, n.unobserve = observe(n.volume)
+	}
 	n.joinBudget()
 	n.allocation = n.meta && n.metaName == name
 	n.adopt(n.info.Served)

@@ -42,9 +42,8 @@ func (c *conn) TLSState() *tls.ConnectionState {
 	return c.secured.State()
 }
 
-// Observer counts requests. A Device that implements it is told of every
-// request that passed validation. Both methods are called on the request path,
-// from several goroutines: they must not block and should not allocate.
+// Observer counts a connection's requests that passed validation. Both methods are called on the
+// request path, from several goroutines: they must not block and should not allocate.
 type Observer interface {
 	// Started: n requests are about to be submitted. Each ends with one Finished.
 	Started(n int)

@@ -210,10 +210,7 @@ func TestMoveThatFails(t *testing.T) {
 }
 
 // starting is an Observer that runs a function between a batch's admission and its submission.
-type starting struct {
-	block.Device
-	run func()
-}
+type starting struct{ run func() }
 
 func (d starting) Started(int)                                  { d.run() }
 func (starting) Finished(block.Op, int64, time.Duration, error) {}
@@ -221,11 +218,16 @@ func (starting) Finished(block.Op, int64, time.Duration, error) {}
 // A batch that was admitted before a reopen failed has no Device to go to.
 func TestMoveFailsUnderAnAdmittedBatch(t *testing.T) {
 	admitted, failed := make(chan block.Stream), make(chan struct{})
+	var opened block.Stream
 	s := serve(t, func(c *nbd.Config, s *served) {
 		refusing := &reopened{Exports: s.exports, again: func(context.Context) error { return block.ErrPermission }}
 		c.Exports = wrapped{refusing, func(dev block.Device, stream block.Stream) block.Device {
-			return starting{dev, func() { admitted <- stream; <-failed }}
+			opened = stream
+			return dev
 		}}
+		c.Observe = func(string) (nbd.Observer, func()) {
+			return starting{func() { admitted <- opened; <-failed }}, func() {}
+		}
 	})
 	p := s.enter(t, false)
 	defer p.close()
@@ -320,18 +322,10 @@ func TestRelayedConnectionsSayThatTheVolumeMoved(t *testing.T) {
 	}
 }
 
-// An Observer hears of a request that moved once, as the client does.
+// An Observer hears of a request that moved once, as the client does. It lasts as long as the connection.
 func TestMovedRequestsAreCountedOnce(t *testing.T) {
-	var first *observed
-	s := serve(t, func(c *nbd.Config, s *served) {
-		c.Exports = wrapped{s.exports, func(dev block.Device, _ block.Stream) block.Device {
-			d := &observed{Device: dev}
-			if first == nil {
-				first = d
-			}
-			return d
-		}}
-	})
+	d := new(observed)
+	s := serve(t, func(c *nbd.Config, _ *served) { c.Observe = d.observe })
 	p := s.enter(t, false)
 	defer p.close()
 	for i := range uint64(10) {
@@ -341,9 +335,14 @@ func TestMovedRequestsAreCountedOnce(t *testing.T) {
 			t.Fatal(fmt.Sprint(r))
 		}
 	}
-	first.mu.Lock()
-	defer first.mu.Unlock()
-	if first.started != 10 || first.finished != 10 {
-		t.Errorf("%d started, %d finished, want 10", first.started, first.finished)
+	counts := func() [3]int {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		return [3]int{d.started, d.finished, d.released}
 	}
+	if got := counts(); got != [3]int{10, 10, 0} {
+		t.Errorf("started, finished and released are %v, want 10, 10 and 0", got)
+	}
+	p.close()
+	testkit.Eventually(t, 20*time.Second, "the release", func() bool { return counts()[2] == 1 })
 }

@@ -30,6 +30,11 @@ type Config struct {
 	Log     *slog.Logger // default: discards
 	Fault   *fault.Set   // default: no fault points
 
+	// Observe returns the Observer of a connection that has opened a volume, given the volume's id. The
+	// connection calls release when it has ended. A relayed session is not observed, because its relay
+	// counts it. The default is to observe nothing.
+	Observe func(volume string) (o Observer, release func())
+
 	// Guard decides which TCP clients are served, and RelayGuard which peers may relay sessions.
 	// Set both or neither; the caller closes them. The default is to admit all and offer no TLS.
 	Guard, RelayGuard *socket.Guard

@@ -8,7 +8,6 @@ import (
 	"sync/atomic"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/relay"
@@ -80,6 +79,9 @@ type localDevice struct {
 	release func()
 }
 
+// The NBD server finds SubmitsTo by a type assertion, which another signature would silently fail.
+var _ interface{ SubmitsTo() block.Device } = localDevice{}
+
 // SubmitsTo lets the NBD server's event loops reach the wrapped Device.
 func (d localDevice) SubmitsTo() block.Device { return d.Device }
 
@@ -120,39 +122,8 @@ func onThisHost(a net.Addr) (bool, error) {
 	return process.HasAddress(tcp.IP)
 }
 
-// countedExports counts the traffic of this server's direct clients by volume, wherever the primary
-// is. Relayed traffic is counted by the relaying server.
-type countedExports struct {
-	nbd.Exports
-	traffic *daemon.TrafficTable
-}
-
-// Open implements nbd.Exports.
-func (e countedExports) Open(ctx context.Context, name string, s block.Stream) (block.Device, error) {
-	d, err := e.Exports.Open(ctx, name, s)
-	if err != nil || s.Relayed() {
-		return d, err
-	}
-	id, err := block.ParseUUID(name[:min(len(name), 36)]) // a valid export name starts with the volume id
-	if err != nil {
-		return d, nil
-	}
-	traffic, release := e.traffic.Use(block.VolumeID{UUID: id})
-	return countedDevice{d, traffic, release}, nil
-}
-
-// countedDevice is a Device and an nbd.Observer.
-type countedDevice struct {
-	block.Device
-	*daemon.Traffic
-	release func()
-}
-
-// SubmitsTo lets the NBD server's event loops reach the wrapped Device.
-func (d countedDevice) SubmitsTo() block.Device { return d.Device }
-
-// Disconnect implements block.Device.
-func (d countedDevice) Disconnect() {
-	d.Device.Disconnect()
-	d.release()
+// observe counts the traffic of this server's direct clients by volume, wherever the primary is.
+func (s *Server) observe(volume string) (nbd.Observer, func()) {
+	id, _ := parseVolumeID(volume) // the volume is open, so its id is valid
+	return s.traffic.Use(id)
 }

@@ -169,9 +169,8 @@ func (s *Server) startNBD(context.Context) (err error) {
 		exports = localDeviceGuard{exports, s.disks.store.Reports, &s.disks.localDevices}
 	}
 	exports = watchedExports{relay.New(exports, s.primaryAddress, s.identity.trust.Policy(trust.Relay)), &s.stalls, s.relaysUnlimited}
-	exports = countedExports{s.guardOwners(exports), &s.traffic}
 	config := nbd.Config{
-		Exports: exports, Log: s.log, Fault: s.Faults, Budget: s.budget,
+		Exports: s.guardOwners(exports), Observe: s.observe, Log: s.log, Fault: s.Faults, Budget: s.budget,
 		Guard: s.identity.guards[trust.NBD], RelayGuard: s.identity.guards[trust.Relay],
 	}
 	if s.nbd, err = nbd.New(config); err != nil {
