@@ -7,12 +7,11 @@ import (
 	"sync"
 )
 
-// Secure applies a policy to an outgoing connection, which it closes on failure. It returns a
+// Secure applies a server's policy to an outgoing connection, which it closes on failure. It returns a
 // *TLSConn, or conn itself if the policy is nil or asks for a plain connection.
 //
-// If the policy is a Policy, it must also admit the TLS peer, and the connection ends when it no
-// longer does.
-func Secure(ctx context.Context, conn net.Conn, policy DialPolicy) (_ net.Conn, err error) {
+// The policy must admit the TLS peer, and the connection ends when it no longer does.
+func Secure(ctx context.Context, conn net.Conn, policy Policy) (_ net.Conn, err error) {
 	if policy == nil {
 		return conn, nil
 	}
@@ -32,15 +31,24 @@ func Secure(ctx context.Context, conn net.Conn, policy DialPolicy) (_ net.Conn, 
 	if err != nil {
 		return nil, err
 	}
-	if port, ok := policy.(Policy); ok {
-		if err := port.Admit(secured.State()); err != nil {
-			return nil, err
+	if err := policy.Admit(secured.State()); err != nil {
+		return nil, err
+	}
+	secured.unwatch = Watch(policy, func() {
+		if policy.Admit(secured.State()) != nil {
+			_ = conn.Close()
 		}
-		secured.unwatch = Watch(port, func() {
-			if port.Admit(secured.State()) != nil {
-				_ = conn.Close()
-			}
-		})
+	})
+	return secured, nil
+}
+
+// Upgrade runs TLS on a client's connection, which it closes on failure. It returns a *TLSConn. Only
+// config decides which peer is accepted.
+func Upgrade(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, error) {
+	secured, err := clientHandshake(ctx, conn, config.Clone())
+	if err != nil {
+		_ = conn.Close()
+		return nil, err
 	}
 	return secured, nil
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // session is a set of connections to one server that are opened and closed together.
@@ -42,7 +43,7 @@ func openSession(ctx context.Context, t Target, cfg Config, follows bool) (*sess
 }
 
 func open(ctx context.Context, t Target, structured, follows bool) (net.Conn, Export, error) {
-	h := handshake{target: t, greeted: func() {}, follows: follows, upgrade: secure}
+	h := handshake{target: t, greeted: func() {}, follows: follows, upgrade: socket.Upgrade}
 	if follows {
 		limited, cancel := context.WithCancelCause(ctx)
 		defer cancel(nil)

@@ -8,7 +8,6 @@ import (
 	"net"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
@@ -61,9 +60,4 @@ func tlsFailure(cause error) error { return fmt.Errorf("%w: TLS: %v", block.ErrU
 func refusedWith(err error, code uint32) bool {
 	var r *RefusedError
 	return errors.As(err, &r) && r.Code == code
-}
-
-// secure is the Upgrade of a Client.
-func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, error) {
-	return socket.Secure(ctx, conn, socket.Fixed(config))
 }

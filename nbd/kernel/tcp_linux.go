@@ -115,7 +115,7 @@ func (s *tcpSocket) awaitGreeting() error {
 func (s *tcpSocket) negotiate(ctx context.Context, t client.Target) (client.Export, error) {
 	var offloadErr error // Negotiate keeps only its text
 	_, export, err := client.Negotiate(ctx, s, t, false, func(ctx context.Context, _ net.Conn, config *tls.Config) (net.Conn, error) {
-		secured, err := socket.Secure(ctx, s, socket.Fixed(config))
+		secured, err := socket.Upgrade(ctx, s, config)
 		if err != nil {
 			return nil, err
 		}

@@ -38,14 +38,14 @@ type Exports struct {
 	nbd.Exports // the local exports
 	where       Where
 	servers     *alive.Servers
-	policy      socket.DialPolicy
+	policy      socket.Policy
 	keyLimit    int64 // bytes that one TLS connection carries
 }
 
 // New extends the local exports, here, with those of the servers that where returns. policy secures
 // the connections to those servers, and may be nil. When it begins to ask for TLS, the plain
 // connections are replaced, and their clients see only a pause.
-func New(here nbd.Exports, where Where, policy socket.DialPolicy) *Exports {
+func New(here nbd.Exports, where Where, policy socket.Policy) *Exports {
 	servers := alive.New(context.Background(), alive.Greet)
 	return &Exports{Exports: here, where: where, servers: servers, policy: policy, keyLimit: socket.KeyLimit}
 }

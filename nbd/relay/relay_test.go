@@ -43,7 +43,7 @@ type server struct {
 	clientGuard *socket.Guard
 	relayGuard  *socket.Guard
 	clientTLS   socket.DialPolicy
-	relayTLS    socket.DialPolicy
+	relayTLS    socket.Policy
 }
 
 func (s *server) where(context.Context, block.VolumeID) (string, error) {

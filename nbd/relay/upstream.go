@@ -15,9 +15,9 @@ import (
 // all act on TCP, so they mean the same with and without TLS.
 type upstream struct {
 	tcp     *net.TCPConn
-	policy  socket.DialPolicy // may be nil
-	secured *socket.TLSConn   // nil if the connection is plain
-	unsent  net.Buffers       // a field, so that a write does not allocate
+	policy  socket.Policy   // may be nil
+	secured *socket.TLSConn // nil if the connection is plain
+	unsent  net.Buffers     // a field, so that a write does not allocate
 
 	keyLimit int64         // bytes
 	worn     chan struct{} // signals that the keys have protected keyLimit; capacity 1

@@ -214,6 +214,20 @@ func firstReply(ctx context.Context, conn *grpc.ClientConn, method string) error
 	return stream.RecvMsg(new(emptypb.Empty))
 }
 
+// asServer lets a client dial the ports that only servers use. A nil policy makes plain connections.
+type asServer struct{ client socket.DialPolicy }
+
+func (p asServer) ClientTLS() (*tls.Config, error) {
+	if p.client == nil {
+		return nil, nil
+	}
+	return p.client.ClientTLS()
+}
+
+func (asServer) Changed() <-chan struct{}         { return nil }
+func (asServer) ServerTLS() *tls.Config           { return nil }
+func (asServer) Admit(*tls.ConnectionState) error { return nil }
+
 func (v visitor) visitEveryPort(t *testing.T, s *cluster.Server, u cluster.URIs) {
 	for name, relayed := range map[string]bool{"nbd": false, "relay": true} {
 		target := nbdclient.Target{Network: "tcp", Address: portAddress(s, s.Ports.NBD), Export: u.Export(), Relayed: relayed, TLS: v.policy}
@@ -227,10 +241,10 @@ func (v visitor) visitEveryPort(t *testing.T, s *cluster.Server, u cluster.URIs)
 	}
 	id := block.NewUUID()
 	hello := link.Hello{Cluster: block.ClusterID{UUID: id}, Disk: block.DiskID{UUID: id}, Volume: block.VolumeID{UUID: id}, Size: mib}
-	_, err := (&link.Dialer{TLS: v.policy}).DialWithin(t.Context(), portAddress(s, s.Ports.Replica), hello, time.Minute)
+	_, err := (&link.Dialer{TLS: asServer{v.policy}}).DialWithin(t.Context(), portAddress(s, s.Ports.Replica), hello, time.Minute)
 	v.expect(t, "replica", err)
 
-	conn, err := socket.Secure(t.Context(), dialPort(t, s, s.Ports.Raft), v.policy)
+	conn, err := socket.Secure(t.Context(), dialPort(t, s, s.Ports.Raft), asServer{v.policy})
 	testkit.Check(t, err)
 	_, err = conn.Write(append([]byte("GABRAFT1"), make([]byte, 16)...))
 	testkit.Check(t, err)

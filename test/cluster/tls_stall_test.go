@@ -35,7 +35,7 @@ func TestStalledHandshakesStarveNoClient(t *testing.T) {
 			stalled = append(stalled, stallHandshake(t, s, port, i))
 		}
 		began := time.Now()
-		_, err := socket.Secure(t.Context(), beforeHandshake(t, s, port), s.Credentials())
+		_, err := socket.Secure(t.Context(), beforeHandshake(t, s, port), asServer{s.Credentials()})
 		testkit.Check(t, err)
 		t.Logf("%s: a new handshake took %v", name, time.Since(began))
 
@@ -67,7 +67,7 @@ func stallHandshake(t *testing.T, s *cluster.Server, port, n int) net.Conn {
 		config, err := s.Credentials().ClientTLS()
 		testkit.Check(t, err)
 		config.Certificates = nil
-		conn, err = socket.Secure(t.Context(), conn, socket.Fixed(config))
+		conn, err = socket.Upgrade(t.Context(), conn, config)
 		testkit.Check(t, err)
 		unfinished = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00" // an idle gRPC client
 	}

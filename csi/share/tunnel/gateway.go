@@ -117,7 +117,7 @@ func (k *Key) Dial(ctx context.Context, address string, gateway ed25519.PublicKe
 		return nil
 	}
 	stop, verdict := context.AfterFunc(ctx, func() { _ = raw.Close() }), make([]byte, 1)
-	c, err := socket.Secure(ctx, raw, socket.Fixed(config)) // it ends before its keys are used up
+	c, err := socket.Upgrade(ctx, raw, config) // it ends before its keys are used up
 	if err == nil {
 		_, err = io.ReadFull(c, verdict)
 	}

@@ -41,7 +41,7 @@ func (c *Credentials) handshake(ctx context.Context, authority string, raw net.C
 		return insecure.NewCredentials().ClientHandshake(ctx, authority, raw)
 	}
 	config.NextProtos = []string{"h2"}
-	conn, err := socket.Secure(ctx, raw, socket.Fixed(config))
+	conn, err := socket.Upgrade(ctx, raw, config)
 	return conn, credentials.TLSInfo{}, err
 }
 

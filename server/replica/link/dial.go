@@ -20,7 +20,7 @@ import (
 type Dialer struct {
 	// TLS secures the connections; nil means plain ones. When it turns to TLS, existing connections
 	// are upgraded in place. It must be set before the first use.
-	TLS socket.DialPolicy
+	TLS socket.Policy
 
 	counters
 	pools    buffer.Pools

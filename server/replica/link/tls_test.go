@@ -100,10 +100,10 @@ func TestUpgradeDoesNotWaitForTrafficOrDisks(t *testing.T) {
 }
 
 // slowPolicy verifies a server for longer than a link may otherwise be silent.
-type slowPolicy struct{ socket.DialPolicy }
+type slowPolicy struct{ socket.Policy }
 
 func (p slowPolicy) ClientTLS() (*tls.Config, error) {
-	config, err := p.DialPolicy.ClientTLS()
+	config, err := p.Policy.ClientTLS()
 	if config != nil {
 		config.VerifyConnection = func(tls.ConnectionState) error {
 			time.Sleep(maxSilence + 3*stall.Tick)
@@ -185,10 +185,10 @@ func connectTimedOut(err error) bool {
 
 // cheapPolicy exchanges keys with P-256, which is written in assembly. The default, ML-KEM, is many
 // times slower under the race detector.
-type cheapPolicy struct{ socket.DialPolicy }
+type cheapPolicy struct{ socket.Policy }
 
 func (p cheapPolicy) ClientTLS() (*tls.Config, error) {
-	config, err := p.DialPolicy.ClientTLS()
+	config, err := p.Policy.ClientTLS()
 	if config != nil {
 		config.CurvePreferences = []tls.CurveID{tls.CurveP256}
 	}

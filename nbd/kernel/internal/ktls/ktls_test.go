@@ -82,7 +82,7 @@ func dial(t *testing.T, address string) (net.Conn, error) {
 		return nil, err
 	}
 	t.Cleanup(func() { conn.Close() })
-	secured, err := socket.Secure(t.Context(), conn, socket.Fixed(&tls.Config{InsecureSkipVerify: true}))
+	secured, err := socket.Upgrade(t.Context(), conn, &tls.Config{InsecureSkipVerify: true})
 	if err != nil {
 		return nil, err
 	}
