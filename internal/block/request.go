@@ -62,7 +62,6 @@ type Status struct {
 // Info describes a Device to the client that opens it.
 type Info struct {
 	Size           int64 // bytes
-	MinBlock       int64 // bytes, 512: the granularity of requests
 	PreferredBlock int64 // bytes, a power of two: 4096 or 512
 	ReadOnly       bool
 	MultiConn      bool // a flush on one connection covers all

@@ -184,7 +184,7 @@ type device struct {
 // Info implements block.Device.
 func (d *device) Info() block.Info {
 	return block.Info{
-		Size: d.m.size.Load(), MinBlock: 512, PreferredBlock: 4096,
+		Size: d.m.size.Load(), PreferredBlock: 4096,
 		ReadOnly: d.m.ReadOnly, MultiConn: !d.m.Single, Resends: d.m.Resends,
 	}
 }

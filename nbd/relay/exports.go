@@ -196,7 +196,7 @@ func (o *opening) relay(ctx context.Context, address string) (block.Device, erro
 		return nil, err
 	}
 	info := block.Info{
-		Size: export.Size, MinBlock: export.MinBlock, PreferredBlock: export.PreferredBlock,
+		Size: export.Size, PreferredBlock: export.PreferredBlock,
 		ReadOnly: export.ReadOnly(), MultiConn: export.MultiConn(), Resends: device,
 		Served: export.Served, Census: export.Census, Term: export.Term,
 	}

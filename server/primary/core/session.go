@@ -336,7 +336,7 @@ func lastServed(m, before *Map) block.Generation {
 // DeviceInfo returns the properties that a volume announces to a session.
 func DeviceInfo(v *VolumeInfo, readOnly bool, n block.SessionNumber) block.Info {
 	return block.Info{
-		Size: v.Size, MinBlock: 512, PreferredBlock: v.BlockSize,
+		Size: v.Size, PreferredBlock: v.BlockSize,
 		ReadOnly: readOnly, MultiConn: true, Resends: n > 0,
 	}
 }
