@@ -73,17 +73,8 @@ func (t *Traffic) Finished(op block.Op, bytes int64, latency time.Duration, err 
 		o.bytes.Add(bytes)
 	}
 	o.latency.Add(int64(latency))
-	o.buckets[bucketOf(latency)].Add(1)
-}
-
-func bucketOf(d time.Duration) int {
-	s := d.Seconds()
-	for i, bound := range latencyBuckets {
-		if s <= bound {
-			return i
-		}
-	}
-	return len(latencyBuckets)
+	bucket, _ := slices.BinarySearch(latencyBuckets[:], latency.Seconds())
+	o.buckets[bucket].Add(1)
 }
 
 // TrafficTable has a Traffic for every volume that is in use or recently was,
@@ -93,23 +84,22 @@ type TrafficTable struct {
 	volumes map[block.VolumeID]*Traffic
 }
 
-// Of returns the volume's counters, the same ones until they are dropped.
-func (t *TrafficTable) Of(id block.VolumeID) *Traffic {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return t.of(id)
-}
-
 // trafficLinger is how long counters outlive their last user, so that a scrape sees their final
 // values and a reconnect does not reset them.
 const trafficLinger = 45 * time.Second
 
-// Use is Of for one connection, which calls release when it ends. Counters that have had no user
-// for 45 s are dropped.
+// Use returns a volume's counters for one connection, which calls release when it ends. Counters that
+// have had no user for 45 s are dropped.
 func (t *TrafficTable) Use(id block.VolumeID) (v *Traffic, release func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	v = t.of(id)
+	if t.volumes == nil {
+		t.volumes = map[block.VolumeID]*Traffic{}
+	}
+	if v = t.volumes[id]; v == nil {
+		v = &Traffic{}
+		t.volumes[id] = v
+	}
 	v.users++
 	v.uses++
 	return v, sync.OnceFunc(func() { t.release(id, v) })
@@ -129,18 +119,6 @@ func (t *TrafficTable) release(id block.VolumeID, v *Traffic) {
 			delete(t.volumes, id)
 		}
 	})
-}
-
-func (t *TrafficTable) of(id block.VolumeID) *Traffic {
-	v := t.volumes[id]
-	if v == nil {
-		if t.volumes == nil {
-			t.volumes = map[block.VolumeID]*Traffic{}
-		}
-		v = &Traffic{}
-		t.volumes[id] = v
-	}
-	return v
 }
 
 // Volumes returns the volumes that have counters, in any order.
@@ -203,20 +181,4 @@ func (o *opTraffic) collect(ch chan<- prometheus.Metric, id, op string) {
 	ch <- prometheus.MustNewConstHistogram(latencyDesc, uint64(count), seconds, below, id, op)
 	ch <- prometheus.MustNewConstMetric(bytesDesc, prometheus.CounterValue, float64(o.bytes.Load()), id, op)
 	ch <- prometheus.MustNewConstMetric(errorsDesc, prometheus.CounterValue, float64(o.errors.Load()), id, op)
-}
-
-// Samples is a collector that calls Read at every scrape, for state that other components own. Read
-// may be called concurrently.
-type Samples struct {
-	Read func(emit func(d *prometheus.Desc, kind prometheus.ValueType, value float64, labels ...string))
-}
-
-// Describe implements prometheus.Collector. It names no metric, because Read chooses them.
-func (Samples) Describe(chan<- *prometheus.Desc) {}
-
-// Collect implements prometheus.Collector.
-func (s Samples) Collect(ch chan<- prometheus.Metric) {
-	s.Read(func(d *prometheus.Desc, kind prometheus.ValueType, value float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, kind, value, labels...)
-	})
 }

@@ -15,7 +15,7 @@ import (
 func TestTraffic(t *testing.T) {
 	var table TrafficTable
 	id := block.VolumeID{UUID: block.UUID{1}}
-	v := table.Of(id)
+	v, _ := table.Use(id)
 	v.Started(4)
 	v.Finished(block.OpRead, 4096, 30*time.Microsecond, nil)
 	v.Finished(block.OpRead, 8192, time.Minute, nil)
@@ -34,7 +34,7 @@ func TestTraffic(t *testing.T) {
 			t.Errorf("missing %s in\n%s", line, text)
 		}
 	}
-	if table.Of(id) != v {
+	if again, _ := table.Use(id); again != v {
 		t.Error("another opening has other counters")
 	}
 	table.Forget(id)
@@ -54,7 +54,7 @@ func expose(t *testing.T, c prometheus.Collector) string {
 
 func TestTrafficAllocatesNothing(t *testing.T) {
 	var table TrafficTable
-	v := table.Of(block.VolumeID{})
+	v, _ := table.Use(block.VolumeID{})
 	if n := testing.AllocsPerRun(100, func() {
 		v.Started(1)
 		v.Finished(block.OpWrite, 4096, time.Millisecond, nil)

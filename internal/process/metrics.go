@@ -2,33 +2,35 @@ package process
 
 import (
 	"github.com/prometheus/client_golang/prometheus"
-
-	"github.com/gabion-storage/gabion/internal/daemon"
 )
 
 // Scrape receives the samples of one scrape. A metric is declared where it is read, and its name
 // omits the prefix gabion_.
 type Scrape struct {
 	descs map[string]*prometheus.Desc
-	emit  emitFunc
+	out   chan<- prometheus.Metric
 }
 
-type emitFunc = func(*prometheus.Desc, prometheus.ValueType, float64, ...string)
+// Collector returns a collector that calls each of readers on every scrape, for state that other
+// components own. Scrapes may be concurrent.
+func Collector(readers ...func(Scrape)) prometheus.Collector { return collector(readers) }
 
-// Collector returns a collector that calls each of readers on every scrape.
-func Collector(readers ...func(Scrape)) daemon.Samples {
-	return daemon.Samples{Read: func(emit emitFunc) {
-		for _, read := range readers {
-			read(Scrape{map[string]*prometheus.Desc{}, emit})
-		}
-	}}
+type collector []func(Scrape)
+
+// Describe names no metric, because the readers choose them.
+func (collector) Describe(chan<- *prometheus.Desc) {}
+
+func (c collector) Collect(out chan<- prometheus.Metric) {
+	for _, read := range c {
+		read(Scrape{map[string]*prometheus.Desc{}, out})
+	}
 }
 
 // Metric is a metric within a scrape.
 type Metric struct {
 	desc *prometheus.Desc
 	kind prometheus.ValueType
-	emit emitFunc
+	out  chan<- prometheus.Metric
 }
 
 // Gauge declares a gauge.
@@ -36,7 +38,7 @@ func (s Scrape) Gauge(name, help string, labels ...string) Metric {
 	if s.descs[name] == nil {
 		s.descs[name] = prometheus.NewDesc("gabion_"+name, help, labels, nil)
 	}
-	return Metric{s.descs[name], prometheus.GaugeValue, s.emit}
+	return Metric{s.descs[name], prometheus.GaugeValue, s.out}
 }
 
 // Counter declares a counter.
@@ -47,4 +49,6 @@ func (s Scrape) Counter(name, help string, labels ...string) Metric {
 }
 
 // Set reports one sample, with a value for each label.
-func (m Metric) Set(value float64, labels ...string) { m.emit(m.desc, m.kind, value, labels...) }
+func (m Metric) Set(value float64, labels ...string) {
+	m.out <- prometheus.MustNewConstMetric(m.desc, m.kind, value, labels...)
+}

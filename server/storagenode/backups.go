@@ -107,7 +107,7 @@ func (s *Server) stopBackupJobs(ctx context.Context) error {
 
 // runBackups directs scheduled jobs and restores during each term in which this server leads.
 func (s *Server) runBackups(ctx context.Context) {
-	s.registry.MustRegister(scheduleMetrics(s.control.volumesIfLeader, time.Now), standbyMetrics(s.control.volumesIfLeader, time.Now))
+	s.registry.MustRegister(process.Collector(s.control.scheduleMetrics, s.control.standbyMetrics))
 	for ctx.Err() == nil {
 		state, changed := s.control.consensus.Leadership()
 		if state.Leads {

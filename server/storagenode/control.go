@@ -54,7 +54,8 @@ func (p *controlPlane) startConsensus(context.Context) (err error) {
 		return err
 	}
 	p.identity.cluster, p.identity.directory = p.consensus.Cluster(), p.consensus.Directory()
-	p.registry.MustRegister(process.Collector(p.raftMetrics, p.claimMetrics, p.revertMetrics), scrubMetrics(p.volumesIfLeader))
+	scrubs := func(m process.Scrape) { scrubMetrics(m, p.volumesIfLeader()) }
+	p.registry.MustRegister(process.Collector(p.raftMetrics, p.claimMetrics, p.revertMetrics, scrubs))
 	return nil
 }
 

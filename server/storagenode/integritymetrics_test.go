@@ -6,7 +6,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/gabion-storage/gabion/internal/daemon"
+	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/image"
@@ -14,10 +14,10 @@ import (
 )
 
 // scrape returns the sum of each metric's series.
-func scrape(t *testing.T, s daemon.Samples) map[string]float64 {
+func scrape(t *testing.T, read func(process.Scrape)) map[string]float64 {
 	t.Helper()
 	registry := prometheus.NewPedanticRegistry()
-	registry.MustRegister(s)
+	registry.MustRegister(process.Collector(read))
 	families, err := registry.Gather()
 	testkit.Check(t, err)
 	sums := map[string]float64{}
@@ -38,7 +38,7 @@ func TestIntegrityMetricsOfAFailedDisk(t *testing.T) {
 		"gabion_disk_read_errors_total": 4, "gabion_disk_checksum_cache_hits_total": 5, "gabion_disk_checksum_cache_misses_total": 6,
 		"gabion_disk_checksum_cache_bytes": 7,
 	}
-	if got := scrape(t, integrityMetrics(func() []replica.Report { return disks })); !maps.Equal(got, want) {
+	if got := scrape(t, func(m process.Scrape) { integrityMetrics(m, disks) }); !maps.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }
@@ -53,7 +53,7 @@ func TestScrubMetricsShowTheLastFinishedScrub(t *testing.T) {
 	want := map[string]float64{
 		"gabion_volume_last_scrub_timestamp_seconds": 1.7e9, "gabion_volume_lost_blocks": 2, "gabion_volume_conflicting_blocks": 3, "gabion_volume_damaged": 1,
 	}
-	if got := scrape(t, scrubMetrics(func() []*metapb.Volume { return volumes })); !maps.Equal(got, want) {
+	if got := scrape(t, func(m process.Scrape) { scrubMetrics(m, volumes) }); !maps.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }

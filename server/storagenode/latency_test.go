@@ -22,8 +22,8 @@ func TestSlownessFitsIntoAHeartbeat(t *testing.T) {
 		var volumes []*metapb.VolumeLatency
 		for i := range n {
 			id := block.VolumeID{UUID: block.NewUUID()}
-			table.Of(id).Finished(block.OpWrite, 4096, time.Second, nil)
-			table.Of(id).Finished(block.OpFlush, 0, time.Second, nil)
+			trafficOf(table, id).Finished(block.OpWrite, 4096, time.Second, nil)
+			trafficOf(table, id).Finished(block.OpFlush, 0, time.Second, nil)
 			waits = append(waits, &metapb.Wait{VolumeId: id.String(), DiskId: id.String(), Reason: metapb.Wait_FLUSH, Seconds: uint32(i + 1)})
 			v := &metapb.VolumeLatency{VolumeId: id.String(), Replicas: map[string]*metapb.Latency{}}
 			for range 3 {
@@ -76,7 +76,7 @@ func (r *relayRig) expect(what string, d time.Duration, each func(), want string
 
 func TestRelayReportsRequestsWithoutAnswers(t *testing.T) {
 	r := &relayRig{t: t, id: block.VolumeID{UUID: block.NewUUID()}}
-	traffic, nothing := r.table.Of(r.id), func() {}
+	traffic, nothing := trafficOf(&r.table, r.id), func() {}
 	ending := func(err error) func() {
 		return func() {
 			traffic.Started(1)

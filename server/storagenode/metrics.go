@@ -16,6 +16,7 @@ func boolValue(b bool) float64 {
 
 func (s *diskSet) diskMetrics(m process.Scrape) {
 	disks := s.store.Reports()
+	integrityMetrics(m, disks)
 	for _, i := range largestImages(disks, maxImageSeries) {
 		m.Gauge("disk_volume_bytes", "Space that a replica takes on the disk, for the server's 10,000 largest.", "disk_id", "path", "volume_id").Set(float64(i.bytes), i.disk.ID.String(), i.disk.Path, i.volume.String())
 	}

@@ -4,7 +4,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -57,45 +56,41 @@ func (p *controlPlane) revertMetrics(m process.Scrape) {
 	}
 }
 
+const leaderOnly = " Only the leader reports it."
+
 // scheduleMetrics come from the metadata, so that they survive a change of leader.
-func scheduleMetrics(volumes func() []*metapb.Volume, clock func() time.Time) daemon.Samples {
-	const leaderOnly = " Only the leader reports it."
-	return process.Collector(func(m process.Scrape) {
-		now := clock()
-		for _, v := range volumes() {
-			for _, kind := range metapb.ScheduleKinds() {
-				state := v.GetSchedules().Of(kind)
-				if state == nil {
-					continue
-				}
-				what := kind.Text()
-				m.Gauge("volume_"+what+"_overdue", "1 if a scheduled "+what+" has not succeeded by its deadline."+leaderOnly, "volume_id").Set(boolValue(state.Overdue(now)), v.GetId())
-				m.Gauge("volume_"+what+"_failing", "1 if the last attempt at a scheduled "+what+" failed."+leaderOnly, "volume_id").Set(boolValue(state.GetFailure() != nil), v.GetId())
-				m.Counter("volume_"+what+"_failures_total", "Failed attempts at scheduled "+what+"s."+leaderOnly, "volume_id").Set(float64(state.GetFailures()), v.GetId())
-				if last := state.GetLast(); last != nil {
-					m.Gauge("volume_last_"+what+"_timestamp_seconds", "When the last successful scheduled "+what+" began; absent before the first."+leaderOnly, "volume_id").Set(time.Duration(last.GetStartedAt()).Seconds(), v.GetId())
-				}
+func (p *controlPlane) scheduleMetrics(m process.Scrape) {
+	now := time.Now()
+	for _, v := range p.volumesIfLeader() {
+		for _, kind := range metapb.ScheduleKinds() {
+			state := v.GetSchedules().Of(kind)
+			if state == nil {
+				continue
+			}
+			what := kind.Text()
+			m.Gauge("volume_"+what+"_overdue", "1 if a scheduled "+what+" has not succeeded by its deadline."+leaderOnly, "volume_id").Set(boolValue(state.Overdue(now)), v.GetId())
+			m.Gauge("volume_"+what+"_failing", "1 if the last attempt at a scheduled "+what+" failed."+leaderOnly, "volume_id").Set(boolValue(state.GetFailure() != nil), v.GetId())
+			m.Counter("volume_"+what+"_failures_total", "Failed attempts at scheduled "+what+"s."+leaderOnly, "volume_id").Set(float64(state.GetFailures()), v.GetId())
+			if last := state.GetLast(); last != nil {
+				m.Gauge("volume_last_"+what+"_timestamp_seconds", "When the last successful scheduled "+what+" began; absent before the first."+leaderOnly, "volume_id").Set(time.Duration(last.GetStartedAt()).Seconds(), v.GetId())
 			}
 		}
-	})
+	}
 }
 
 // standbyMetrics come from the metadata, so that they survive a change of leader.
-func standbyMetrics(volumes func() []*metapb.Volume, clock func() time.Time) daemon.Samples {
-	const leaderOnly = " Only the leader reports it."
-	return process.Collector(func(m process.Scrape) {
-		now := clock()
-		for _, v := range volumes() {
-			if v.Standby() == nil {
-				continue
-			}
-			l := v.GetLoad()
-			failing := l.GetFailure() != "" || l.GetSuspended() || l.GetStandby().GetStopped()
-			m.Gauge("volume_standby_failing", "1 if a standby has an error, or has stopped following."+leaderOnly, "volume_id").Set(boolValue(failing), v.GetId())
-			if applied := l.GetStandby().GetApplied(); applied != nil {
-				lag := max(now.Sub(time.Unix(0, applied.GetTakenAt())), 0)
-				m.Gauge("volume_standby_lag_seconds", "The age of the backup that a standby has applied; absent before the first."+leaderOnly, "volume_id").Set(lag.Seconds(), v.GetId())
-			}
+func (p *controlPlane) standbyMetrics(m process.Scrape) {
+	now := time.Now()
+	for _, v := range p.volumesIfLeader() {
+		if v.Standby() == nil {
+			continue
 		}
-	})
+		l := v.GetLoad()
+		failing := l.GetFailure() != "" || l.GetSuspended() || l.GetStandby().GetStopped()
+		m.Gauge("volume_standby_failing", "1 if a standby has an error, or has stopped following."+leaderOnly, "volume_id").Set(boolValue(failing), v.GetId())
+		if applied := l.GetStandby().GetApplied(); applied != nil {
+			lag := max(now.Sub(time.Unix(0, applied.GetTakenAt())), 0)
+			m.Gauge("volume_standby_lag_seconds", "The age of the backup that a standby has applied; absent before the first."+leaderOnly, "volume_id").Set(lag.Seconds(), v.GetId())
+		}
+	}
 }

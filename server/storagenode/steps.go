@@ -82,7 +82,7 @@ func (s *Server) openDisks(ctx context.Context) (err error) {
 	if err := s.disks.awaitUsableDisk(ctx); err != nil {
 		return errors.Join(err, s.disks.store.Close())
 	}
-	s.registry.MustRegister(process.Collector(s.disks.diskMetrics), integrityMetrics(s.disks.store.Reports))
+	s.registry.MustRegister(process.Collector(s.disks.diskMetrics))
 	s.registrar = &registrar{
 		client: s.control.client, node: s.control.ownNode(),
 		cluster: s.identity.cluster, log: s.log, changed: make(chan struct{}, 1),

@@ -24,7 +24,7 @@ func TestTrafficRates(t *testing.T) {
 	m, id := &trafficMeter{table: &daemon.TrafficTable{}}, block.VolumeID{UUID: block.NewUUID()}
 	write := func(n int) {
 		for range n {
-			m.table.Of(id).Finished(block.OpWrite, 4096, 250*time.Millisecond, nil)
+			trafficOf(m.table, id).Finished(block.OpWrite, 4096, 250*time.Millisecond, nil)
 		}
 	}
 	expect := func(what string, after time.Duration, iops float64) {
@@ -36,7 +36,7 @@ func TestTrafficRates(t *testing.T) {
 		}
 	}
 	write(100)
-	m.table.Of(id).Finished(block.OpTrim, 1<<40, time.Second, nil)
+	trafficOf(m.table, id).Finished(block.OpTrim, 1<<40, time.Second, nil)
 	expect("the first period", 2*time.Second, 50)
 	write(8)
 	expect("a heartbeat that follows at once", time.Millisecond, 50)
@@ -55,7 +55,7 @@ func TestTrafficOfManyVolumes(t *testing.T) {
 	use := func(reads int, bytes int64, latency time.Duration) string {
 		id := block.VolumeID{UUID: block.NewUUID()}
 		for _, op := range append(slices.Repeat([]block.Op{block.OpRead}, reads), block.OpWrite, block.OpFlush) {
-			m.table.Of(id).Finished(op, bytes, latency, nil)
+			trafficOf(m.table, id).Finished(op, bytes, latency, nil)
 		}
 		return id.String()
 	}
@@ -76,4 +76,10 @@ func TestTrafficOfManyVolumes(t *testing.T) {
 	if m.addTo(crowded, m.sampled); proto.Size(crowded) > maxHeartbeat || crowded.GetTraffic().GetTotal() == nil {
 		t.Errorf("a crowded heartbeat has %d bytes and the total %v", proto.Size(crowded), crowded.GetTraffic().GetTotal())
 	}
+}
+
+// trafficOf returns a volume's counters, and never releases them.
+func trafficOf(table *daemon.TrafficTable, id block.VolumeID) *daemon.Traffic {
+	traffic, _ := table.Use(id)
+	return traffic
 }
