@@ -122,7 +122,8 @@ type Progress struct {
 // error ends the operation. It may be nil.
 type ProgressFunc func(Progress) error
 
-func (f ProgressFunc) report(p Progress) error {
+// Report calls f, unless f is nil.
+func (f ProgressFunc) Report(p Progress) error {
 	if f == nil {
 		return nil
 	}

@@ -221,7 +221,7 @@ func (b *builder) save(ctx context.Context) error {
 func (b *builder) report(offset int64) error {
 	b.progress.ID, b.progress.Size = b.backup.id.String(), b.snapshot.Size
 	b.progress.Offset = min(offset, b.snapshot.Size)
-	return b.options.Progress.report(b.progress)
+	return b.options.Progress.Report(b.progress)
 }
 
 func (b *builder) isOpen(shard uint32) bool { return b.open.chunks != nil && b.shard == shard }

@@ -113,7 +113,7 @@ func (c creation) reuse(ctx context.Context, k known) error {
 	if err != nil {
 		return c.abandon(ctx, k, err)
 	}
-	return c.options.Progress.report(Progress{ID: k.ID, Offset: k.Size, Size: k.Size})
+	return c.options.Progress.Report(Progress{ID: k.ID, Offset: k.Size, Size: k.Size})
 }
 
 // presentRoot returns the index of a finished backup, if all its objects exist.
@@ -127,7 +127,7 @@ func (c creation) presentRoot(ctx context.Context, k known) (table, error) {
 
 // checking reports that the backup is alive before its first chunk, which can take many minutes.
 func (c creation) checking() error {
-	return c.options.Progress.report(Progress{Size: c.snapshot.Size})
+	return c.options.Progress.Report(Progress{Size: c.snapshot.Size})
 }
 
 // abandon returns errAgain if the cause means that the backup k was deleted or is damaged, so that

@@ -31,12 +31,8 @@ func (s *scan) run(ctx context.Context) error {
 	if err := s.report(s.from); err != nil {
 		return err
 	}
-	var root table
-	err := s.read(ctx, s.id.group.key(rootPlace, *s.Root), func() (err error) {
-		root, err = s.r.readRoot(ctx, s.id.group, *s.Root, s.Size)
-		return err
-	})
-	if err := s.check(err, Range{0, s.Size}); err != nil {
+	root, err := s.readRoot(ctx)
+	if err != nil {
 		return err
 	}
 	work := newPipeline(ctx, s.r.workers)
@@ -104,6 +100,15 @@ func (s *scan) addChunk(work *pipeline, r Range, e entry, o *overlay) error {
 	})
 }
 
+// readRoot passes damage to s.damage. If that accepts it, the root is empty.
+func (s *scan) readRoot(ctx context.Context) (root table, err error) {
+	err = s.read(ctx, s.id.group.key(rootPlace, *s.Root), func() (err error) {
+		root, err = s.r.readRoot(ctx, s.id.group, *s.Root, s.Size)
+		return err
+	})
+	return root, s.check(err, Range{0, s.Size})
+}
+
 func (s *scan) readShard(ctx context.Context, shard uint32, at ref) (x shardIndex, err error) {
 	err = s.read(ctx, s.id.group.key(place(shard), at), func() (err error) {
 		x, err = s.r.readShard(ctx, s.id.group, shard, at, s.Size)
@@ -165,5 +170,5 @@ func (s *scan) check(err error, ranges ...Range) error {
 func (s *scan) report(offset int64) error {
 	s.progress.ID, s.progress.Offset, s.progress.Size = s.ID, offset, s.Size
 	s.progress.Gaps = len(s.gaps) > 0 && s.gaps[0].Offset < offset
-	return s.notify.report(s.progress)
+	return s.notify.Report(s.progress)
 }

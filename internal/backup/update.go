@@ -66,11 +66,8 @@ func (r *Repository) newUpdate(ctx context.Context, id string, progress Progress
 		return fmt.Errorf("%w: backup %s: object %s %s (%s); make a new backup of the volume with --full",
 			block.ErrCorrupt, id, d.Object, d.Problem, d.extent())
 	}
-	err = u.read(ctx, u.id.group.key(rootPlace, *u.Root), func() (err error) {
-		root, err = r.readRoot(ctx, u.id.group, *u.Root, u.Size)
-		return err
-	})
-	return u, root, u.check(err, Range{0, u.Size})
+	root, err = u.readRoot(ctx)
+	return u, root, err
 }
 
 func (r *Repository) update(ctx context.Context, id string, m Mirror, o UpdateOptions, e *Estimate) error {

@@ -53,7 +53,7 @@ func (r *Repository) linkAll(ctx context.Context, progress ProgressFunc) error {
 		groups[id.group] = true
 	}
 	for i, g := range slices.Sorted(maps.Keys(groups)) {
-		report := func() error { return progress.report(Progress{Offset: int64(i), Size: int64(len(groups))}) }
+		report := func() error { return progress.Report(Progress{Offset: int64(i), Size: int64(len(groups))}) }
 		if err := r.linkGroup(ctx, g, present, report); err != nil {
 			return err
 		}

@@ -72,8 +72,8 @@ func (b *batch) run(ctx context.Context, end int64) error {
 	}
 	calls.Wait()
 	b.pieces, b.progress.Offset = b.pieces[:0], end
-	if err := cmp.Or(ctx.Err(), cmp.Or(errs...)); err != nil || b.report == nil {
+	if err := cmp.Or(ctx.Err(), cmp.Or(errs...)); err != nil {
 		return err
 	}
-	return b.report(b.progress)
+	return b.report.Report(b.progress)
 }

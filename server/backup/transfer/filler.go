@@ -54,12 +54,9 @@ func differencesOf(repo *backup.Repository, id, base string) filler {
 
 // stayingAt returns the ProgressFunc of an estimate, whose offsets must never be recorded as loaded.
 func stayingAt(offset int64, report backup.ProgressFunc) backup.ProgressFunc {
-	if report == nil {
-		return nil
-	}
 	return func(p backup.Progress) error {
 		p.Offset = offset
-		return report(p)
+		return report.Report(p)
 	}
 }
 

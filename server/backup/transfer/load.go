@@ -45,10 +45,7 @@ func checkpointed(report backup.ProgressFunc, save func(offset int64) error) bac
 			}
 			last = time.Now()
 		}
-		if report == nil {
-			return nil
-		}
-		return report(p)
+		return report.Report(p)
 	}
 }
 

@@ -131,7 +131,7 @@ func (c Cluster) awaitOverwrite(ctx context.Context, begun *metapb.Volume, repor
 			failure = load.GetFailure()
 			c.noticef("the cluster will try again: %s", failure)
 		}
-		if err := report(backup.Progress{Offset: v.Loaded(), Size: v.GetSize(), Data: max(v.Loaded()-begun.Loaded(), 0)}); err != nil {
+		if err := report.Report(backup.Progress{Offset: v.Loaded(), Size: v.GetSize(), Data: max(v.Loaded()-begun.Loaded(), 0)}); err != nil {
 			return nil, err
 		}
 	}

@@ -221,10 +221,10 @@ func (r *reservation) spend(ctx context.Context, offset, bytes int64, write func
 func (r *reservation) renewing(ctx context.Context, report backup.ProgressFunc) backup.ProgressFunc {
 	r.renewAt = time.Now().Add(renewEvery)
 	return func(p backup.Progress) error {
-		if err := r.renew(ctx, p.Offset); err != nil || report == nil {
+		if err := r.renew(ctx, p.Offset); err != nil {
 			return err
 		}
-		return report(p)
+		return report.Report(p)
 	}
 }
 
