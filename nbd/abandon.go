@@ -55,13 +55,13 @@ func (c *conn) takeBack(r *request) {
 		c.srv.crowd.leave()
 	}
 	r.older, r.newer = nil, nil
-	c.release(1)
+	c.release()
 }
 
 // endCall records that a call on a Device has returned. Called with mu held.
 func (c *conn) endCall(device int) {
 	if device == c.lent.abandoned {
-		c.release(1)
+		c.release()
 	}
 }
 

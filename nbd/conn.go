@@ -1,6 +1,7 @@
 package nbd
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -235,10 +236,7 @@ func (c *conn) stop(reason error, dead bool) {
 // halt is stop with mu held.
 func (c *conn) halt(reason error, dead bool) {
 	if c.reason == nil {
-		if reason == nil {
-			reason = io.EOF
-		}
-		c.reason = reason
+		c.reason = cmp.Or(reason, io.EOF)
 		close(c.ended)
 		if c.memory != nil {
 			c.memory.Retire()
@@ -269,7 +267,7 @@ func (c *conn) finish(reason error) {
 	if dev := c.finalDevice(); dev != nil {
 		dev.Disconnect()
 	}
-	c.status.wait()
+	c.status.done.Wait()
 
 	c.mu.Lock()
 	if !c.dead {

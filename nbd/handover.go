@@ -48,9 +48,9 @@ func (c *conn) used(device int) {
 	c.endCall(device)
 }
 
-// release drops n references to the Device. Called with mu held.
-func (c *conn) release(n int) {
-	if c.busy -= n; c.busy == 0 && c.moving.active || c.parting {
+// release drops a reference to the Device. Called with mu held.
+func (c *conn) release() {
+	if c.busy--; c.busy == 0 && c.moving.active || c.parting {
 		c.room.Broadcast()
 	}
 }

@@ -8,9 +8,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pojntfx/go-nbd/pkg/protocol"
+
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
 const (
@@ -109,9 +110,9 @@ func (n *negotiation) option() (open bool, err error) {
 	case protocol.NEGOTIATION_ID_OPTION_GO, protocol.NEGOTIATION_ID_OPTION_INFO:
 		return n.goOrInfo(id, data)
 	case protocol.NEGOTIATION_ID_OPTION_LIST:
-		err = n.list(id, data)
+		err = n.setFlag(id, data, "LIST", new(bool)) // it lists no exports, because their names contain tokens
 	case wire.OptStructuredReply:
-		err = n.structuredReply(id, data)
+		err = n.setFlag(id, data, "STRUCTURED_REPLY", &n.structured)
 	case wire.OptListMetaContext, wire.OptSetMetaContext:
 		err = n.metaContext(id, data)
 	case protocol.NEGOTIATION_ID_OPTION_ABORT:
@@ -119,9 +120,9 @@ func (n *negotiation) option() (open bool, err error) {
 	case wire.OptRelay:
 		err = n.relay(id, data)
 	case relaywire.OptNoResend:
-		err = n.noResend(id, data)
+		err = n.setFlag(id, data, "NO_RESEND", &n.failover.declined)
 	case relaywire.OptPatient:
-		err = n.declarePatient(id, data)
+		err = n.setFlag(id, data, "PATIENT", &n.patient)
 	case wire.OptStartTLS:
 		err = n.startTLS(id, data)
 	default:

@@ -48,20 +48,6 @@ func (a *age) read(now time.Duration, backlog func() int) {
 	}
 }
 
-// every calls f at an interval until Shutdown.
-func (s *Server) every(interval time.Duration, f func()) {
-	t := time.NewTicker(interval)
-	defer t.Stop()
-	for {
-		select {
-		case <-t.C:
-			f()
-		case <-s.stop:
-			return
-		}
-	}
-}
-
 // beatOnce renews the heartbeat. After a gap it first increments the stall number, which closes the
 // connections of resending clients. After a long one it also closes those that hold requests.
 // A reader thus always sees the stale heartbeat or the new number.

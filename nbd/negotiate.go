@@ -6,23 +6,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
-// This file handles LIST, STRUCTURED_REPLY and the metadata context options.
-
-// list returns no exports, because export names contain tokens.
-func (n *negotiation) list(id uint32, data []byte) error {
-	if len(data) != 0 {
-		return n.refuse(id, wire.RepErrInvalid, "LIST takes no data")
-	}
-	return n.ack(id)
-}
-
-func (n *negotiation) structuredReply(id uint32, data []byte) error {
-	if len(data) != 0 {
-		return n.refuse(id, wire.RepErrInvalid, "STRUCTURED_REPLY takes no data")
-	}
-	n.structured = true
-	return n.ack(id)
-}
+// This file handles the metadata context options.
 
 // metaContext serves LIST_META_CONTEXT and SET_META_CONTEXT.
 func (n *negotiation) metaContext(id uint32, data []byte) error {

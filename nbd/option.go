@@ -10,11 +10,12 @@ import (
 	"net/netip"
 	"unicode/utf8"
 
+	"github.com/pojntfx/go-nbd/pkg/protocol"
+	"golang.org/x/sys/unix"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/pojntfx/go-nbd/pkg/protocol"
-	"golang.org/x/sys/unix"
 )
 
 // validText reports whether p is a valid NBD string: UTF-8 without NUL.
@@ -95,13 +96,13 @@ func (n *negotiation) relay(id uint32, data []byte) error {
 	return n.ack(id)
 }
 
-// noResend notes that the client fails over by itself, so this server must not resend for it.
-func (n *negotiation) noResend(id uint32, data []byte) error {
+// setFlag handles an option that takes no data.
+func (n *negotiation) setFlag(id uint32, data []byte, name string, flag *bool) error {
 	if len(data) != 0 {
-		return n.refuse(id, wire.RepErrInvalid, "NO_RESEND takes no data")
+		return n.refuse(id, wire.RepErrInvalid, name+" takes no data")
 	}
 	n.mu.Lock()
-	n.failover.declined = true
+	*flag = true
 	n.mu.Unlock()
 	return n.ack(id)
 }

@@ -3,11 +3,12 @@ package nbd
 import (
 	"fmt"
 
+	"github.com/pojntfx/go-nbd/pkg/protocol"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/buffer"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/pojntfx/go-nbd/pkg/protocol"
 )
 
 const (
@@ -141,15 +142,14 @@ func (c *conn) refusedPayload(r *request, h wire.Request) error {
 
 // enterOne counts a request that is not submitted as in flight; its reply does not wait for flush.
 func (c *conn) enterOne(r *request) error {
-	if err := c.submit(within); err != nil { // a rejected request must not delay earlier ones
-		c.unused(r)
-		return err
+	err := c.submit(within) // a rejected request must not delay earlier ones
+	if err == nil {
+		err = c.enter(1, false)
 	}
-	if err := c.enter(1, false); err != nil {
+	if err != nil {
 		c.unused(r)
-		return err
 	}
-	return nil
+	return err
 }
 
 // unused recycles a request that was never counted as in flight.

@@ -4,7 +4,6 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
 // A patient client has a numbered session, and resends only in a newer one. The primary fences older
@@ -14,17 +13,6 @@ var (
 	errMayBeSuperseded = fmt.Errorf("%w: a primary in between may have served a newer session, so the client must reconnect", block.ErrStale)
 	errPayloadDropped  = fmt.Errorf("%w: the volume has moved, and the client must reconnect to send a write again", block.ErrShutdown)
 )
-
-// declarePatient handles the option PATIENT.
-func (n *negotiation) declarePatient(id uint32, data []byte) error {
-	if len(data) != 0 {
-		return n.refuse(id, wire.RepErrInvalid, "PATIENT takes no data")
-	}
-	n.mu.Lock()
-	n.patient = true
-	n.mu.Unlock()
-	return n.ack(id)
-}
 
 // Patient implements block.Client.
 func (c *conn) Patient() bool { return c.patient }

@@ -1,17 +1,19 @@
 package nbd
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"time"
 	"unsafe"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/buffer"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"golang.org/x/sys/unix"
 )
 
 const (
@@ -122,10 +124,7 @@ func (c *conn) read(p []byte) error {
 	if why := c.why(); why != nil {
 		return why
 	}
-	if err == nil {
-		err = rd.err
-	}
-	if errors.Is(err, io.EOF) {
+	if err = cmp.Or(err, rd.err); errors.Is(err, io.EOF) {
 		return io.EOF
 	}
 	if err != nil {

@@ -80,8 +80,7 @@ func (c *conn) takeOver() {
 	c.role.takeovers++
 	c.srv.running.Add(1) // the old reader is still counted, so the counter is not zero
 	defer c.srv.running.Done()
-	c.gathering = false
-	c.wakeWriter()
+	c.handReplies()
 	handOff := c.role.handOff
 	if c.lent.abandoned > 0 { // an abandoned Device may still read the batch
 		c.reader.batch = nil

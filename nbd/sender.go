@@ -1,17 +1,19 @@
 package nbd
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"time"
 	"unsafe"
 
+	"github.com/pojntfx/go-nbd/pkg/protocol"
+	"golang.org/x/sys/unix"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/buffer"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/nbd/wire"
-	"github.com/pojntfx/go-nbd/pkg/protocol"
-	"golang.org/x/sys/unix"
 )
 
 const (
@@ -144,10 +146,7 @@ func (c *conn) send(wait bool) bool {
 	s := &c.sender
 	s.wait, s.err = wait, nil
 	err := c.link.out.pass(s.writable)
-	if err == nil {
-		err = s.err
-	}
-	if err != nil {
+	if err = cmp.Or(err, s.err); err != nil {
 		c.abort(fmt.Errorf("nbd: send replies: %w", err))
 		return true
 	}

@@ -6,8 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -121,10 +123,9 @@ type Server struct {
 	listeners map[net.Listener]struct{}
 	conns     map[*conn]struct{}
 	halfOpen  socket.Pending[*conn] // at most MaxHandshakes
-	started   bool                  // the heartbeat runs
+	stopBeat  context.CancelFunc    // nil until the heartbeat runs
 	flooded   bool                  // handshakes are stuck, so new connections evict at once
 	closing   bool
-	stop      chan struct{} // ends the heartbeat
 
 	running   sync.WaitGroup // readers and the goroutines that they started
 	heartbeat sync.WaitGroup
@@ -143,7 +144,6 @@ func New(c Config) (*Server, error) {
 		noise:     rate.NewLimiter(rate.Every(time.Second), 10),
 		listeners: map[net.Listener]struct{}{},
 		conns:     map[*conn]struct{}{},
-		stop:      make(chan struct{}),
 		spinners:  newSpinners(),
 		loops:     newLoopSet(runtime.GOMAXPROCS(0)),
 	}
@@ -172,11 +172,12 @@ func (s *Server) enter(ln net.Listener) bool {
 		return false
 	}
 	s.listeners[ln] = struct{}{}
-	if !s.started {
-		s.started = true
+	if s.stopBeat == nil {
+		var ctx context.Context
+		ctx, s.stopBeat = context.WithCancel(context.Background())
 		s.beat.Store(int64(s.cfg.BootTime()))
-		s.heartbeat.Go(func() { s.every(beatEvery, s.beatOnce) })
-		s.heartbeat.Go(func() { s.every(relaywire.KeepaliveInterval, s.keepalives) })
+		s.heartbeat.Go(func() { wait.Every(ctx, beatEvery, s.beatOnce) })
+		s.heartbeat.Go(func() { wait.Every(ctx, relaywire.KeepaliveInterval, s.keepalives) })
 	}
 	return true
 }
@@ -244,11 +245,7 @@ func (s *Server) gone(c *conn) {
 func (s *Server) snapshot() []*conn {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	all := make([]*conn, 0, len(s.conns))
-	for c := range s.conns {
-		all = append(all, c)
-	}
-	return all
+	return slices.Collect(maps.Keys(s.conns))
 }
 
 // Shutdown stops the server gracefully. It stops accepting, closes half-open connections, and stops
@@ -258,9 +255,9 @@ func (s *Server) snapshot() []*conn {
 // not finished. It may be called again.
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.mu.Lock()
-	if !s.closing {
-		s.closing = true
-		close(s.stop)
+	s.closing = true
+	if s.stopBeat != nil {
+		s.stopBeat()
 	}
 	for ln := range s.listeners {
 		_ = ln.Close()

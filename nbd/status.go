@@ -24,8 +24,6 @@ type statusQueue struct {
 	done    sync.WaitGroup
 }
 
-func (q *statusQueue) wait() { q.done.Wait() }
-
 // next takes the first request; nil ends the goroutine.
 func (q *statusQueue) next() *request {
 	q.mu.Lock()

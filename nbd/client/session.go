@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"sync/atomic"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -13,16 +14,15 @@ import (
 
 // session is a set of connections to one server that are opened and closed together.
 type session struct {
-	export Export
-	links  []*link
-	next   chan int // next link, round robin; capacity 1
+	export  Export
+	links   []*link
+	started atomic.Uint64 // calls so far; the links take turns
 }
 
 // openSession connects to a server. ctx bounds the dialling and the handshakes. With follows, the
 // client has other servers to turn to, so this one must greet within greetingTime.
 func openSession(ctx context.Context, t Target, cfg Config, follows bool) (*session, error) {
-	s := &session{next: make(chan int, 1)}
-	s.next <- 0
+	s := &session{}
 	for i := range cfg.Connections {
 		nc, export, err := open(ctx, t, !cfg.Simple, follows)
 		if err == nil && i > 0 && export != s.export {
@@ -76,9 +76,7 @@ func (s *session) Export() Export { return s.export }
 
 // Start implements carrier.
 func (s *session) Start(call *Call) {
-	i := <-s.next
-	s.next <- (i + 1) % len(s.links)
-	s.links[i].start(call)
+	s.links[(s.started.Add(1)-1)%uint64(len(s.links))].start(call)
 }
 
 // Close implements carrier.
