@@ -28,8 +28,11 @@ func (v *volume) call(a core.Action) {
 		v.event(func(c *core.Core) { c.Born(a.Copy, err) })
 	case core.StoreLayout:
 		v.storeLayout(a)
-	case core.StoreStamp, core.ReportStamps:
-		v.stamp(a)
+	case core.StoreStamp:
+		err := a.Copy.Member.StoreStamp(v.ctx, v.core.Generation(), a.Stamp)
+		v.event(func(c *core.Core) { c.StampStored(a, err) })
+	case core.ReportStamps:
+		v.reportStamps(a)
 	case core.GrowCopy:
 		err := v.hit(faultpoint.PrimaryGrow)
 		if err == nil {

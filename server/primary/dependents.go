@@ -10,10 +10,7 @@ import (
 // Dependents returns the open volumes whose requests may wait for a disk: they use a replica on it,
 // or are sealing one, even if the metadata does not name it yet.
 func (m *Manager) Dependents(disk block.DiskID) (ids []block.VolumeID) {
-	m.mu.Lock()
-	list := m.list()
-	m.mu.Unlock()
-	for _, v := range list {
+	for _, v := range m.openVolumes() {
 		v.mu.Lock()
 		if slices.ContainsFunc(v.core.Copies(), func(cp *core.Copy) bool { return cp.Disk == disk && cp.MayDelay() }) {
 			ids = append(ids, v.id)

@@ -120,7 +120,7 @@ func New(cfg Config) (*Manager, error) {
 		m.log = slog.New(slog.DiscardHandler)
 	}
 	m.ctx, m.cancel = context.WithCancel(context.Background())
-	m.wg.Go(m.runTicker)
+	m.wg.Go(func() { wait.Every(m.ctx, core.TickEvery, m.tick) })
 	m.wg.Go(m.runReporter)
 	m.wg.Go(func() { m.witness.run(m.ctx) })
 	return m, nil
@@ -257,11 +257,16 @@ func (m *Manager) list() []*volume {
 	return list
 }
 
+// openVolumes is list for a caller that does not hold mu.
+func (m *Manager) openVolumes() []*volume {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.list()
+}
+
 // Status returns the status of all open volumes in order of id.
 func (m *Manager) Status() []core.VolumeStatus {
-	m.mu.Lock()
-	list := m.list()
-	m.mu.Unlock()
+	list := m.openVolumes()
 	all := make([]core.VolumeStatus, 0, len(list))
 	for _, v := range list {
 		v.mu.Lock()
@@ -291,33 +296,24 @@ func (m *Manager) Close(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-func (m *Manager) runTicker() {
-	t := time.NewTicker(core.TickEvery)
-	defer t.Stop()
-	for {
-		select {
-		case <-m.ctx.Done():
-			return
-		case <-t.C:
-		}
-		m.mu.Lock()
-		list := m.list()
-		m.waking.tick()
-		for _, q := range m.seals {
-			q.tick()
-		}
-		if !m.closed {
-			m.recheckNext()
-			for id, l := range m.toCheck {
-				if !l.busy {
-					m.check(id)
-				}
+func (m *Manager) tick() {
+	m.mu.Lock()
+	list := m.list()
+	m.waking.tick()
+	for _, q := range m.seals {
+		q.tick()
+	}
+	if !m.closed {
+		m.recheckNext()
+		for id, l := range m.toCheck {
+			if !l.busy {
+				m.check(id)
 			}
 		}
-		m.mu.Unlock()
-		for _, v := range list {
-			v.tick(clock.Boot())
-		}
+	}
+	m.mu.Unlock()
+	for _, v := range list {
+		v.tick(clock.Boot())
 	}
 }
 

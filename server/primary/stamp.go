@@ -90,20 +90,9 @@ func (w *witness) commit(ctx context.Context, first testimony, queue <-chan test
 	}
 }
 
-// stamp executes StoreStamp or ReportStamps.
-func (v *volume) stamp(a core.Action) {
-	switch a := a.(type) {
-	case core.StoreStamp:
-		err := v.storeStamp(v.ctx, a)
-		v.event(func(c *core.Core) { c.StampStored(a, err) })
-	case core.ReportStamps:
-		err := submit(v.ctx, v.m.witness.routine, a)
-		v.event(func(c *core.Core) { c.StampsReported(a, err) })
-	}
-}
-
-func (v *volume) storeStamp(ctx context.Context, a core.StoreStamp) error {
-	return a.Copy.Member.StoreStamp(ctx, v.core.Generation(), a.Stamp)
+func (v *volume) reportStamps(a core.ReportStamps) {
+	err := submit(v.ctx, v.m.witness.routine, a)
+	v.event(func(c *core.Core) { c.StampsReported(a, err) })
 }
 
 // stampFinally stamps the replicas whose final sync had no error, and reports whether the metadata
@@ -119,7 +108,7 @@ func (v *volume) stampFinally(ctx context.Context, plan core.FinalSync, syncErrs
 	for i, cp := range plan.Copies {
 		if errs[i] == nil {
 			calls.Go(func() {
-				errs[i] = v.await(ctx, func() error { return v.storeStamp(ctx, core.StoreStamp{Copy: cp, Stamp: plan.Stamp}) })
+				errs[i] = v.await(ctx, func() error { return cp.Member.StoreStamp(ctx, v.core.Generation(), plan.Stamp) })
 			})
 		}
 	}

@@ -99,9 +99,7 @@ type Latencies struct {
 // Latencies may be called at any time.
 func (m *Manager) Latencies() Latencies {
 	all := Latencies{map[block.DiskID]latency.Figures{}, map[block.VolumeID]map[block.DiskID]latency.Figures{}}
-	m.mu.Lock()
-	list, now := m.list(), latency.Now()
-	m.mu.Unlock()
+	list, now := m.openVolumes(), latency.Now()
 	for _, v := range list {
 		if replicas := v.latencies(now); replicas != nil {
 			all.ByVolume[v.id] = replicas
