@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
@@ -29,24 +31,19 @@ const maxBusyDisks = 1024
 
 // registrar registers this node and its disks with the metadata service, and sends heartbeats.
 type registrar struct {
-	client     metapb.MetadataClient
-	node       *metapb.Node
-	rack       atomic.Pointer[string] // replaces the rack of node; nil: none
-	cluster    block.ClusterID
-	settings   *metapb.ServerSettings
-	disks      func() []replica.Report
-	readiness  func() error               // nil: always ready
-	conditions func() []*metapb.Condition // called by run only
-	busy       func() []block.DiskID      // likewise; may be nil
-	traffic    *trafficMeter              // used by run only; may be nil
-	log        *slog.Logger
-	changed    chan struct{} // capacity 1: report now
-	usage      usageReport   // used by run only
-	ports      portWatch
-	freezes    freezeWatch
-
-	locations func([]replica.Report) map[string]*metapb.DiskLocation // may be nil
-	slowness  func() ([]*metapb.Wait, []*metapb.VolumeLatency)       // called by run only; may be nil
+	client    metapb.MetadataClient
+	node      *metapb.Node
+	rack      atomic.Pointer[string] // replaces the rack of node; nil: none
+	cluster   block.ClusterID
+	settings  *metapb.ServerSettings
+	disks     func() []replica.Report
+	locations func([]replica.Report) map[string]*metapb.DiskLocation
+	details   func(*metapb.ReportDisksRequest, []replica.Report) // completes a heartbeat; called by run only
+	log       *slog.Logger
+	changed   chan struct{} // capacity 1: report now
+	usage     usageReport   // used by run only
+	ports     portWatch
+	freezes   freezeWatch
 }
 
 // reportNow triggers an immediate heartbeat. It does not block.
@@ -85,7 +82,7 @@ func (r *registrar) announce(ctx context.Context) error {
 		in.Node.Rack = *rack
 	}
 	in.Disks, in.MaxFileSizes = describeDisks(disks)
-	in.Traits, in.Locations = traitsOf(r.node.GetName(), disks), r.locate(disks)
+	in.Traits, in.Locations = traitsOf(r.node.GetName(), disks), r.locations(disks)
 	_, err := r.client.RegisterNode(ctx, in)
 	return err
 }
@@ -159,21 +156,13 @@ func (r *registrar) send(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 	defer cancel()
 	disks := r.disks()
-	in := &metapb.ReportDisksRequest{Node: r.node.GetName(), Process: r.node.GetProcess(), Conditions: r.conditions()}
+	in := &metapb.ReportDisksRequest{Node: r.node.GetName(), Process: r.node.GetProcess(), Settings: r.settings}
 	in.Disks, in.MaxFileSizes = describeDisks(disks)
-	in.Traits, in.Locations = traitsOf(r.node.GetName(), disks), r.locate(disks)
+	in.Traits, in.Locations = traitsOf(r.node.GetName(), disks), r.locations(disks)
 	in.Errors, in.Impairments = troublesOf(disks)
 	in.ReplicaPorts, in.MtuMismatches = r.ports.report()
-	in.Settings = r.settings
-	in.BusyDisks, in.FreezeAges = r.busyDisks(), r.freezes.ages(time.Now())
-	in.Unready = r.readiness != nil && r.readiness() != nil
-	if r.traffic != nil {
-		r.traffic.addTo(in, time.Now())
-	}
-	if r.slowness != nil {
-		waits, volumes := r.slowness()
-		addSlowness(in, disks, waits, volumes)
-	}
+	in.FreezeAges = r.freezes.ages(time.Now())
+	r.details(in, disks)
 	r.usage.addTo(in, disks)
 	in.SentAt = time.Now().UnixNano()
 	out, err := r.client.ReportDisks(ctx, in)
@@ -187,21 +176,20 @@ func (r *registrar) send(ctx context.Context) error {
 	return err
 }
 
-func (r *registrar) locate(disks []replica.Report) map[string]*metapb.DiskLocation {
-	if r.locations == nil {
-		return nil
+// heartbeatDetails returns the registrar's details: what the volumes and the checks of this server observe.
+func (s *Server) heartbeatDetails() func(*metapb.ReportDisksRequest, []replica.Report) {
+	host := newHostChecker(&s.Config, s.disks.store.Reports, s.log)
+	tracker := &conditionTracker{disks: s.disks.store.Reports, volumes: s.manager.Status}
+	traffic := &trafficMeter{table: &s.traffic, sampled: time.Now()}
+	return func(in *metapb.ReportDisksRequest, disks []replica.Report) {
+		in.Conditions = slices.Concat(s.control.epochConditions(), s.backupConditions(), s.control.tlsConditions(),
+			s.control.bootstrapFlagConditions(), host.conditions(), s.disks.deviceConditions(), tracker.current())
+		busy := s.manager.BusyDisks()
+		in.BusyDisks, in.Unready = view.All(block.DiskID.String, busy[:min(len(busy), maxBusyDisks)]), s.Readiness() != nil
+		traffic.addTo(in, time.Now())
+		relayed := s.stalls.sample(s.traffic.Progress(), s.relaysUnlimited, time.Now())
+		addSlowness(in, disks, append(primaryWaits(s.manager.Status()), relayed...), volumeLatencies(s.manager.Latencies()))
 	}
-	return r.locations(disks)
-}
-
-func (r *registrar) busyDisks() (ids []string) {
-	if r.busy == nil {
-		return nil
-	}
-	for _, id := range r.busy() {
-		ids = append(ids, id.String())
-	}
-	return ids[:min(len(ids), maxBusyDisks)]
 }
 
 // diskTo converts a disk report for the API. The leader fills in the node.

@@ -42,7 +42,7 @@ func TestRegistrarRegistersAgain(t *testing.T) {
 	meta := &oneNode{}
 	r := &registrar{
 		client: meta, node: &metapb.Node{Name: "n1", Process: "mine"}, log: slog.New(slog.DiscardHandler),
-		disks: func() []replica.Report { return nil }, conditions: func() []*metapb.Condition { return nil },
+		disks: func() []replica.Report { return nil }, locations: noLocations, details: noDetails,
 	}
 	for _, registered := range []string{"", "mine", "a dead predecessor's"} {
 		meta.process = registered
@@ -58,7 +58,7 @@ func TestHeartbeatCarriesDiskErrors(t *testing.T) {
 		{ID: bad, Integrity: image.Integrity{CorruptBlocks: 1, DamagedPages: 2, ReadErrors: 3}},
 		{ID: block.DiskID{UUID: block.NewUUID()}, Integrity: image.Integrity{CacheHits: 9}},
 	}
-	r := &registrar{client: meta, disks: func() []replica.Report { return disks }, conditions: func() []*metapb.Condition { return nil }}
+	r := &registrar{client: meta, disks: func() []replica.Report { return disks }, locations: noLocations, details: noDetails}
 	err := r.send(t.Context())
 	if got := meta.errors[bad.String()]; err != nil || len(meta.errors) != 1 || got.GetCorruptBlocks() != 1 || got.GetDamagedPages() != 2 || got.GetReadErrors() != 3 {
 		t.Errorf("got %v, %v", meta.errors, err)
@@ -76,7 +76,7 @@ func (troubledService) RegisterNode(ctx context.Context, _ *metapb.RegisterNodeR
 func TestRegistrationLogsWhyItWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
-		r := &registrar{client: troubledService{}, log: slog.New(slog.NewTextHandler(&log, nil)), disks: func() []replica.Report { return nil }}
+		r := &registrar{client: troubledService{}, log: slog.New(slog.NewTextHandler(&log, nil)), disks: func() []replica.Report { return nil }, locations: noLocations}
 		ctx, cancel := context.WithTimeout(t.Context(), 2*apiclient.CallTimeout)
 		defer cancel()
 		if err := r.register(ctx); err == nil || !strings.Contains(log.String(), "no leader") {
@@ -84,3 +84,7 @@ func TestRegistrationLogsWhyItWaits(t *testing.T) {
 		}
 	})
 }
+
+func noLocations([]replica.Report) map[string]*metapb.DiskLocation { return nil }
+
+func noDetails(*metapb.ReportDisksRequest, []replica.Report) {}

@@ -92,12 +92,6 @@ func primaryWaits(volumes []core.VolumeStatus) (list []*metapb.Wait) {
 	return list
 }
 
-// slowness returns the waits and the replicas' latencies for a heartbeat.
-func (s *Server) slowness() ([]*metapb.Wait, []*metapb.VolumeLatency) {
-	relayed := s.stalls.sample(s.traffic.Progress(), s.relaysUnlimited, time.Now())
-	return append(primaryWaits(s.manager.Status()), relayed...), volumeLatencies(s.manager.Latencies())
-}
-
 // latencyMetrics have a series for each disk, never for each replica.
 func (s *Server) latencyMetrics(m process.Scrape) {
 	for _, r := range s.disks.store.Reports() {

@@ -6,7 +6,6 @@ import (
 	"net"
 	"runtime/debug"
 	"slices"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
@@ -14,7 +13,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/relay"
-	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
 	"github.com/gabion-storage/gabion/raft/security/trust"
 	"github.com/gabion-storage/gabion/raft/service"
@@ -124,15 +122,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 		return err
 	}
 	s.registry.MustRegister(process.Collector(s.volumeMetrics, s.control.rebalanceMetrics, s.control.censusMetrics, s.linkMetrics, s.latencyMetrics), &s.traffic)
-	s.registrar.busy, s.registrar.slowness = s.manager.BusyDisks, s.slowness
-	s.registrar.traffic = &trafficMeter{table: &s.traffic, sampled: time.Now()}
-	s.registrar.readiness = s.Readiness
-	host := newHostChecker(&s.Config, s.disks.store.Reports, s.log)
-	tracker := &conditionTracker{disks: s.disks.store.Reports, volumes: s.manager.Status}
-	s.registrar.conditions = func() []*metapb.Condition {
-		return slices.Concat(s.control.epochConditions(), s.backupConditions(), s.control.tlsConditions(),
-			s.control.bootstrapFlagConditions(), host.conditions(), s.disks.deviceConditions(), tracker.current())
-	}
+	s.registrar.details = s.heartbeatDetails()
 	s.follower = &follower{
 		client: s.control.client, node: s.Node, view: s.machine.View, log: s.log,
 		changed: s.manager.Changed, deleted: s.traffic.Forget, collect: s.disks.store.Collect,

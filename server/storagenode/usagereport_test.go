@@ -67,7 +67,7 @@ func registrarWith(l *usageLeader, disks, images int) (*registrar, []replica.Rep
 	}
 	return &registrar{
 		client: l, node: &metapb.Node{Name: strings.Repeat("n", 253)}, changed: make(chan struct{}, 1),
-		disks: func() []replica.Report { return list }, conditions: func() []*metapb.Condition { return nil },
+		disks: func() []replica.Report { return list }, locations: noLocations, details: noDetails,
 	}, list
 }
 
@@ -155,8 +155,8 @@ func TestUsageOfDiskThatReturns(t *testing.T) {
 func TestLargestHeartbeat(t *testing.T) {
 	l, text := &usageLeader{}, strings.Repeat("t", process.MaxText)
 	r, disks := registrarWith(l, 1024, 10_000)
-	r.conditions = func() []*metapb.Condition {
-		return slices.Repeat([]*metapb.Condition{{Severity: metapb.Condition_ERROR, Object: text, Problem: text, Remedy: text}}, maxConditions+1)
+	r.details = func(in *metapb.ReportDisksRequest, _ []replica.Report) {
+		in.Conditions = slices.Repeat([]*metapb.Condition{{Severity: metapb.Condition_ERROR, Object: text, Problem: text, Remedy: text}}, maxConditions+1)
 	}
 	for i := range disks {
 		d := &disks[i]
