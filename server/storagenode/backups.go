@@ -71,11 +71,8 @@ func (c *Config) declaredPolicies() []*metapb.SetBackupPolicyRequest {
 func (e *environment) backupConditions() (list []*metapb.Condition) {
 	report := func(cannot, flag string, err error) {
 		if err != nil {
-			list = append(list, &metapb.Condition{
-				Severity: metapb.Condition_WARNING, Object: "node " + e.Node,
-				Problem: metapb.TruncateText("It cannot " + cannot + ": " + err.Error() + "."),
-				Remedy:  "Correct the file of " + flag + ". The server reads it again without a restart.",
-			})
+			list = append(list, e.warning("It cannot "+cannot+": "+err.Error()+".",
+				"Correct the file of "+flag+". The server reads it again without a restart."))
 		}
 	}
 	_, err := e.readBackupTargets()

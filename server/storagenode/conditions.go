@@ -21,6 +21,18 @@ const (
 	debounce = 3 * time.Second
 )
 
+// condition returns a problem for `gabion status`, within the limits of a heartbeat's texts.
+func condition(severity metapb.Condition_Severity, object, problem, remedy string) *metapb.Condition {
+	return &metapb.Condition{
+		Severity: severity, Object: metapb.TruncateText(object), Problem: metapb.TruncateText(problem), Remedy: metapb.TruncateText(remedy),
+	}
+}
+
+// warning returns a warning about this node.
+func (c *Config) warning(problem, remedy string) *metapb.Condition {
+	return condition(metapb.Condition_WARNING, "node "+c.Node, problem, remedy)
+}
+
 // conditionTracker finds this node's problems for `gabion status`, other than those that disk
 // states already show. It is not safe for concurrent use.
 type conditionTracker struct {
@@ -39,7 +51,7 @@ type volumeProblem struct {
 func (c *conditionTracker) current() []*metapb.Condition {
 	var list []*metapb.Condition
 	add := func(severity metapb.Condition_Severity, object, problem, remedy string) {
-		list = append(list, &metapb.Condition{Severity: severity, Object: metapb.TruncateText(object), Problem: metapb.TruncateText(problem), Remedy: metapb.TruncateText(remedy)})
+		list = append(list, condition(severity, object, problem, remedy))
 	}
 	addError := func(object, problem, remedy string) { add(metapb.Condition_ERROR, object, problem, remedy) }
 	for _, d := range c.disks() {

@@ -77,22 +77,17 @@ func (s *diskSet) hardwareBelow(r replica.Report) rawdisk.Hardware {
 
 // deviceConditions reports the keeper's warnings, and the problems of devices that are no disk.
 func (s *diskSet) deviceConditions() (list []*metapb.Condition) {
-	add := func(w rawdisk.Warning) {
-		list = append(list, &metapb.Condition{
-			Severity: metapb.Condition_WARNING, Object: "node " + s.Node, Problem: metapb.TruncateText(w.Problem), Remedy: metapb.TruncateText(w.Remedy),
-		})
-	}
 	devices := s.knownDevices()
 	for i, d := range devices {
 		succeeds := func(o rawdisk.Disk) bool { return o.Device != "" && slices.Contains(o.Names, d.Names[0]) }
 		registered := func(o *metapb.Disk) bool { return filepath.Base(o.GetPath()) == d.Directory() }
 		if d.Problem != "" && !slices.ContainsFunc(devices[i+1:], succeeds) && !slices.ContainsFunc(s.machine.View().Disks(), registered) {
-			add(rawdisk.Warning{Problem: "A block device is not in use: " + d.Problem + ".", Remedy: s.deviceRemedy(d)})
+			list = append(list, s.warning("A block device is not in use: "+d.Problem+".", s.deviceRemedy(d)))
 		}
 	}
 	if warnings := s.devices.warnings.Load(); warnings != nil {
 		for _, w := range *warnings {
-			add(w)
+			list = append(list, s.warning(w.Problem, w.Remedy))
 		}
 	}
 	return list[:min(len(list), maxConditions)]

@@ -101,7 +101,7 @@ func (p *controlPlane) watchEpoch(ctx context.Context) {
 		round, cancel := context.WithTimeout(ctx, apiclient.ContactTimeout)
 		answers := askEpochs(round, p.identity.cluster, p.silentPeers(), useTLS)
 		cancel()
-		var condition *metapb.Condition
+		var news *metapb.Condition
 		for _, a := range answers {
 			if a.GetNumber() <= p.identity.epoch.Number {
 				continue
@@ -114,13 +114,11 @@ func (p *controlPlane) watchEpoch(ctx context.Context) {
 			warnings.Do(func() {
 				p.log.Error("an unauthenticated server reports a newer metadata epoch", "address", a.address, "err", err)
 			})
-			condition = &metapb.Condition{
-				Severity: metapb.Condition_ERROR, Object: "node " + p.Node,
-				Problem: "An unauthenticated server at " + a.address + " reports that the cluster was recovered into metadata epoch " + a.Epoch().String() + ".",
-				Remedy:  "If so, stop this server, move raft/ out of its --data, and start it with --join and a new join token.",
-			}
+			news = condition(metapb.Condition_ERROR, "node "+p.Node,
+				"An unauthenticated server at "+a.address+" reports that the cluster was recovered into metadata epoch "+a.Epoch().String()+".",
+				"If so, stop this server, move raft/ out of its --data, and start it with --join and a new join token.")
 		}
-		p.newerEpoch.Store(condition)
+		p.newerEpoch.Store(news)
 	}
 }
 

@@ -71,10 +71,7 @@ func (p *controlPlane) bootstrapFlagConditions() []*metapb.Condition {
 // compareBootstrapFlags warns of each flag that only a new cluster reads, if this one differs.
 func (c *Config) compareBootstrapFlags(geometry block.Geometry, tls *metapb.Security) (list []*metapb.Condition) {
 	warn := func(flag, actual, remedy string) {
-		list = append(list, &metapb.Condition{
-			Severity: metapb.Condition_WARNING, Object: "node " + c.Node,
-			Problem: fmt.Sprintf("Its %s has no effect: %s.", flag, actual), Remedy: remedy,
-		})
+		list = append(list, c.warning(fmt.Sprintf("Its %s has no effect: %s.", flag, actual), remedy))
 	}
 	if c.given("extent-size") && c.ExtentSize != geometry.ExtentSize {
 		warn("--extent-size "+block.FormatSize(c.ExtentSize), "the cluster's extents have "+block.FormatSize(geometry.ExtentSize),

@@ -88,10 +88,7 @@ func (h *hostChecker) conditions() (list []*metapb.Condition) {
 	for _, check := range append(hostcheck.Risks(), hostcheck.MountPoint) {
 		failed := slices.DeleteFunc(slices.Clone(h.failed), func(f hostcheck.Finding) bool { return f.Check != check })
 		if len(failed) > 0 && h.warnsOf(check) {
-			problem, remedy := describeFindings(failed)
-			list = append(list, &metapb.Condition{
-				Severity: metapb.Condition_WARNING, Object: "node " + h.config.Node, Problem: metapb.TruncateText(problem), Remedy: remedy,
-			})
+			list = append(list, h.config.warning(describeFindings(failed)))
 		}
 	}
 	return list

@@ -43,20 +43,18 @@ func (a authority) Describe() (*metapb.ServerTLS, error) {
 
 // tlsConditions returns the warnings about this server's TLS for `gabion status`.
 func (p *controlPlane) tlsConditions() (list []*metapb.Condition) {
-	warn := func(object, problem, remedy string) {
-		list = append(list, &metapb.Condition{Severity: metapb.Condition_WARNING, Object: object, Problem: metapb.TruncateText(problem), Remedy: remedy})
-	}
 	// Only the leader reports the mode, so that the status lists it once.
 	if leader, _ := p.consensus.Leader(); leader == p.Node && p.expectsTLS() && p.identity.trust.Stored() == nil {
-		warn("cluster", "TLS is off: any client that reaches a server can read, change and delete every volume.",
-			"Run `gabion tls enable`, then `gabion tls require`. Volumes stay in use.")
+		list = append(list, condition(metapb.Condition_WARNING, "cluster",
+			"TLS is off: any client that reaches a server can read, change and delete every volume.",
+			"Run `gabion tls enable`, then `gabion tls require`. Volumes stay in use."))
 	}
 	const replace = "Replace the files in --tls-dir. The server reloads them."
 	switch c, err := p.identity.trust.External(); {
 	case err != nil:
-		warn("node "+p.Node, "Its external certificate is not usable: "+err.Error()+".", replace)
+		list = append(list, p.warning("Its external certificate is not usable: "+err.Error()+".", replace))
 	case c != nil && time.Until(c.Leaf().NotAfter) < c.Leaf().NotAfter.Sub(c.Leaf().NotBefore)/10:
-		warn("node "+p.Node, "Its external certificate expires at "+c.Leaf().NotAfter.Format(time.RFC3339)+".", replace)
+		list = append(list, p.warning("Its external certificate expires at "+c.Leaf().NotAfter.Format(time.RFC3339)+".", replace))
 	}
 	return list
 }
