@@ -56,9 +56,9 @@ const (
 )
 
 func (s *diskSet) findLost(disk block.DiskID, img replica.InSyncImage, off, end int64) (*metapb.DiffImagesResponse, error) {
-	r, step := new(metapb.DiffImagesResponse), min(findLostStep, s.control.geometry.ExtentSize)
+	r := new(metapb.DiffImagesResponse)
 	for began := time.Now(); off < end && time.Since(began) < findLostTime; {
-		length := min(step-off%step, end-off) // within one extent
+		length := min(findLostStep-off%findLostStep, end-off)
 		lost, err := s.store.HasLostBlocks(disk, img, off, length)
 		if err != nil {
 			return nil, err

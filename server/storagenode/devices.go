@@ -128,10 +128,8 @@ func (s *diskSet) askKeeper(ctx context.Context, in rawdisk.Request) (rawdisk.Re
 // followDevices runs the server's own keeper, and keeps the known devices and their warnings
 // current. It does no I/O in a server without block devices.
 func (s *diskSet) followDevices(ctx context.Context) {
-	for s.devices.disks.Load() == nil {
-		if !wait.Sleep(ctx, deviceInterval) {
-			return
-		}
+	if !wait.Until(ctx, deviceInterval, func() bool { return s.devices.disks.Load() != nil }) {
+		return
 	}
 	var keeping sync.WaitGroup
 	defer keeping.Wait()
@@ -247,11 +245,6 @@ func (s *diskSet) inService(path string) bool {
 
 // awaitReopening gives the store the time to reopen a failed disk that was just mounted again.
 func (s *diskSet) awaitReopening(ctx context.Context, path string) {
-	ctx, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
-	defer cancel()
-	for slices.ContainsFunc(s.store.Reports(), func(r replica.Report) bool { return r.Path == path && !r.Online }) {
-		if !wait.Sleep(ctx, 100*time.Millisecond) {
-			return
-		}
-	}
+	failed := func(r replica.Report) bool { return r.Path == path && !r.Online }
+	wait.Within(ctx, apiclient.CallTimeout, 100*time.Millisecond, func() bool { return !slices.ContainsFunc(s.store.Reports(), failed) })
 }

@@ -75,23 +75,18 @@ func (s *diskSet) openPath(ctx context.Context, path string, in *metapb.ChangeDi
 		return block.DiskID{}, err
 	}
 	var id block.DiskID
-	opened := make(chan error, 1)
-	go func() {
-		var err error
+	var failure error
+	if !wait.For(ctx, func() {
+		defer s.localDevices.allow()
 		if filepath.IsAbs(path) && rawdisk.IsDevice(path) {
-			id, err = s.openDevice(ctx, path, in, open)
-		} else if err = s.checkNewPath(path, s.store.Reports()); err == nil {
-			id, err = open(path)
+			id, failure = s.openDevice(ctx, path, in, open)
+		} else if failure = s.checkNewPath(path, s.store.Reports()); failure == nil {
+			id, failure = open(path)
 		}
-		s.localDevices.allow()
-		opened <- err
-	}()
-	select {
-	case err := <-opened:
-		return id, err
-	case <-ctx.Done():
+	}) {
 		return block.DiskID{}, ctx.Err()
 	}
+	return id, failure
 }
 
 // openDevice mounts a block device, and calls open with its mount point.

@@ -44,9 +44,7 @@ func (s *Server) followAt(ctx context.Context, address string) {
 	remote := s.follower.at(c)
 	var running sync.WaitGroup
 	running.Go(func() { remote.run(ctx) })
-	for ctx.Err() == nil && s.control.eventSource() == address {
-		wait.Sleep(ctx, heartbeatInterval/4)
-	}
+	wait.Until(ctx, heartbeatInterval/4, func() bool { return s.control.eventSource() != address })
 	cancel()
 	running.Wait()
 }

@@ -121,8 +121,9 @@ func (s *Server) handOverAll(ctx context.Context) error {
 // resync is running.
 func (s *Server) awaitRemoteReplica(ctx context.Context, id block.VolumeID) error {
 	for {
-		i, all := 0, s.manager.Status()
-		if i = slices.IndexFunc(all, func(v core.VolumeStatus) bool { return v.ID == id }); i < 0 {
+		all := s.manager.Status()
+		i := slices.IndexFunc(all, func(v core.VolumeStatus) bool { return v.ID == id })
+		if i < 0 {
 			return nil // it is not served here any more
 		}
 		remote := s.remoteReplicas(all[i])
@@ -159,9 +160,5 @@ func (p *controlPlane) reportUnserved(ctx context.Context, names []string) {
 
 // awaitSessions gives devices time to reconnect to their new primaries.
 func (s *Server) awaitSessions(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, sessionGrace)
-	defer cancel()
-	for s.nbd.Stats().Connections > 0 && ctx.Err() == nil {
-		wait.Sleep(ctx, handoverPollInterval)
-	}
+	wait.Within(ctx, sessionGrace, handoverPollInterval, func() bool { return s.nbd.Stats().Connections == 0 })
 }

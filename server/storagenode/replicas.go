@@ -21,6 +21,7 @@ import (
 	"github.com/gabion-storage/gabion/server/replica/member"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
+	"github.com/gabion-storage/gabion/server/storagenode/lineage"
 )
 
 // replicaConnector implements primary.Replicas with local disks and links to remote ones.
@@ -52,11 +53,11 @@ func (c replicaConnector) Member(ctx context.Context, v core.VolumeInfo, disk bl
 		return nil, fmt.Errorf("%w: no node is known to have disk %s", block.ErrUnavailable, disk)
 	}
 	d, relatives := description(v), view.Relatives(v.ID)
-	lineage, _ := view.Lineage(v.ID)
-	lineage.Older = lineage.Older[:min(len(lineage.Older), link.MaxRelatives)]
+	line, _ := view.Lineage(v.ID)
+	line.Older = line.Older[:min(len(line.Older), link.MaxRelatives)]
 	remote, err := c.dialer.DialWithin(ctx, address, link.Hello{
 		Cluster: c.cluster, Disk: disk, Volume: d.ID, Name: d.Name, Size: d.Size, Version: d.Version, Policy: d.Policy,
-		Relatives: relatives[:min(len(relatives), link.MaxRelatives)], Lineage: lineage,
+		Relatives: relatives[:min(len(relatives), link.MaxRelatives)], Lineage: line,
 	}, dialTimeout)
 	if err != nil {
 		c.ports.suspect(node)
@@ -97,20 +98,27 @@ func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID,
 	for _, m := range members {
 		except, admitted, stamp = append(except, m.Disk), max(admitted, m.Admitted), max(stamp, m.Stamp)
 	}
-	checked := make(chan error, 1)
-	go func() { // a disk may hang
-		err := c.store.CheckUnwritten(id, except)
-		if errors.Is(err, block.ErrPrecondition) {
+	var err error
+	if !wait.For(ctx, func() { // a disk may hang
+		if err = c.store.CheckUnwritten(id, except); errors.Is(err, block.ErrPrecondition) {
 			err = c.store.CheckUnwritten(id, append(except, c.store.Predating(id, admitted, stamp)...))
 		}
-		checked <- err
-	}()
-	select {
-	case err := <-checked:
-		return err
-	case <-ctx.Done():
+	}) {
 		return fmt.Errorf("%w: looking for volume %s on the local disks: %w", block.ErrUnavailable, id, ctx.Err())
 	}
+	return err
+}
+
+func (c replicaConnector) NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) core.Hold {
+	return c.order.Hold(snapshot, to, wake)
+}
+
+func (c replicaConnector) Sibling(id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID {
+	return lineage.Sibling(c.view(), id, run, disks)
+}
+
+func (c replicaConnector) SharesScrub(id block.VolumeID, scrub uint64) bool {
+	return lineage.SharesScrub(c.view(), id, scrub)
 }
 
 // localReplicaOpener returns the function that opens local replicas for remote primaries.

@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -97,14 +98,7 @@ func (s *Server) Close(ctx context.Context) {
 	s.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, closeTimeout)
 	defer cancel()
-	ended := make(chan struct{})
-	go func() {
-		s.running.Wait()
-		close(ended)
-	}()
-	select {
-	case <-ended:
-	case <-ctx.Done():
+	if !wait.For(ctx, s.running.Wait) {
 		s.Log.Warn("stopping although backup jobs have not ended", "err", ctx.Err())
 	}
 }
@@ -140,14 +134,11 @@ func sendOrEnd(ctx context.Context, send Send, u *metapb.BackupJobUpdate) error 
 	if err := ctx.Err(); err != nil { // an earlier send may still be blocked
 		return err
 	}
-	sent := make(chan error, 1)
-	go func() { sent <- send(u) }()
-	select {
-	case err := <-sent:
-		return err
-	case <-ctx.Done():
+	var err error
+	if !wait.For(ctx, func() { err = send(u) }) {
 		return ctx.Err()
 	}
+	return err
 }
 
 func (s *Server) errStopping() error {
