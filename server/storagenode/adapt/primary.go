@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
 	"github.com/gabion-storage/gabion/server/primary"
 	"github.com/gabion-storage/gabion/server/primary/core"
 )
@@ -127,9 +128,11 @@ func ProposeRequest(f core.Fence, c core.Command) *metapb.ProposeRequest {
 	}}
 	switch c := c.(type) {
 	case core.Takeover:
-		req.Command = &metapb.ProposeRequest_Takeover{Takeover: &metapb.Takeover{Members: MembersTo(c.Members), RaiseCacheEpoch: c.RaiseCacheEpoch}}
+		takeover := &metapb.Takeover{Members: view.All(memberTo, c.Members), RaiseCacheEpoch: c.RaiseCacheEpoch}
+		req.Command = &metapb.ProposeRequest_Takeover{Takeover: takeover}
 	case core.CommitRuns:
-		req.Command = &metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: RunsTo(c.Runs), Members: MembersTo(c.Members)}}
+		commit := &metapb.CommitRuns{Runs: view.All(runTo, c.Runs), Members: view.All(memberTo, c.Members)}
+		req.Command = &metapb.ProposeRequest_CommitRuns{CommitRuns: commit}
 	case core.ConfirmSize:
 		req.Command = &metapb.ProposeRequest_ConfirmSize{ConfirmSize: &metapb.ConfirmSize{Size: c.Size}}
 	case core.ConfirmDetach:
@@ -137,9 +140,10 @@ func ProposeRequest(f core.Fence, c core.Command) *metapb.ProposeRequest {
 	case core.Leave:
 		req.Command = &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: c.Disk.String(), Restarted: c.Restarted, Full: c.Full}}
 	case core.Join:
-		req.Command = &metapb.ProposeRequest_Join{Join: &metapb.Join{Member: MemberTo(c.Member)}}
+		req.Command = &metapb.ProposeRequest_Join{Join: &metapb.Join{Member: memberTo(c.Member)}}
 	case core.MoveRun:
-		req.Command = &metapb.ProposeRequest_MoveRun{MoveRun: MoveRunTo(c)}
+		move := &metapb.MoveRun{Run: runTo(c.Run), Members: view.All(memberTo, c.Members), Stamp: uint64(c.Stamp)}
+		req.Command = &metapb.ProposeRequest_MoveRun{MoveRun: move}
 	case core.DropReplica:
 		req.Command = &metapb.ProposeRequest_DropReplica{DropReplica: &metapb.DropReplica{DiskId: c.Disk.String(), Runs: runIndexesTo(c.Runs)}}
 	case core.ConfirmWriteThrough:
@@ -174,26 +178,8 @@ func Runs(runs []*metapb.Run) ([]core.Run, error) {
 	return out, nil
 }
 
-// RunsTo is the inverse of Runs.
-func RunsTo(runs []core.Run) []*metapb.Run {
-	out := make([]*metapb.Run, 0, len(runs))
-	for _, r := range runs {
-		out = append(out, runTo(r))
-	}
-	return out
-}
-
 func runTo(r core.Run) *metapb.Run {
-	out := &metapb.Run{Index: uint32(r.Index)}
-	for _, d := range r.Disks {
-		out.Disks = append(out.Disks, d.String())
-	}
-	return out
-}
-
-// MoveRunTo converts a MoveRun command to its protobuf form.
-func MoveRunTo(c core.MoveRun) *metapb.MoveRun {
-	return &metapb.MoveRun{Run: runTo(c.Run), Members: MembersTo(c.Members), Stamp: uint64(c.Stamp)}
+	return &metapb.Run{Index: uint32(r.Index), Disks: view.All(block.DiskID.String, r.Disks)}
 }
 
 func memberFrom(m *metapb.Member) (core.Membership, error) {
@@ -210,17 +196,8 @@ func memberFrom(m *metapb.Member) (core.Membership, error) {
 	}, err
 }
 
-// MembersTo converts replica records to their protobuf form.
-func MembersTo(members []core.Membership) []*metapb.Member {
-	out := make([]*metapb.Member, 0, len(members))
-	for _, m := range members {
-		out = append(out, MemberTo(m))
-	}
-	return out
-}
-
-// MemberTo converts a replica record, omitting the fields that only the metadata service sets.
-func MemberTo(m core.Membership) *metapb.Member {
+// memberTo converts a replica record, omitting the fields that only the metadata service sets.
+func memberTo(m core.Membership) *metapb.Member {
 	state := metapb.Member_OUT
 	if m.In {
 		state = metapb.Member_IN

@@ -20,7 +20,8 @@ func TestMoves(t *testing.T) {
 	if err != nil || len(m.Members) != 1 || m.Members[0] != want {
 		t.Fatalf("%+v, %v", m.Members, err)
 	}
-	c := MoveRunTo(core.MoveRun{Run: core.Run{Index: 3, Disks: []block.DiskID{disk}}, Members: m.Members})
+	move := core.MoveRun{Run: core.Run{Index: 3, Disks: []block.DiskID{disk}}, Members: m.Members}
+	c := ProposeRequest(core.Fence{}, move).GetMoveRun()
 	if got := c.Members[0]; got.AdmittedGeneration != 7 || got.MovedGeneration != 0 || got.Leaving || got.Leftover {
 		t.Errorf("the command has %v", got)
 	}

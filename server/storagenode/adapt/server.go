@@ -86,6 +86,18 @@ func (m Metadata) Propose(ctx context.Context, f core.Fence, c core.Command) (bl
 	return block.Version(r.GetVersion()), err
 }
 
+// MeetGroup implements primary.Metadata.
+func (m Metadata) MeetGroup(ctx context.Context, id block.VolumeID, g block.Generation, step core.MeetGroup) (core.GroupAttempt, error) {
+	r, err := m.API.MeetGroup(ctx, &metapb.MeetGroupRequest{
+		VolumeId: id.String(), Generation: uint64(g), CloneIds: metapb.IDTexts(step.Ready), Attempt: step.Paused,
+	})
+	attempt := core.GroupAttempt{ID: r.GetAttempt()}
+	if r.GetCloneId() != "" {
+		attempt.Clone, err = metapb.ParseVolumeID("clone id", r.GetCloneId())
+	}
+	return attempt, err
+}
+
 // ReportEvent implements primary.Metadata.
 func (m Metadata) ReportEvent(ctx context.Context, e core.Event) error {
 	ev := &metapb.Event{Type: e.Type, VolumeId: e.Volume.String(), Node: m.Node, Message: metapb.TruncateText(e.Message)}
@@ -155,4 +167,10 @@ func (r LocalRegistry) Standing(ctx context.Context, id block.VolumeID, disk blo
 func (m Metadata) RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error) {
 	r, err := m.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id.String()}, OrDeleted: true})
 	return block.Generation(r.GetVolume().GetRevert().GetGeneration()), err
+}
+
+// Lineage is the replica.Config.Lineage of a server.
+func (r LocalRegistry) Lineage(id block.VolumeID) block.Lineage {
+	l, _ := r.View().Lineage(id)
+	return l
 }
