@@ -34,8 +34,7 @@ type Check struct {
 	Fetches   bool // it expects to copy most of what it inspects
 	All       bool // write the blocks that are equal too, which sets their dirty bits
 
-	Turn      block.DiskID // AskTurn.To, if it waited for its turn
-	MayBeSlow bool         // it should yield to clients as far as possible
+	Turn block.DiskID // AskTurn.To, if it waited for its turn
 
 	selected     []block.BlockSet // see Skipped
 	selectedFrom int64

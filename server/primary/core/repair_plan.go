@@ -53,7 +53,7 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 		}
 		all := m.migrates() && (m.overtook != overtookNothing || c.mayDiffer(m.resyncing, set, off, stop))
 		if c.checks(m, set) {
-			a, ok := c.planCheck(Check{Op: op, Offset: off, Length: stop - off, Targets: targets, All: all, MayBeSlow: c.mayBeSlow(m)}, set, from)
+			a, ok := c.planCheck(Check{Op: op, Offset: off, Length: stop - off, Targets: targets, All: all}, set, from)
 			if !ok {
 				return nil, replicaMissing
 			}

@@ -79,10 +79,9 @@ func (l lookahead) steps() int {
 // AskTurn waits until a resync, migration or scrub may compare and copy a range. The range is not
 // locked meanwhile. The result goes to TurnCame.
 type AskTurn struct {
-	From, To  block.DiskID // From is the likely source
-	Length    int64
-	MayBeSlow bool // it should yield to clients as far as possible
-	Window    int  // how many steps the driver now runs at a time; it may set this before TurnCame
+	From, To block.DiskID // From is the likely source
+	Length   int64
+	Window   int // how many steps the driver now runs at a time; it may set this before TurnCame
 
 	repair *repair
 }
@@ -91,7 +90,7 @@ func (AskTurn) action() {}
 
 // startStep starts one repair of a resync, migration or scrub, when its turn comes.
 func (c *Core) startStep(m *repair) {
-	a := AskTurn{Length: m.length, MayBeSlow: c.mayBeSlow(m), repair: m}
+	a := AskTurn{Length: m.length, repair: m}
 	replicas := c.runs.committed(block.RunIndex(m.off >> c.runs.shift)).replicas
 	if a.To = replicas[len(replicas)-1].Disk; m.kind == kindResync {
 		a.To = m.resyncing.Disk
