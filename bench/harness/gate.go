@@ -55,7 +55,7 @@ func (g *gates) close() {
 	}
 }
 
-// await returns when that many jobs have arrived. A patience other than 0 bounds the time from one
+// await returns when that many jobs have arrived. A timeout other than 0 bounds the time from one
 // arrival to the next.
 func (g *gate) await(jobs int, patience time.Duration) error {
 	lines := make([]byte, jobs)

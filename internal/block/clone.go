@@ -1,7 +1,7 @@
 package block
 
 // Cut describes a snapshot or clone to one replica of its source volume: the new volume gets the
-// current contents of Runs. "Cut" is the API's name for the cloning mechanism behind both.
+// current contents of ExtentGroups.
 type Cut struct {
 	Volume     VolumeID   // the new volume
 	Name       string     // the new volume's name

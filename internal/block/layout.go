@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// Layout is a volume's membership and allocation record. Every replica stores it, so that the disks
+// Layout records a volume's replicas and allocation. Every replica stores it, so that the disks
 // alone can tell which of them hold the volume's data; see server/primary/LAYOUT.md. A Layout is
 // shared once it is built, and must not be modified.
 type Layout struct {
@@ -21,8 +21,8 @@ type Layout struct {
 
 	Members []LayoutMember // in no particular order
 	Runs    []LayoutRun    // the allocated extent groups, in order of Index
-	// Target is the disk of a migration that may be committed, or zero. It is one of Members, and
-	// may then be in sync for TargetRun although Runs does not say so.
+	// Target is the disk of a migration that may be committed, or zero. It is one of Replicas, and
+	// may then be in sync for TargetRun although ExtentGroups does not say so.
 	Target    DiskID
 	TargetRun RunIndex
 }
@@ -46,7 +46,7 @@ type LayoutMember struct {
 	Admitted Generation // in which it was last admitted; 0: never
 }
 
-// LayoutRun is the placement of one extent group, on one to three of the layout's members.
+// LayoutRun is the placement of one extent group, on one to three of the layout's replicas.
 type LayoutRun struct {
 	Index RunIndex
 	Disks []DiskID

@@ -17,7 +17,7 @@ func disks(letters string) (list []DiskID) {
 	return list
 }
 
-// layoutOf builds a layout with one extent group for each placement. Its members are in sync,
+// layoutOf builds a layout with one extent group for each placement. Its replicas are in sync,
 // except those in out.
 func layoutOf(serial uint64, out string, placements ...string) *Layout {
 	l := &Layout{Volume: VolumeID{UUID{1}}, Generation: 5, Serial: serial, Size: 1 << 40}

@@ -4,9 +4,9 @@ import "fmt"
 
 // Fixed by the format; see server/image/DESIGN.md.
 const (
-	// ExtentsPerRun is the size of an extent group ("run"): consecutive extents placed together.
+	// ExtentsPerRun is the size of an extent group: consecutive extents placed together.
 	ExtentsPerRun = 16
-	// MarksPerExtent is the number of dirty bits ("marks") per extent: one per MiB at 64 MiB.
+	// MarksPerExtent is the number of dirty-bit regions per extent: one per MiB at 64 MiB.
 	MarksPerExtent = 64
 	// DefaultExtentSize is the extent size in bytes, unless another is chosen at bootstrap.
 	DefaultExtentSize = 64 << 20

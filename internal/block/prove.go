@@ -52,9 +52,9 @@ type RunProof struct {
 type Proof struct {
 	// Layout is the newest record in the set. If it is nil, nothing is known about any range.
 	Layout *Layout
-	Runs   []RunProof // one for each of Layout.Runs
+	Runs   []RunProof // one for each of Layout.ExtentGroups
 	// Complete means that every group is Proven, that no other group has a flushed write, and that
-	// none lies beyond Layout.Size. Otherwise the ranges outside Runs are of unproven age too.
+	// none lies beyond Layout.Size. Otherwise the ranges outside ExtentGroups are of unproven age too.
 	Complete bool
 }
 
@@ -142,7 +142,7 @@ func proveRun(l *Layout, r LayoutRun, found []Evidence) RunProof {
 	return p
 }
 
-// testifies reports whether a member is in the set, and would have a newer record if it had
+// testifies reports whether a replica is in the set, and would have a newer record if it had
 // acknowledged a write under a newer layout.
 func testifies(m LayoutMember, found []Evidence) bool {
 	return slices.ContainsFunc(found, func(e Evidence) bool {

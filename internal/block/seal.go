@@ -42,7 +42,7 @@ type Sealed struct {
 	// of damage or a missed allocation.
 	Lost []ExtentIndex
 	// Unsettled lists, in order, the extent groups whose migration to or from this disk was
-	// interrupted. Settle must keep or remove them; those not in Seal.Born are leftovers.
+	// interrupted. Settle must keep or remove them; those not in Seal.Allocated are leftovers.
 	Unsettled []RunIndex
 	// Suspect means that a crash has left checksums untrusted, in regions whose behind bits are set.
 	Suspect bool
@@ -52,7 +52,7 @@ type Sealed struct {
 	Stamp Stamp
 }
 
-// PromiseTime is the length of a read lease ("promise"), during which the replica answers no seal
+// PromiseTime is the length of a read lease, during which the replica answers no seal
 // of a higher generation. The replica counts from the request's arrival. The primary counts from
 // before it sent the request, and subtracts PromiseMargin for clock drift.
 const (

@@ -42,7 +42,7 @@ const (
 //
 // A permanent refusal stops the client with block.ErrNotFound (unknown export or revoked access),
 // block.ErrCacheLost, block.ErrInvalid (another client has opened a newer session) or
-// block.ErrUnsupported. The client also stops with block.ErrUnavailable when Config.Patience
+// block.ErrUnsupported. The client also stops with block.ErrUnavailable when Config.RetryTimeout
 // expires, and with block.ErrShutdown when ctx ends: ctx covers the client's whole lifetime. A
 // failure of TLS, such as a refused certificate, is never permanent.
 func Follow(ctx context.Context, targets []Target, cfg Config) (*Client, error) {

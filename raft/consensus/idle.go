@@ -12,7 +12,7 @@ import (
 
 // These periods are in election timeouts.
 const (
-	// holdHeartbeat is how long a heartbeat to a patient non-voter waits. It is half of patience,
+	// holdHeartbeat is how long a heartbeat to a patient non-voter waits. It is half of timeout below,
 	// and of the silence that lag and autopilot accept.
 	holdHeartbeat = 2
 	// holdAppend is how long an empty append to a settled follower waits.

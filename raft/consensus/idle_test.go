@@ -228,7 +228,7 @@ func TestNonVoterKeepsAQuietLeader(t *testing.T) {
 	c, n := quietCluster(t, 1, timeless, Timing{Election: timeless.Election, Lease: brief}, Timing{Election: brief})
 	awaitPatience(t, n, "n2")
 	waitUntil(t, "n3 is patient", func() bool { return n.followers.get("n3").patient })
-	awaitLeader(t, c.nodes["n3"], "") // its patience ends
+	awaitLeader(t, c.nodes["n3"], "") // its timeout expires
 
 	patient := c.nodes["n2"]
 	testkit.Check(t, patient.setTimeouts(brief))

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/placement"
 )
 
-// commitRuns records runs as allocated. Each is already durable on its in-sync disks, of which it
-// needs at least one; the other disks receive it when they resync.
+// commitRuns records extent groups as allocated. Each is already durable on its in-sync disks, of
+// which it needs at least one; the other disks receive it when they resync.
 func (d *draft) commitRuns(v *volume, c *metapb.CommitRuns) error {
 	if len(c.Runs) > maxRuns {
 		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.Runs), v.Name, maxRuns)
@@ -59,7 +59,7 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 	for i, id := range run.Disks {
 		m := d.memberForRun(v, id, r[i], named[id])
 		now := admittedNow(v, m)
-		if !now && (!isOut(m) || !d.rules.marksReplicasOut()) { // an in-sync member must have every run of its disk
+		if !now && (!isOut(m) || !d.rules.marksReplicasOut()) { // an in-sync replica must have all its groups
 			return fmt.Errorf("%w: disk %s of volume %q is not admitted in generation %d: place the extent group on another disk",
 				block.ErrPrecondition, id, v.Name, v.grant.Generation)
 		}
@@ -75,8 +75,8 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 	return nil
 }
 
-// checkWidth checks the number of a run's disks. It need not match the policy, which may have
-// changed since the run was placed.
+// checkWidth checks the number of an extent group's disks. It need not match the policy, which may have
+// changed since the group was placed.
 func (d *draft) checkWidth(v *volume, run *metapb.Run) error {
 	n := len(run.GetDisks())
 	if n < 1 || n > placement.MaxReplicas || !d.rules.plansMoves() && n != int(v.Policy.Replicas) {
@@ -86,8 +86,8 @@ func (d *draft) checkWidth(v *volume, run *metapb.Run) error {
 	return nil
 }
 
-// replicas translates the disks of a run and checks that they are on distinct nodes. Racks are the
-// leader's choice: which of them have a node that is up is not part of the state.
+// replicas translates the disks of an extent group and checks that they are on distinct nodes.
+// Racks are the leader's choice: which of them have a node that is up is not part of the state.
 func (d *draft) replicas(v *volume, run *metapb.Run) (replicas, error) {
 	var r replicas
 	if err := d.checkWidth(v, run); err != nil {
@@ -112,15 +112,15 @@ func (d *draft) replicas(v *volume, run *metapb.Run) (replicas, error) {
 	return r, nil
 }
 
-// admittedNow reports whether a member is in sync and admitted in the current generation.
+// admittedNow reports whether a replica is in sync and admitted in the current generation.
 func admittedNow(v *volume, m *metapb.Member) bool {
 	return m.State == metapb.Member_IN && m.AdmittedGeneration == v.grant.Generation
 }
 
-// memberForRun returns the member for a disk of a new run, creating it if necessary: out if the
-// primary never reached the disk, otherwise in, with the sealed incarnation. If the command omits
-// the disk, its registered incarnation is safe to use, because no write is acknowledged on a disk
-// before its first run is committed.
+// memberForRun returns the replica record for a disk of a new extent group, creating it if
+// necessary: out if the primary never reached the disk, otherwise in, with the sealed incarnation.
+// If the command omits the disk, its registered incarnation is safe to use, because no write is
+// acknowledged on a disk before its first group is committed.
 func (d *draft) memberForRun(v *volume, id string, number diskNumber, named *metapb.Member) *metapb.Member {
 	m := v.member(id)
 	if m != nil {
@@ -139,8 +139,8 @@ func (d *draft) memberForRun(v *volume, id string, number diskNumber, named *met
 	return m
 }
 
-// ReplicaSets returns placement.Request.Sets: the distinct disk lists of a volume's runs, as they
-// will be after its move unless that is paused.
+// ReplicaSets returns placement.Request.Sets: the distinct disk lists of a volume's extent groups,
+// as they will be after its move unless that is paused.
 func (v *View) ReplicaSets(id block.VolumeID) (sets [][]string) {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
@@ -153,7 +153,7 @@ func (v *View) ReplicaSets(id block.VolumeID) (sets [][]string) {
 	seen := map[replicas]bool{}
 	for index, r := range entries(vol.runs) {
 		if moving[uint32(index)] {
-			r, _ = v.afterMove(vol, vol.move, uint32(index)) // a stored move applies to all its runs
+			r, _ = v.afterMove(vol, vol.move, uint32(index)) // a stored move applies to all its extent groups
 		}
 		if !seen[r] {
 			seen[r], sets = true, append(sets, v.run(index, r).Disks)

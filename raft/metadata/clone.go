@@ -15,7 +15,7 @@ import (
 )
 
 // pending reports whether a volume is an unfinished clone, which cannot be attached or served. In
-// this file, "clone" includes snapshots, and the protobuf schema calls the cloning a cut.
+// this file, "clone" includes snapshots.
 func (v *volume) pending() bool { return v.GetSource().GetPending() || v.reverting() }
 
 // finished returns ErrUnavailable for a pending clone, and while a quorum recovery keeps a volume

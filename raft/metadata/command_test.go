@@ -195,7 +195,7 @@ func (a args) runs(key string) (runs []*metapb.Run) {
 	return runs
 }
 
-// members are written d1:in:boot/process/instance[:generation it was admitted in], or d1:out.
+// replicas are written d1:in:boot/process/instance[:generation it was admitted in], or d1:out.
 func (a args) members(key string, generation int) []*metapb.Member {
 	var members []*metapb.Member
 	for _, text := range a.list(key) {

@@ -118,12 +118,12 @@ type loader struct {
 	disks   *immutable.SortedMapBuilder[block.DiskID, disk]
 	volumes *immutable.SortedMapBuilder[block.VolumeID, *volume]
 	names   *immutable.SortedMapBuilder[string, block.VolumeID]
-	current *volume // whose runs come next
+	current *volume // whose extent groups come next
 	runs    *immutable.SortedMapBuilder[block.RunIndex, replicas]
 	lastRun int64
 }
 
-// The stages. A volume's runs belong to the stage of volumes.
+// The stages. A volume's extent groups belong to the stage of volumes.
 const (
 	stageNone = iota
 	stageHead

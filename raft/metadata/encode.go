@@ -107,7 +107,7 @@ func (e *encoder) state(v *View) {
 	}
 }
 
-// runs writes runs in chunks, each with a uniform replica count.
+// runs writes extent groups in chunks, each with a uniform replica count.
 func (e *encoder) runs(m *runs) {
 	chunk, width := &metapb.SnapshotRuns{}, 0
 	flush := func() {
@@ -129,7 +129,7 @@ func (e *encoder) runs(m *runs) {
 	flush()
 }
 
-// count is how many disks a run has; they come first.
+// count is how many disks an extent group has; they come first.
 func (r replicas) count() int {
 	n := 0
 	for n < len(r) && r[n] != 0 {

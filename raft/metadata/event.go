@@ -12,8 +12,8 @@ import (
 )
 
 // The types of events that commands emit. DiskDrained marks the start of a drain and DiskKept its
-// cancellation. A "cut" is a snapshot or a clone, and a "copy" is a replica. MemberLeft and
-// MemberJoined mean that a replica was marked out or in.
+// cancellation. In these frozen names, a "cut" is a snapshot or a clone, and a "copy" is a replica.
+// MemberLeft and MemberJoined mean that a replica was marked out or in.
 const (
 	NodeRegistered        = "NodeRegistered"
 	NodeDown              = "NodeDown"

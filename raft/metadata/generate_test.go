@@ -344,7 +344,7 @@ func (g *generator) members(v *View, key block.VolumeID, generation uint64) []*m
 	return members
 }
 
-// memberDisk is mostly the disk of a member.
+// memberDisk is mostly the disk of a replica.
 func (g *generator) memberDisk(v *View, key block.VolumeID) string {
 	if m := v.Members(key); len(m) > 0 && !g.seldom() {
 		return m[g.IntN(len(m))].DiskId

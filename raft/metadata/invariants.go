@@ -275,7 +275,7 @@ func checkRuns(v *View, vol *volume) error {
 	return nil
 }
 
-// checkPolicies checks that the effective policy is what the wanted one and the runs imply.
+// checkPolicies checks that the effective policy is what the wanted one and the extent groups imply.
 func checkPolicies(v *View, vol *volume) error {
 	if err := vol.Wanted().Validate(); err != nil {
 		return broken("volume %q: %v", vol.Name, err)

@@ -136,8 +136,8 @@ func TestCheckTransitionSeesWhatWentBackwards(t *testing.T) {
 	}
 }
 
-// A valid migration moves an extent group to one other disk, which is a member, and is recorded for
-// the old disk.
+// A valid migration moves an extent group to one other disk, which has a replica record, and is
+// recorded for the old disk.
 func TestCheckTransitionSeesWrongMoves(t *testing.T) {
 	s := prepared(t)
 	member := func(disk string) *metapb.Member {

@@ -15,12 +15,12 @@ type Layout struct {
 	Grant      *metapb.Grant
 	Move       *metapb.Move     // paused or not; nil: none
 	Members    []*metapb.Member // by disk id, without the derived flags; some may hold no data
-	Sets       []ReplicaSet     // in order of their first runs
+	Sets       []ReplicaSet     // in order of their first extent groups
 }
 
-// ReplicaSet is the runs of one volume that are on the same disks.
+// ReplicaSet is the extent groups of one volume that are on the same disks.
 type ReplicaSet struct {
-	Disks []string // ids, in the order that the first run has them
+	Disks []string // ids, in the order that the first group has them
 	Runs  []uint32 // ascending
 }
 
@@ -50,9 +50,9 @@ func (v *View) Layout(id block.VolumeID) Layout {
 	return v.layout(vol, func(n diskNumber) string { return v.Disk(v.numbered[n-1]).Id })
 }
 
-// Intact reports whether a volume has no replica that is out, and every run has as many replicas as
-// the policy asks for. If so, it returns the sorted ids of the disks that hold its data. It is much
-// cheaper than Layout.
+// Intact reports whether a volume has no replica that is out, and every extent group has as many
+// replicas as the policy asks for. If so, it returns the sorted ids of the disks that hold its
+// data. It is much cheaper than Layout.
 func (v *View) Intact(id block.VolumeID) (disks []string, intact bool) {
 	vol, ok := v.volumes.Get(id)
 	if !ok || slices.ContainsFunc(vol.members, func(m *metapb.Member) bool { return isOut(m) && vol.hasDataOn(v.number(m.DiskId)) }) {

@@ -13,8 +13,8 @@ import (
 
 func isOut(m *metapb.Member) bool { return m.GetState() == metapb.Member_OUT }
 
-// leave marks a member out for all runs on its disk at once, so a failure costs one command per
-// volume and disk.
+// leave marks a replica out for all extent groups on its disk at once, so a failure costs one
+// command per volume and disk.
 func (d *draft) leave(v *volume, c *metapb.Leave) error {
 	m := v.member(c.DiskId)
 	if m == nil {
@@ -40,8 +40,8 @@ func (d *draft) leave(v *volume, c *metapb.Leave) error {
 	return nil
 }
 
-// checkWithout refuses to mark a disk out if one of its runs would keep fewer than least in-sync
-// replicas. Runs on other disks are not checked.
+// checkWithout refuses to mark a disk out if one of its extent groups would keep fewer than least
+// in-sync replicas. Groups on other disks are not checked.
 func (d *draft) checkWithout(v *volume, disk string, least int) error {
 	in, leaver := d.disksIn(v), d.number(disk)
 	for index, r := range entries(v.runs) {
@@ -56,9 +56,9 @@ func (d *draft) checkWithout(v *volume, disk string, least int) error {
 	return nil
 }
 
-// join marks in a member that has resynced its runs and deleted those that moved away. A member
-// that is already in is readmitted only with the same incarnation. Another incarnation may have
-// lost writes, which only a takeover can handle, since it can raise the cache epoch.
+// join marks in a replica that has resynced its extent groups and deleted those that moved away. A
+// replica that is already in is readmitted only with the same incarnation. Another incarnation may
+// have lost writes, which only a takeover can handle, since it can raise the cache epoch.
 func (d *draft) join(v *volume, m *metapb.Member) error {
 	old := v.member(m.GetDiskId())
 	switch {
@@ -92,7 +92,7 @@ func noMember(v *volume, disk string) error {
 	return fmt.Errorf("%w: disk %.80q is not a member of volume %q", block.ErrInvalid, disk, v.Name)
 }
 
-// emitMember records that a member was marked out or in, and why.
+// emitMember records that a replica was marked out or in, and why.
 func (d *draft) emitMember(kind string, v *volume, m *metapb.Member, why string) {
 	node, went := d.Disk(d.numbered[d.number(m.DiskId)-1]).GetNode(), "was marked out of"
 	if kind == MemberJoined {
@@ -102,12 +102,12 @@ func (d *draft) emitMember(kind string, v *volume, m *metapb.Member, why string)
 		"disk %s of node %q %s volume %q: %s", m.DiskId, node, went, v.Name, why)
 }
 
-// search is where the member of a disk is, or would be.
+// search is where the replica record of a disk is, or would be.
 func (v *volume) search(disk string) (int, bool) {
 	return slices.BinarySearchFunc(v.members, disk, func(m *metapb.Member, id string) int { return strings.Compare(m.DiskId, id) })
 }
 
-// member is the member of a disk id, nil if there is none.
+// member is the replica record of a disk id, nil if there is none.
 func (v *volume) member(disk string) *metapb.Member {
 	if i, ok := v.search(disk); ok {
 		return v.members[i]
@@ -115,7 +115,7 @@ func (v *volume) member(disk string) *metapb.Member {
 	return nil
 }
 
-// setMember adds or replaces a member.
+// setMember adds or replaces a replica record.
 func (v *volume) setMember(m *metapb.Member) {
 	i, ok := v.search(m.DiskId)
 	if v.members = slices.Clone(v.members); ok {
@@ -125,9 +125,9 @@ func (v *volume) setMember(m *metapb.Member) {
 	}
 }
 
-// pruneMembers forgets the members that have neither runs nor leftover data, which moves would
-// otherwise accumulate. Only a new grant may do this, because a primary assumes that no one else
-// changes the members during its generation.
+// pruneMembers forgets the replica records that have neither extent groups nor leftover data, which
+// moves would otherwise accumulate. Only a new grant may do this, because a primary assumes that no
+// one else changes the records during its generation.
 func (d *draft) pruneMembers(v *volume) {
 	if d.rules.plansMoves() && v.runs.Len() > 0 {
 		v.members = slices.DeleteFunc(slices.Clone(v.members), func(m *metapb.Member) bool { return d.vacated(v, m) })
@@ -138,7 +138,7 @@ func (v *View) vacated(vol *volume, m *metapb.Member) bool {
 	return m.MovedGeneration == 0 && !vol.hasDataOn(v.number(m.DiskId))
 }
 
-// sortMembers sorts members by disk id and refuses duplicates.
+// sortMembers sorts replica records by disk id and refuses duplicates.
 func sortMembers(v *volume, members []*metapb.Member) error {
 	slices.SortFunc(members, func(a, b *metapb.Member) int { return strings.Compare(a.DiskId, b.DiskId) })
 	for i := range members[:max(len(members)-1, 0)] {
@@ -149,8 +149,8 @@ func sortMembers(v *volume, members []*metapb.Member) error {
 	return nil
 }
 
-// checkInMembers refuses to leave a run without an in-sync replica. Only an operator may give up
-// the last one.
+// checkInMembers refuses to leave an extent group without an in-sync replica. Only an operator may
+// give up the last one.
 func (d *draft) checkInMembers(v *volume) error {
 	in := d.disksIn(v)
 	for index, r := range entries(v.runs) {
@@ -161,12 +161,12 @@ func (d *draft) checkInMembers(v *volume) error {
 	return nil
 }
 
-// disksIn maps the disk of each member to whether it is in sync.
+// disksIn maps the disk of each replica record to whether it is in sync.
 func (v *View) disksIn(vol *volume) map[diskNumber]bool {
 	return v.disksWhere(vol, func(m *metapb.Member) bool { return m.State == metapb.Member_IN })
 }
 
-// disksWhere maps the disk of each member to the result of a test.
+// disksWhere maps the disk of each replica record to the result of a test.
 func (v *View) disksWhere(vol *volume, test func(*metapb.Member) bool) map[diskNumber]bool {
 	disks := make(map[diskNumber]bool, len(vol.members))
 	for _, m := range vol.members {
@@ -185,7 +185,7 @@ func (v *View) registered(id string) disk {
 // number is the number of a disk that is registered, else 0.
 func (v *View) number(id string) diskNumber { return v.registered(id).number }
 
-// among is how many of a run's disks are in a set.
+// among is how many of an extent group's disks are in a set.
 func (r replicas) among(set map[diskNumber]bool) (n int) {
 	for _, number := range r {
 		if set[number] {

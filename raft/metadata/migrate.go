@@ -60,7 +60,7 @@ func KeepMarks(old, reported *metapb.Disk) {
 	reported.AssignedType, reported.Corruption, reported.Errors = old.GetAssignedType(), old.GetCorruption(), nil
 }
 
-// moveRun replaces one disk of a run, or adds one. The new disk is admitted in the current
+// moveRun replaces one disk of an extent group, or adds one. The new disk is admitted in the current
 // generation, so redundancy never drops, whether or not the volume's move ordered this.
 func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 	index := block.RunIndex(c.GetRun().GetIndex())
@@ -96,15 +96,15 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 	return nil
 }
 
-// recordLeftover records that a member has data of runs that left it, until the primary confirms
-// its deletion.
+// recordLeftover records that a replica's disk has data of extent groups that left it, until the
+// primary confirms its deletion.
 func (v *volume) recordLeftover(m *metapb.Member) {
 	m = proto.CloneOf(m)
 	m.MovedGeneration = v.grant.Generation
 	v.setMember(m)
 }
 
-// numbers translates the disks of a run.
+// numbers translates the disks of an extent group.
 func (d *draft) numbers(v *volume, run *metapb.Run) (r replicas, err error) {
 	if err := d.checkWidth(v, run); err != nil {
 		return r, err
@@ -123,7 +123,7 @@ func (d *draft) numbers(v *volume, run *metapb.Run) (r replicas, err error) {
 	return r, nil
 }
 
-// difference returns the only position at which two runs differ, or -1.
+// difference returns the only position at which two extent groups differ, or -1.
 func (r replicas) difference(o replicas) int {
 	place := -1
 	for i := range r {
@@ -137,18 +137,18 @@ func (r replicas) difference(o replicas) int {
 	return place
 }
 
-// has reports whether a run is on a disk.
+// has reports whether an extent group is on a disk.
 func (r replicas) has(disk diskNumber) bool { return disk != 0 && slices.Contains(r[:], disk) }
 
-// without returns the other disks of a run, in their order.
+// without returns the other disks of an extent group, in their order.
 func (r replicas) without(disk diskNumber) (rest replicas) {
 	copy(rest[:], slices.DeleteFunc(r[:], func(n diskNumber) bool { return n == disk }))
 	return rest
 }
 
-// mayTake refuses the target of a move unless its node has no other replica of the run and it is
-// admitted in the current generation. A disk without runs of the volume cannot have missed writes,
-// so it is admitted as sealed. The run's other disks may be orphaned.
+// mayTake refuses the target of a move unless its node has no other replica of the extent group and
+// it is admitted in the current generation. A disk without groups of the volume cannot have missed
+// writes, so it is admitted as sealed. The group's other disks may be orphaned.
 func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*metapb.Member) error {
 	id := d.numbered[next[place]-1]
 	node := d.Disk(id).Node
@@ -175,25 +175,25 @@ func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*meta
 	return nil
 }
 
-// record copies a member from a command, resetting the fields that a primary may not set.
+// record copies a replica record from a command, resetting the fields that a primary may not set.
 func record(m *metapb.Member, moved uint64) *metapb.Member {
 	m = proto.CloneOf(m)
 	m.MovedGeneration, m.Leaving, m.Leftover, m.Full, m.RolledBack = moved, false, false, false, false
 	return m
 }
 
-// hasDataOn reports whether a disk holds any run of a volume. A member without runs is not a
-// replica.
+// hasDataOn reports whether a disk holds any extent group of a volume. A replica record without
+// groups does not count as a replica.
 func (v *volume) hasDataOn(on diskNumber) bool { return v.runs.perDisk[on] > 0 }
 
-// behind reports whether a member is an out-of-sync replica.
+// behind reports whether a record is that of an out-of-sync replica.
 func (v *View) behind(vol *volume, m *metapb.Member) bool {
 	return isOut(m) && !vol.pending() && !vol.closed() && vol.hasDataOn(v.number(m.DiskId))
 }
 
 func (v *View) diskOf(m *metapb.Member) *metapb.Disk { return v.registered(m.DiskId).Disk }
 
-// flaggedMembers returns a volume's members with the derived flags Leaving, Leftover and Full.
+// flaggedMembers returns a volume's replica records with the derived flags Leaving, Leftover and Full.
 func (v *View) flaggedMembers(vol *volume) []*metapb.Member {
 	members := slices.Clone(vol.members)
 	if vol.pending() || vol.closed() { // no primary could act on the flags
@@ -213,7 +213,7 @@ func (v *View) flaggedMembers(vol *volume) []*metapb.Member {
 }
 
 // openedSince reports whether a primary has taken a volume over in a generation or a later one.
-// Until then, the layout records list a disk that lost its runs when that generation began.
+// Until then, the layout records list a disk that lost its extent groups when that generation began.
 func (v *volume) openedSince(g uint64) bool {
 	return v.grant.GetOpened() || slices.ContainsFunc(v.members, func(m *metapb.Member) bool { return m.AdmittedGeneration >= g })
 }
@@ -221,8 +221,8 @@ func (v *volume) openedSince(g uint64) bool {
 // filled reports whether a working disk is above its high-water mark.
 func filled(d *metapb.Disk) bool { return inService(d) && placement.AboveHighWater(d) }
 
-// Copies returns a volume's replicas: the members that hold runs, sorted by disk id, with the
-// derived flags set.
+// Copies returns a volume's replicas: the records whose disks hold extent groups, sorted by disk
+// id, with the derived flags set.
 func (v *View) Copies(id block.VolumeID) []*metapb.Member {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
@@ -231,9 +231,9 @@ func (v *View) Copies(id block.VolumeID) []*metapb.Member {
 	return slices.DeleteFunc(v.flaggedMembers(vol), func(m *metapb.Member) bool { return !vol.hasDataOn(v.number(m.DiskId)) })
 }
 
-// Unsettled yields the volumes whose primaries have background work: a move, a scrub, runs on a
-// leaving disk, write-through to confirm, leftover data or an out-of-sync replica on an available
-// disk, or a replica that was never created. It scans all volumes if a disk is leaving.
+// Unsettled yields the volumes whose primaries have background work: a move, a scrub, extent groups
+// on a leaving disk, write-through to confirm, leftover data or an out-of-sync replica on an
+// available disk, or a replica that was never created. It scans all volumes if a disk is leaving.
 func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 	return func(yield func(block.VolumeID) bool) {
 		candidates, leaving := v.busy, map[string]bool{}
@@ -258,8 +258,8 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 	}
 }
 
-// Granted returns the volumes that have the node as primary and the disk as a member. It scans all
-// volumes.
+// Granted returns the volumes that have the node as primary and a replica record for the disk. It
+// scans all volumes.
 func (v *View) Granted(node, disk string) (ids []block.VolumeID) {
 	for id, vol := range entries(v.volumes) {
 		if vol.grant.GetNode() == node && !vol.pending() && vol.member(disk) != nil {
@@ -272,11 +272,11 @@ func (v *View) Granted(node, disk string) (ids []block.VolumeID) {
 // Content summarises the data on a disk.
 type Content struct {
 	Runs    int64
-	Volumes []block.VolumeID // that own these runs, sorted
+	Volumes []block.VolumeID // that own these extent groups, sorted
 }
 
-// Contents returns the content of each disk for which keep is true, by disk id. It scans all runs
-// of the volumes that use such a disk.
+// Contents returns the content of each disk for which keep is true, by disk id. It scans all extent
+// groups of the volumes that use such a disk.
 func (v *View) Contents(keep func(*metapb.Disk) bool) map[string]Content {
 	chosen := map[diskNumber]string{}
 	for d := range values(v.disks) {

@@ -67,7 +67,7 @@ func (g *generator) planning(c *metapb.Command, v *View) {
 	}
 }
 
-// modelMove is a volume's move if it has runs.
+// modelMove is a volume's move if it has extent groups.
 type modelMove struct {
 	from, to string
 	reason   metapb.Move_Reason
@@ -85,7 +85,7 @@ func moveOf(m *metapb.Move) modelMove {
 	return modelMove{m.GetFromDisk(), m.GetToDisk(), m.GetReason(), m.GetRuns()}
 }
 
-// unfinished keeps the runs that a move would still change.
+// unfinished keeps the extent groups that a move would still change.
 func (v *modelVolume) unfinished(o modelMove) modelMove {
 	return o.only(func(run uint32) bool {
 		disks := strings.Fields(v.runs[run])

@@ -80,8 +80,8 @@ func validateMove(m *metapb.Move) error {
 	return nil
 }
 
-// applicable returns a copy of a move with only the runs that it can still change, or nil if there
-// are none.
+// applicable returns a copy of a move with only the extent groups that it can still change, or nil
+// if there are none.
 func (v *View) applicable(vol *volume, m *metapb.Move) *metapb.Move {
 	return withoutRuns(m, func(index uint32) bool {
 		next, ok := v.afterMove(vol, m, index)
@@ -89,8 +89,8 @@ func (v *View) applicable(vol *volume, m *metapb.Move) *metapb.Move {
 	})
 }
 
-// pruneMove removes from a volume's move those of the changed runs that it no longer applies to.
-// The move ends with its last run.
+// pruneMove removes from a volume's move those of the changed extent groups that it no longer
+// applies to. The move ends with its last group.
 func (d *draft) pruneMove(v *volume, changed ...uint32) {
 	changed = slices.Sorted(slices.Values(changed))
 	left := withoutRuns(v.move, func(index uint32) bool {
@@ -117,8 +117,8 @@ func withoutRuns(m *metapb.Move, remove func(index uint32) bool) *metapb.Move {
 	return m
 }
 
-// afterMove returns the disks of a run once a move has changed it. ok is false if the move does not
-// apply to the run as it is now.
+// afterMove returns the disks of an extent group once a move has changed it. ok is false if the
+// move does not apply to the group as it is now.
 func (v *View) afterMove(vol *volume, m *metapb.Move, index uint32) (next replicas, ok bool) {
 	r, allocated := vol.runs.Get(block.RunIndex(index))
 	from, to, wanted := v.number(m.FromDisk), v.number(m.ToDisk), int(vol.Wanted().Replicas)
@@ -134,7 +134,7 @@ func (v *View) afterMove(vol *volume, m *metapb.Move, index uint32) (next replic
 	return r, true
 }
 
-// aloneOnNode reports whether a disk has a node, and no other disk of the run is on that node.
+// aloneOnNode reports whether a disk has a node, and no other disk of the extent group is on that node.
 func (v *View) aloneOnNode(r replicas, disk diskNumber) bool {
 	node := v.Disk(v.numbered[disk-1]).Node
 	return node != "" && !slices.ContainsFunc(r[:r.count()], func(n diskNumber) bool {
@@ -229,13 +229,13 @@ func (v *View) Moves() iter.Seq2[block.VolumeID, *metapb.Move] {
 	}
 }
 
-// NextPlacement returns a run as the volume's move will leave it, or nil unless a move that is not
-// paused lists the run.
+// NextPlacement returns an extent group as the volume's move will leave it, or nil unless a move
+// that is not paused lists the group.
 func (v *View) NextPlacement(id block.VolumeID, index block.RunIndex) *metapb.Run {
 	vol := v.lookup(id)
 	if !slices.Contains(v.activeMove(vol).GetRuns(), uint32(index)) {
 		return nil
 	}
-	next, _ := v.afterMove(vol, vol.move, uint32(index)) // a stored move applies to all its runs
+	next, _ := v.afterMove(vol, vol.move, uint32(index)) // a stored move applies to all its extent groups
 	return v.run(index, next)
 }

@@ -114,7 +114,8 @@ func (v *volume) setEffective(replicas int, durability metapb.Policy_Durability)
 	}
 }
 
-// fewestReplicas is the replica count of the run that has fewest; without runs, the wanted count.
+// fewestReplicas is the replica count of the extent group that has fewest; without groups, the
+// wanted count.
 func (v *volume) fewestReplicas() int {
 	if v.runs.Len() == 0 {
 		return int(v.Wanted().Replicas)
@@ -126,7 +127,7 @@ func (v *volume) fewestReplicas() int {
 	return fewest
 }
 
-// recountReplicas updates the effective policy after runs gained or lost replicas.
+// recountReplicas updates the effective policy after extent groups gained or lost replicas.
 func (v *volume) recountReplicas() { v.setEffective(v.fewestReplicas(), v.Policy.Durability) }
 
 func (v *volume) awaitsWriteThrough() bool { return v.Policy.Durability != v.Wanted().Durability }
@@ -151,7 +152,7 @@ func (d *draft) confirmWriteThrough(v *volume) error {
 	return nil
 }
 
-// dropReplica removes a disk from runs that have more replicas than the volume wants.
+// dropReplica removes a disk from extent groups that have more replicas than the volume wants.
 func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
 	if len(c.Runs) > MaxPlannedRuns {
 		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.Runs), v.Name, MaxPlannedRuns)
@@ -187,7 +188,7 @@ func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
 	return nil
 }
 
-// admittedDisks returns the disks of the members that are in sync and admitted in this generation.
+// admittedDisks returns the disks of the replicas that are in sync and admitted in this generation.
 func (v *View) admittedDisks(vol *volume) map[diskNumber]bool {
 	return v.disksWhere(vol, func(m *metapb.Member) bool { return admittedNow(vol, m) })
 }

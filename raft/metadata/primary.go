@@ -159,7 +159,7 @@ func (d *draft) takeover(v *volume, c *metapb.Takeover) error {
 	return nil
 }
 
-// admit returns a member's record after a takeover.
+// admit returns a replica's record after a takeover.
 func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
 	id, err := parseDisk(m.GetDiskId())
 	if err != nil {

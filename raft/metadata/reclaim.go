@@ -180,7 +180,7 @@ func (d *draft) withoutDisk(v *volume, from disk) (*volume, error) {
 	return next, nil
 }
 
-// trustedDisks returns the disks of the in-sync members that were not rolled back.
+// trustedDisks returns the disks of the in-sync replicas that were not rolled back.
 func (v *View) trustedDisks(vol *volume) map[diskNumber]bool {
 	trusted := make(map[diskNumber]bool, len(vol.members))
 	for _, m := range vol.members {

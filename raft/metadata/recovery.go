@@ -17,7 +17,7 @@ const (
 )
 
 // closed reports whether a quorum recovery has yet to learn the volume's state from the disks. Until
-// then its size, members and extent groups may be out of date, and nothing may act on them.
+// then its size, replicas and extent groups may be out of date, and nothing may act on them.
 func (v *volume) closed() bool { return v.Recovery != nil }
 
 // recovered returns ErrUnavailable for a closed volume.

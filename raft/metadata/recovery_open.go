@@ -79,8 +79,8 @@ func (v *volume) redescribe(description []byte, r rules) error {
 	return nil
 }
 
-// placeReplicas replaces the members and runs of a volume that is not stored yet, and grants it to
-// the node of its first in-sync replica.
+// placeReplicas replaces the replica records and extent groups of a volume that is not stored yet,
+// and grants it to the node of its first in-sync replica.
 func (d *draft) placeReplicas(v *volume, c *metapb.RecoveryCommand_Open) error {
 	v.members, v.runs = nil, newRuns()
 	for _, r := range c.Replicas {

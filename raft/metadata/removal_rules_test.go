@@ -10,8 +10,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// newReplicaLab has the volume v1, with run 0 on d1, d2 and d3. Disk d4 is a member without runs, and
-// d5 is unused.
+// newReplicaLab has the volume v1, with extent group 0 on d1, d2 and d3. Disk d4 has a replica
+// record but no groups, and d5 is unused.
 func newReplicaLab(t *testing.T) revertLab {
 	l := revertLab{&script{newChecked(t)}, t}
 	l.do("init")

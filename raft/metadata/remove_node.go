@@ -14,8 +14,8 @@ import (
 // namedVolumes is how many volumes a refusal names.
 const namedVolumes = 3
 
-// removeNode removes a node whose disks hold no runs. Their member records remain, so that leftover
-// data is deleted if a disk returns.
+// removeNode removes a node whose disks hold no extent groups. Their replica records remain, so
+// that leftover data is deleted if a disk returns.
 func (d *draft) removeNode(c *metapb.RemoveNode) error {
 	if err := ValidateNodeName(c.Name); err != nil {
 		return err
@@ -69,8 +69,8 @@ func (d *draft) endGrant(v *volume) {
 	d.store(next)
 }
 
-// heldBy returns the names of the volumes that have runs on a node's disks. If members is set,
-// members without runs count too.
+// heldBy returns the names of the volumes that have extent groups on a node's disks. If members is
+// set, replica records without groups count too.
 func (v *View) heldBy(node string, members bool) (names []string) {
 	for vol := range values(v.volumes) {
 		holds := func(m *metapb.Member) bool {
@@ -83,7 +83,7 @@ func (v *View) heldBy(node string, members bool) (names []string) {
 	return names
 }
 
-// Holds reports whether any run is on a disk. It looks at all volumes.
+// Holds reports whether any extent group is on a disk. It looks at all volumes.
 func (v *View) Holds(disk string) bool {
 	for vol := range values(v.volumes) {
 		if !vol.pending() && vol.member(disk) != nil && vol.hasDataOn(v.number(disk)) {

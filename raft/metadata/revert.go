@@ -96,7 +96,7 @@ func (d *draft) mayRevert(v, snapshot *volume) error {
 }
 
 // discardContent returns a volume without its data and without what was known about that data. The
-// new generation fences its primary. All members become leftovers, so that their disks get cleaned.
+// new generation fences its primary. All replicas become leftovers, so that their disks get cleaned.
 func (d *draft) discardContent(v, snapshot *volume) *volume {
 	next := v.changed()
 	g := v.grant.GetGeneration() + 1
@@ -128,7 +128,8 @@ func (d *draft) endRevert(v *volume) {
 	d.emitVolume(VolumeReverted, v, v.grant.GetNode(), "volume %q was reverted to snapshot %q", v.Name, v.Revert.SnapshotName)
 }
 
-// finishRevert is finishCut for a reverting volume, which has no runs until an attempt has started.
+// finishRevert is finishCut for a reverting volume, which has no extent groups until an attempt has
+// started.
 func (d *draft) finishRevert(snapshot, v *volume, fullDisk string) error {
 	if v.runs.Len() == 0 {
 		return fmt.Errorf("%w: cloning has not started for volume %q", block.ErrPrecondition, v.Name)

@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// revertLab has the volume v1 and its snapshots: v2 is blank, v3 has run 0 on d1 and d2, and v4
-// also has run 1 on d1 and d3, like v1. The volume was formatted after v2 and grew after v3.
+// revertLab has the volume v1 and its snapshots: v2 is blank, v3 has extent group 0 on d1 and d2, and
+// v4 also has group 1 on d1 and d3, like v1. The volume was formatted after v2 and grew after v3.
 type revertLab struct {
 	*script
 	test *testing.T

@@ -8,11 +8,11 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// runs are the allocated runs of a volume. Set and Delete return a changed copy.
+// runs are the allocated extent groups of a volume. Set and Delete return a changed copy.
 type runs struct {
 	*immutable.SortedMap[block.RunIndex, replicas]
-	// perDisk counts the runs on each disk that has any. Work on a family asks for the replicas of
-	// every snapshot, so the answer must not depend on the volume's size.
+	// perDisk counts the extent groups on each disk that has any. Work on a family asks for the
+	// replicas of every snapshot, so the answer must not depend on the volume's size.
 	perDisk map[diskNumber]int
 }
 
@@ -34,7 +34,7 @@ func (s *runs) Set(index block.RunIndex, r replicas) *runs {
 
 func (s *runs) Delete(index block.RunIndex) *runs { return s.changed(index, s.SortedMap.Delete(index)) }
 
-// changed returns the runs of m, with counts that leave out the one in which m differs.
+// changed returns the extent groups of m, with counts that leave out the one in which m differs.
 func (s *runs) changed(index block.RunIndex, m *immutable.SortedMap[block.RunIndex, replicas]) *runs {
 	next := &runs{m, maps.Clone(s.perDisk)}
 	was, _ := s.Get(index)

@@ -35,7 +35,7 @@ func (v *View) Scheduled() iter.Seq[*metapb.Volume] {
 	})
 }
 
-// Schedulable reports whether schedules may copy a volume, and delete its older copies.
+// Schedulable reports whether schedules may snapshot or back up a volume, and delete the older results.
 func Schedulable(v *metapb.Volume) bool {
 	return v != nil && v.Recovery == nil && v.Deletion == nil && !v.Loading() && !v.GetRevert().GetPending() && !v.GetSource().GetPending()
 }

@@ -208,7 +208,7 @@ func (d *draft) noteDamage(e *metapb.Event) {
 	}
 }
 
-// allocatedBelow returns the bytes of a volume's allocated runs below an offset.
+// allocatedBelow returns the bytes of a volume's allocated extent groups below an offset.
 func (v *View) allocatedBelow(vol *volume, offset int64) (bytes int64) {
 	size, end := v.Geometry().RunSize(), min(offset, vol.Size)
 	for index := range entries(vol.runs) {

@@ -39,7 +39,7 @@ func (d *draft) reportStamps(c *metapb.ReportStampsRequest) error {
 	return nil
 }
 
-// raiseStamp raises the stamp of a member, and reports whether that changed it.
+// raiseStamp raises the stamp of a replica, and reports whether that changed it.
 func (v *volume) raiseStamp(disk string, stamp uint64) bool {
 	m := v.member(disk)
 	if m == nil || m.Stamp >= stamp {
@@ -60,7 +60,7 @@ func (d *draft) markRolledBack(v *volume, m *metapb.Member) {
 		"disk %s of node %q was rolled back to older content of volume %q, and no other replica can resync it", m.DiskId, node, v.Name)
 }
 
-// sameButForStamps compares two states of a member, except for what ReportStamps sets.
+// sameButForStamps compares two states of a replica record, except for what ReportStamps sets.
 func sameButForStamps(a, b *metapb.Member) bool {
 	b = proto.CloneOf(b)
 	b.Stamp, b.RolledBack = a.Stamp, a.RolledBack

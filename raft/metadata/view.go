@@ -61,11 +61,11 @@ type disk struct {
 	number diskNumber
 }
 
-// diskNumber stands for a disk in runs; 0 is none.
+// diskNumber stands for a disk in extent groups; 0 is none.
 type diskNumber uint32
 
-// replicas are the disks of a run, padded with 0. It is a 12-byte value rather than a slice because
-// a cluster can have a million runs.
+// replicas are the disks of an extent group, padded with 0. It is a 12-byte value rather than a
+// slice because a cluster can have a million groups.
 type replicas [placement.MaxReplicas]diskNumber
 
 // volume is the complete state of a volume. Like everything in a View it is immutable: a command
@@ -77,7 +77,7 @@ type volume struct {
 	members     []*metapb.Member     // by disk id
 	attachments []*metapb.Attachment // by node
 	runs        *runs
-	move        *metapb.Move // nil: none; it applies to every run that it lists
+	move        *metapb.Move // nil: none; it applies to every extent group that it lists
 }
 
 // unserved reports whether a volume has no primary that could confirm anything:
@@ -194,8 +194,8 @@ func (v *View) AttachmentCount() int { return v.totals.attachments }
 // Grant is a volume's current grant, nil if it was never granted or is not live.
 func (v *View) Grant(id block.VolumeID) *metapb.Grant { return v.lookup(id).grant }
 
-// Members returns a volume's members by disk id, including those that no longer hold data. See also
-// Copies.
+// Members returns a volume's replica records by disk id, including those that no longer hold data.
+// See also Replicas.
 func (v *View) Members(id block.VolumeID) []*metapb.Member { return v.lookup(id).members }
 
 // Degraded yields the volumes with an out-of-sync replica, by id.
@@ -248,7 +248,7 @@ func (v *View) KnowsRack(rack string) bool {
 	return false
 }
 
-// Run returns a run (extent group) of a volume, or nil if it is not allocated.
+// Run returns an extent group of a volume, or nil if it is not allocated.
 func (v *View) Run(id block.VolumeID, index block.RunIndex) *metapb.Run {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
@@ -260,7 +260,7 @@ func (v *View) Run(id block.VolumeID, index block.RunIndex) *metapb.Run {
 	return nil
 }
 
-// Runs yields the allocated runs of a volume by index, building each on demand.
+// Runs yields the allocated extent groups of a volume by index, building each on demand.
 func (v *View) Runs(id block.VolumeID) iter.Seq[*metapb.Run] {
 	return func(yield func(*metapb.Run) bool) {
 		vol, ok := v.volumes.Get(id)
@@ -285,7 +285,7 @@ func (v *View) run(index block.RunIndex, r replicas) *metapb.Run {
 	return run
 }
 
-// RunCount is the number of allocated runs of a volume.
+// RunCount is the number of allocated extent groups of a volume.
 func (v *View) RunCount(id block.VolumeID) int {
 	if vol, ok := v.volumes.Get(id); ok {
 		return vol.runs.Len()
@@ -293,7 +293,7 @@ func (v *View) RunCount(id block.VolumeID) int {
 	return 0
 }
 
-// BornExtents is the number of extents in a volume's allocated runs.
+// BornExtents is the number of extents in a volume's allocated extent groups.
 func (v *View) BornExtents(id block.VolumeID) int64 {
 	vol, ok := v.volumes.Get(id)
 	if !ok || vol.runs.Len() == 0 {
@@ -314,7 +314,7 @@ func (v *View) Map(id block.VolumeID) *metapb.VolumeMap {
 	return v.mapWith(id, slices.AppendSeq(make([]*metapb.Run, 0, v.RunCount(id)), v.Runs(id)))
 }
 
-// RunMap is Map without the other runs.
+// RunMap is Map without the other extent groups.
 func (v *View) RunMap(id block.VolumeID, index block.RunIndex) *metapb.VolumeMap {
 	if run := v.Run(id, index); run != nil {
 		return v.mapWith(id, []*metapb.Run{run})
@@ -383,7 +383,7 @@ func (v *View) CapacityFor(p *metapb.Policy, rack string) placement.Capacity {
 }
 
 // RackOf is a volume's rack, placement.Request.Rack: the one it was created
-// for, else that of its members, empty if it has none.
+// for, else that of its replicas, empty if it has none.
 func (v *View) RackOf(id block.VolumeID) string {
 	if rack := v.Volume(id).GetRack(); rack != "" {
 		return rack

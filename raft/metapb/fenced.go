@@ -9,7 +9,7 @@ import (
 )
 
 // FencedCommand converts a primary's request to the command that the Raft log stores. It drops
-// Leave.Least, which only the leader may set.
+// MarkOut.Least, which only the leader may set.
 func (x *ProposeRequest) FencedCommand() (*FencedCommand, error) {
 	f := &FencedCommand{Fence: x.GetFence()}
 	from, to := x.ProtoReflect(), f.ProtoReflect()

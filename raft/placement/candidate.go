@@ -18,13 +18,13 @@ type candidate struct {
 	load           float64 // used space and expected growth, as a fraction of capacity
 	standing       standing
 
-	room           bool // it can allocate a run
+	room           bool // it can allocate an extent group
 	aboveHighWater bool
 	up             bool // its node is up, and the primary can write to it
-	member         bool // of the volume, with or without runs
+	member         bool // it has a replica record, with or without extent groups
 	holds          bool // it is in one of the volume's replica sets
 	out            bool // it is marked out
-	serving        bool // it is up and, if it is a member, admitted by the current primary
+	serving        bool // it is up and, if it has a replica record, admitted by the current primary
 }
 
 // standing ranks how soon a disk could take a replica; lower is better.

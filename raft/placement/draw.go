@@ -33,9 +33,9 @@ func (p *placer) draw(from []*candidate, run block.RunIndex, replica int) *candi
 	return first
 }
 
-// gather replaces a drawn disk that is new to the volume with a member disk of the same node, if
-// that is about as empty. Each extra disk costs the volume a connection, and a command whenever it
-// fails or returns. The balance between nodes is unaffected.
+// gather replaces a drawn disk that is new to the volume with one of the volume's disks on the same
+// node, if that is about as empty. Each extra disk costs the volume a connection, and a command
+// whenever it fails or returns. The balance between nodes is unaffected.
 func gather(from []*candidate, drawn *candidate) *candidate {
 	best := drawn
 	for _, d := range from {

@@ -57,7 +57,7 @@ func (p *placer) refusal(c Cell, shortage error) error {
 	if err := checkFileSize(p.q.Policy, p.rack, p.q.FileSize, limit); err != nil {
 		return err
 	}
-	if len(p.q.Runs) > 1 { // the lower runs may fit on the excluded disks
+	if len(p.q.Runs) > 1 { // the lower extent groups may fit on the excluded disks
 		return fmt.Errorf("%w: some disks cannot hold the last of these extent groups: place them one at a time", block.ErrTooLarge)
 	}
 	return fmt.Errorf("%w; only disks whose file system can hold a file of %s qualify, such as XFS", shortage, block.FormatSize(p.q.FileSize))

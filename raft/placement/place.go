@@ -19,13 +19,13 @@ type Request struct {
 	// Rack is the volume's rack. With access SAME_RACK all replicas must be in it, and empty means
 	// Near's rack. Otherwise one replica should be in it: the first, if no disk of Near qualifies.
 	Rack string
-	// Members are the volume's members. Placement prefers their disks, except those that the
+	// Members are the volume's replica records. Placement prefers their disks, except those that the
 	// current primary has not admitted.
 	Members    []*metapb.Member
 	Generation uint64 // of the current primary
-	FileSize   int64  // bytes that an image file needs to hold the last of the runs; 0: any disk will do
+	FileSize   int64  // bytes that an image file needs to hold the last extent group; 0: any disk will do
 
-	// Sets are the replica sets of the volume's allocated runs. Place stays on one while it fits.
+	// Sets are the replica sets of the volume's allocated extent groups. Place stays on one while it fits.
 	Sets [][]string
 	// Size is the volume's size, and Growth the sum of ExpectedGrowth over the replicas on each
 	// disk, by id. Both may be zero.
@@ -35,16 +35,16 @@ type Request struct {
 	AllowFull bool
 }
 
-// MinReplicas is the number of replicas that must be available to allocate a run, or to mark out a
-// replica that may be healthy: two of three, otherwise one.
+// MinReplicas is the number of replicas that must be available to allocate an extent group, or to
+// mark out a replica that may be healthy: two of three, otherwise one.
 func MinReplicas(replicas int) int { return max(replicas-1, 1) }
 
-// Place chooses one replica set for all runs of the request. It keeps as much of one of q.Sets as
-// it can; a volume's first set starts near q.Near. At least MinReplicas are on nodes that are up.
+// Place chooses one replica set for all extent groups of the request. It keeps as much of one of q.Sets
+// as it can; a volume's first set starts near q.Near. At least MinReplicas are on nodes that are up.
 //
 // It returns ErrPrecondition if the cluster has too few nodes for the policy, ErrUnavailable if too
 // few are up, and ErrNoSpace if disks are full. ErrTooLarge means that too few disks can hold a
-// file of q.FileSize; the lower runs of a batch may still fit.
+// file of q.FileSize; the lower extent groups of a batch may still fit.
 func (c Cell) Place(q Request) ([]*metapb.Run, error) {
 	want := q.Policy.GetReplicas()
 	if want < 1 || want > MaxReplicas {
@@ -85,8 +85,8 @@ func (p *placer) chooseSet(want int) []*candidate {
 	return set
 }
 
-// keep returns up to want disks of a replica set that can take another run. A replica that is down
-// or out stays, and gets the run when it resyncs, if the primary can allocate without it.
+// keep returns up to want disks of a replica set that can take another extent group. A replica that
+// is down or out stays, and gets the group when it resyncs, if the primary can allocate without it.
 func (p *placer) keep(ids []string, want int, needed map[string]bool) (kept []*candidate) {
 	mayMiss := want - p.minLive()
 	for _, id := range ids {

@@ -105,8 +105,8 @@ func TestPlaceEvensOut(t *testing.T) {
 	})
 }
 
-// TestPlaceGathers: a volume that is small beside a disk has a member or two on
-// each node and not one on every disk, also on one that is down.
+// TestPlaceGathers: a volume that is small beside a disk uses a disk or two on
+// each node and not every disk, also on a node that is down.
 func TestPlaceGathers(t *testing.T) {
 	f := newFill(3, 3, 12, 3)
 	f.Nodes[1].Up = false

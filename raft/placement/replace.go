@@ -14,15 +14,15 @@ func Leaves(d *metapb.Disk) bool { return d.GetDrained() || d.GetLost() }
 // allocation for all volumes.
 const spared = 1 - HighWater
 
-// CanReplace reports whether a disk is available now to replace one draining or lost disk of a run,
-// or the run has none. It ignores q.Runs.
+// CanReplace reports whether a disk is available now to replace one draining or lost disk of an
+// extent group, or the group has none. It ignores q.ExtentGroups.
 //
 // An out-of-sync or unreachable replica is replaced first. With spread RACK the target must be in a
 // rack without another replica, unless the cluster has fewer racks than replicas, so a rack failure
 // never puts two replicas in one rack.
 func (c Cell) CanReplace(q Request, run *metapb.Run) bool {
 	p := c.placer(q)
-	var copies []*candidate // of the run, in its order
+	var copies []*candidate // of the extent group, in its order
 	for _, id := range run.Disks {
 		node := p.nodes[c.disk(id).GetNode()]
 		copies = append(copies, &candidate{id: id, node: node.GetName(), rack: node.GetRack()})

@@ -173,7 +173,7 @@ func (d *diff) step(ctx context.Context, m *block.ChangeMap) {
 	d.markData(ctx, m, d.snapshot, now, data, block.AssumeChanged)
 }
 
-// inSync returns the in-sync members that hold a snapshot's extent group at off. An allocated group
+// inSync returns the in-sync replicas that hold a snapshot's extent group at off. An allocated group
 // has at least one.
 func (d *diff) inSync(c compared, off int64) (members []*metapb.Member) {
 	disks := d.runOf(c, off).GetDisks()
@@ -226,8 +226,8 @@ func (c compared) imageOn(m *metapb.Member) *metapb.ImageRef {
 	return &metapb.ImageRef{VolumeId: c.GetId(), AdmittedGeneration: m.GetAdmittedGeneration(), Stamp: m.GetStamp()}
 }
 
-// diffImage completes a request for m's range of a snapshot's image, and sends it to the member's
-// server. A member that an operator chose after a loss is not asked, because its image may be
+// diffImage completes a request for m's range of a snapshot's image, and sends it to the replica's
+// server. A replica that an operator chose after a loss is not asked, because its image may be
 // incomplete.
 func (d *diff) diffImage(ctx context.Context, m *block.ChangeMap, c compared, member *metapb.Member, in *metapb.DiffImagesRequest) (_ []*metapb.ChangedRange, ok bool) {
 	disk := query.Disk(d.view, member.GetDiskId())

@@ -254,7 +254,7 @@ func (w *world) serve(id, node string, disks ...*metapb.Disk) *primary {
 	return p
 }
 
-// member is a disk as this primary admits it.
+// member is the record of a disk as this primary admits it.
 func (p *primary) member(d *metapb.Disk) *metapb.Member {
 	return &metapb.Member{DiskId: d.Id, State: metapb.Member_IN, AdmittedGeneration: p.fence.Generation,
 		Incarnation: &metapb.Incarnation{Boot: proc, Process: proc, Instance: proc}}

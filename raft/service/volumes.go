@@ -272,7 +272,7 @@ func resolve(v *metadata.View, ref *metapb.VolumeRef) (block.VolumeID, error) {
 	return id, err
 }
 
-// place returns the location and state of a member's disk.
+// place returns the location and state of a replica's disk.
 func (s *volumeAPI) place(v *metadata.View, id block.VolumeID, m *metapb.Member) *metapb.Place {
 	d := query.Disk(v, m.GetDiskId())
 	p := &metapb.Place{
@@ -285,7 +285,7 @@ func (s *volumeAPI) place(v *metadata.View, id block.VolumeID, m *metapb.Member)
 	return p
 }
 
-// leftAt is when a member was last marked out, or 0 if that event is no longer kept.
+// leftAt is when a replica was last marked out, or 0 if that event is no longer kept.
 func leftAt(v *metadata.View, id block.VolumeID, disk string) int64 {
 	events, _ := v.Events(v.ForgottenEvents())
 	for _, e := range slices.Backward(events) {

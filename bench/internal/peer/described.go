@@ -39,7 +39,7 @@ func LoadDescribed(file string) (*Described, error) {
 // Name returns the name that the description gives the system.
 func (p *Described) Name() string { return p.description.Name }
 
-// Replicas returns the number of copies that the system keeps.
+// Replicas returns the number of replicas that the system keeps.
 func (p *Described) Replicas() int { return p.description.Replicas }
 
 // Start checks that the system's processes, programs and devices exist.

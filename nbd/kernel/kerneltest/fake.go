@@ -253,7 +253,7 @@ func (f *Fake) Reconfigure(index int, backend string, c kernel.Change) error {
 	return nil
 }
 
-// deafen stalls the receivers of all sockets but the first, if Deaf is set. f.mu is held.
+// deafen stalls the receivers of all sockets but the first, if Stalled is set. f.mu is held.
 func (f *Fake) deafen(sockets []kernel.Socket) {
 	if f.Deaf == 0 || len(sockets) < 2 {
 		return

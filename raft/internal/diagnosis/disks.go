@@ -167,8 +167,8 @@ func (in *Input) leftToMove() map[string]metadata.Content {
 	return left
 }
 
-// ShownDisks adds derived fields to disks: the runs left to move, and the problem of a disk whose
-// node is down or that is impaired.
+// ShownDisks adds derived fields to disks: the extent groups left to move, and the problem of a
+// disk whose node is down or that is impaired.
 func (in *Input) ShownDisks(list []*metapb.Disk) []*metapb.Disk {
 	contents := in.leftToMove()
 	for i, d := range list {

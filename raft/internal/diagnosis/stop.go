@@ -84,7 +84,7 @@ func (in *Input) stopRisk(s Stop, q Quorum) string {
 	return in.deletedObstacle(name, riskTo(func(_ *metadata.View, vol *metapb.Volume) bool { return vol.GetDeletion() != nil }))
 }
 
-// deletedObstacle describes the risk that a node's stop is to deleted volumes. A last copy gives way
+// deletedObstacle describes the risk that a node's stop is to deleted volumes. A last replica gives way
 // only if the plan, which may be older than the departure, has tried to move it off that node.
 func (in *Input) deletedObstacle(node string, risk redundancy.Risk) string {
 	tried := func(p planner.Problem) bool {

@@ -106,7 +106,7 @@ func (a *assessor) laterRuns() []block.LayoutRun {
 	return a.later.Runs
 }
 
-// staleLayout returns the members and extent groups that the metadata has.
+// staleLayout returns the replicas and extent groups that the metadata has.
 func staleLayout(v *metadata.View, id block.VolumeID) *block.Layout {
 	l := &block.Layout{}
 	for _, m := range v.Members(id) {

@@ -137,7 +137,7 @@ func (g group) placementOf(in map[block.DiskID]bool) (disks [placement.MaxReplic
 	return disks
 }
 
-// place returns the members and the placement of the recovered volume. If it is unproven, the dirty
+// place returns the replicas and the placement of the recovered volume. If it is unproven, the dirty
 // bits may not cover the differences between its replicas.
 func (a *assessor) place(unproven bool) (replicas []*metapb.RecoveryCommand_Replica, placements []*metapb.RecoveryCommand_Placement) {
 	in, chosen := map[block.DiskID]bool{}, map[block.DiskID]bool{}

@@ -146,7 +146,7 @@ func (s *SnapshotChecks) allWitnessed(c *snapshotCheck) bool {
 	return true
 }
 
-// replicas returns the in-sync members on usable disks that hold an extent group.
+// replicas returns the in-sync replicas on usable disks that hold an extent group.
 func (s *SnapshotChecks) replicas(v *metadata.View, id block.VolumeID, run block.RunIndex) []*metapb.Member {
 	disks := v.Run(id, run).GetDisks()
 	return slices.DeleteFunc(slices.Clone(v.Members(id)), func(m *metapb.Member) bool {

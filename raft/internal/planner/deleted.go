@@ -27,7 +27,7 @@ func (r *round) repairDeleted() {
 	}
 }
 
-// withoutFollowers omits the other groups of a share until its last copies have left. If they were
+// withoutFollowers omits the other groups of a share until its last replicas have left. If they were
 // reported as stuck, the whole share would yield, and the volume with it.
 func withoutFollowers(jobs []rankedJob) []rankedJob {
 	rescued := map[volumeDisk]bool{}
@@ -38,7 +38,7 @@ func withoutFollowers(jobs []rankedJob) []rankedJob {
 	return slices.DeleteFunc(jobs, func(j rankedJob) bool { return rescued[share(j)] && !j.rescues() })
 }
 
-// relieveDeleted moves last copies off the disks above the high-water mark, where they would soon be
+// relieveDeleted moves last replicas off the disks above the high-water mark, where they would soon be
 // purged. The other replicas there yield instead.
 func (r *round) relieveDeleted() {
 	for _, d := range r.disks {
@@ -62,7 +62,7 @@ func lastCopy(parts []part, d *disk) bool {
 	})
 }
 
-// rescues reports whether a job takes a deleted volume's last copy off a disk that leaves.
+// rescues reports whether a job takes a deleted volume's last replica off a disk that leaves.
 func (j *job) rescues() bool {
 	return j.family != nil && j.family.retained && j.reason < metapb.Move_POLICY && j.goal != dropReplica && lastCopy(j.parts, j.from)
 }

@@ -50,7 +50,7 @@ type fileSystem struct {
 	freeing        bool  // it is deleting reclaimed data
 	reclaimable    int64 // the part of used that yields to necessary moves
 	promised       int64 // reserved for other work than moves
-	firm           int64 // the part of promised that no move may take
+	firm           int64 // the part of reservedForOthers that no move may take
 	firmLeaving    int64 // the part of firm that moves away with its volumes
 
 	arriving  int64 // planned, in flight or recently copied; used may include some

@@ -137,8 +137,8 @@ func (r *round) repair() {
 	r.phase(r.stored, jobs, (*job).dropsLast)
 }
 
-// dropsLast reports whether a job is a drop that follows its family's copies. A volume has one move,
-// and its primary may hold a drop without a time limit.
+// dropsLast reports whether a job is a drop that follows its family's new replicas. A volume has
+// one move, and its primary may hold a drop without a time limit.
 func (j *job) dropsLast() bool { return j.goal == dropReplica && j.family.copies }
 
 // phase reviews the stored transfers that match, and then starts the jobs that do.

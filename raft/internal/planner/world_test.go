@@ -67,7 +67,7 @@ type world struct {
 	foreign  map[string]int64 // space that other files take
 	reserved map[string]int64
 	firm     map[string]int64
-	spare    map[string]int64 // reclaimable, and not a last copy
+	spare    map[string]int64 // reclaimable, and not a last replica
 	freeing  string           // a disk
 	losses   map[string]space.Kind
 	volumes  []*testVolume

@@ -89,9 +89,9 @@ func OutOfSync(v *metadata.View) map[string]int64 {
 	return replicas
 }
 
-// InSyncDisks yields each run of a volume with the disks of its reachable in-sync replicas.
+// InSyncDisks yields each extent group of a volume with the disks of its reachable in-sync replicas.
 func InSyncDisks(v *metadata.View, id block.VolumeID, reachable func(disk string) bool) iter.Seq2[uint32, []string] {
-	counts := map[string]bool{} // each disk is asked once, however many runs there are
+	counts := map[string]bool{} // each disk is asked once, however many groups there are
 	for _, m := range v.Members(id) {
 		counts[m.GetDiskId()] = m.GetState() == metapb.Member_IN && !m.GetRolledBack() && reachable(m.GetDiskId())
 	}
@@ -142,7 +142,7 @@ func PlacementRequest(v *metadata.View, id block.VolumeID, bytes int64) placemen
 	}
 }
 
-// WithinMemberLimit is c without the disks that a volume with these members may not spread to.
+// WithinMemberLimit is c without the disks that a volume with these replicas may not spread to.
 func WithinMemberLimit(c placement.Cell, members []*metapb.Member) placement.Cell {
 	if len(members) < MaxMembers {
 		return c
@@ -209,7 +209,7 @@ func CheckDrain(v *metadata.View, disks []string) error {
 	return nil
 }
 
-// FileSizeFor is how long an image file must be to hold a run of a volume of size bytes.
+// FileSizeFor is how long an image file must be to hold an extent group of a volume of size bytes.
 func FileSizeFor(v *metadata.View, run uint32, size int64) int64 {
 	return min((int64(run)+1)*v.Geometry().RunSize(), size)
 }
@@ -227,7 +227,7 @@ func CheckFileSize(v *metadata.View, vol *metapb.Volume) error {
 	return placement.Cell{Nodes: v.Nodes(), Disks: v.Disks()}.CheckFileSize(vol.Wanted(), RequiredRack(vol), vol.GetWantedSize())
 }
 
-// CheckLastRun refuses growth to size bytes if the volume's last run, which grows where it is,
+// CheckLastRun refuses growth to size bytes if the volume's last extent group, which grows where it is,
 // would pass the largest file of one of its disks.
 func CheckLastRun(v *metadata.View, id block.VolumeID, size int64) error {
 	now := v.Volume(id).GetSize()
@@ -262,7 +262,7 @@ func checkDisks(v *metadata.View, disks []string, size int64) error {
 	return nil
 }
 
-// lastRunOn is the highest run of a volume on a disk, which needs the largest file; nil: none.
+// lastRunOn is the highest extent group of a volume on a disk, which needs the largest file; nil: none.
 func lastRunOn(v *metadata.View, id block.VolumeID, disk string) (last *metapb.Run) {
 	for run := range v.Runs(id) {
 		if slices.Contains(run.GetDisks(), disk) {

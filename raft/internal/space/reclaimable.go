@@ -177,7 +177,7 @@ func (s *Survey) Stranded(volume, disk string) bool { return s.stranded[image{vo
 
 func (s *Survey) dependable(disk string) bool { return s.usable[disk] }
 
-// stays reports whether a disk is usable, and a last copy would not have to leave it.
+// stays reports whether a disk is usable, and a last replica would not have to leave it.
 func (s *Survey) stays(disk string) bool {
 	d := query.Disk(s.view, disk)
 	return s.usable[disk] && !d.GetDrained() && !s.view.Node(d.GetNode()).GetDeparture().Displaces(&metapb.Policy{Replicas: 1})

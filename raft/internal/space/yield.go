@@ -42,7 +42,7 @@ func (a *Account) Routine(d *metapb.Disk) []Item {
 }
 
 // fullestFirst replaces each surplus replica on a disk by that of the same extent groups on the
-// fullest disk. The last copy thus stays where there is most room.
+// fullest disk. The last replica thus stays where there is most room.
 func (a *Account) fullestFirst(d *metapb.Disk, items []Item) []Item {
 	level := func(d *metapb.Disk) float64 {
 		fs := a.fileSystems[d.GetId()]
@@ -82,7 +82,7 @@ func (a *Account) Loss(d *metapb.Disk, used int64) (most Kind) {
 	return most
 }
 
-// Spare returns the bytes that a disk is freeing, or can free without giving up a last copy.
+// Spare returns the bytes that a disk is freeing, or can free without giving up a last replica.
 func (a *Account) Spare(d *metapb.Disk) int64 {
 	fs := a.fileSystems[d.GetId()]
 	bytes := a.freeing[fs]
@@ -230,7 +230,7 @@ func (a *Account) Obstructing(d *metapb.Disk, stuck []block.VolumeID) []Item {
 }
 
 // Evacuate returns how items can yield to a disk that leaves. A deleted volume loses only that
-// replica if another disk has it, even on a node that is down. A last copy that cannot be read is
+// replica if another disk has it, even on a node that is down. A last replica that cannot be read is
 // left out, because what it lacks is not room.
 func (a *Account) Evacuate(items []Item) (yielding []Item) {
 	remains := func(disk string) bool {

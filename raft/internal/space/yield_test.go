@@ -22,7 +22,7 @@ func TestDeletedVolumeYieldsOneReplicaToADrain(t *testing.T) {
 	}
 }
 
-// Otherwise one volume's last copy could take the room that another has, and leave that one stuck.
+// Otherwise one volume's last replica could take the room that another has, and leave that one stuck.
 func TestReplicaIsNotSpareIfTheOthersLeave(t *testing.T) {
 	f, id := statetest.NewFleet(t, 3, 5, time.Unix(1e9, 0)), statetest.VolumeID(4)
 	f.Commit(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String(), PurgeAt: math.MaxInt64}}})

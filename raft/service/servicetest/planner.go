@@ -51,7 +51,7 @@ func (p *Planner) Stall(now time.Duration, volume block.VolumeID, disk string) {
 	p.stalls[planner.Stall{Volume: volume, Disk: disk}] = now + leader.StalledFor
 }
 
-// MayMarkOut reports whether the leader accepts a Leave for a replica whose disk is full.
+// MayMarkOut reports whether the leader accepts a MarkOut for a replica whose disk is full.
 func (p *Planner) MayMarkOut(v *metadata.View, topology placement.Cell, now time.Duration, volume block.VolumeID, disk string) bool {
 	return planner.Remedy(v, p.observe(topology, now), planner.Waiting{Volume: volume, Disk: disk}) == metapb.ReportFullResponse_MARK_OUT
 }
