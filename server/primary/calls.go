@@ -162,7 +162,7 @@ func (v *volume) meetGroup(step core.MeetGroup) {
 	v.event(func(c *core.Core) { c.GroupMet(step, attempt, err) })
 }
 
-// replace requests a new placement for a run once a migration slot is free. An urgent migration
+// replace requests a new placement for an extent group once a migration slot is free. An urgent migration
 // needs none.
 func (v *volume) replace(a core.Replace) {
 	slots := v.slotsFor(a.Run).take(v.untilUrgent())

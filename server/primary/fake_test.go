@@ -213,7 +213,7 @@ func (m *memMember) remove(r block.RunIndex) {
 	}
 }
 
-// Cut saves the start of the replica's content.
+// StartClone saves the start of the replica's content.
 func (m *memMember) Cut(_ context.Context, g block.Generation, cut block.Cut) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -587,7 +587,7 @@ func (m *farMember) Sync(ctx context.Context, g block.Generation) error {
 	return m.memMember.Sync(ctx, g)
 }
 
-// set changes a field under the member's lock.
+// set changes a field under the replica's lock.
 func (m *memMember) set(f func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -19,7 +19,7 @@ type lane struct {
 
 	reserving sync.Mutex // held while a reservation waits for the disk
 
-	results *results // shared by guest and host, since a Member settles each batch only once
+	results *results // shared by guest and host, since a replica handle settles each batch only once
 }
 
 // results holds a lane's free completion records, and the completed IOs and syncs not yet reported

@@ -30,10 +30,10 @@ type Config struct {
 
 // Replicas finds replicas on the disks that this server can reach, and knows how snapshots are related.
 type Replicas interface {
-	// Member returns the volume's replica on a disk, without creating it. ErrUnavailable means that
+	// Replica returns the volume's replica on a disk, without creating it. ErrUnavailable means that
 	// the disk is absent or unusable at the moment.
 	Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error)
-	// CheckUnwritten returns ErrPrecondition if a disk that is not among members holds written data
+	// CheckUnwritten returns ErrPrecondition if a disk that is not among replicas holds written data
 	// of the volume, which no Seal would find. It returns ErrCorrupt if such an image is
 	// unreadable.
 	CheckUnwritten(ctx context.Context, id block.VolumeID, members []core.Membership) error
@@ -54,7 +54,7 @@ type Manager struct {
 	events     chan core.Event // queue for the reporter; events that overflow are only logged
 	checks     chan struct{}   // limits how many maps of closed volumes are read at once
 	migrations chan struct{}   // limits concurrent migrations
-	rebuilds   chan struct{}   // likewise, for runs that lack a replica
+	rebuilds   chan struct{}   // likewise, for extent groups that lack a replica
 
 	snapshotRebuilds chan struct{} // like rebuilds, for snapshots
 
@@ -317,9 +317,9 @@ func (m *Manager) tick() {
 	}
 }
 
-// report logs an event and queues it for the cluster's event history. Membership events are only
-// logged, because their commands already add them to the history. So is a replica's failure, which
-// the history shows by its consequence.
+// report logs an event and queues it for the cluster's event history. The events for marking a replica
+// out and in are only logged, because their commands already add them to the history. So is a replica's
+// failure, which the history shows by its consequence.
 func (m *Manager) report(e core.Event) {
 	m.log.Info(e.Message, "event", e.Type, "volume_id", e.Volume, "disk_id", e.Disk)
 	if e.Type == core.EventMemberLeft || e.Type == core.EventMemberJoined || e.Type == core.EventReplicaUnreachable {

@@ -22,19 +22,21 @@ type Metadata interface {
 	Grant(ctx context.Context, id block.VolumeID) (core.Map, error)
 	// ReadMap returns the whole map, linearizably.
 	ReadMap(ctx context.Context, id block.VolumeID) (core.Map, error)
-	// ReadRunMap is ReadMap without the other runs. Each run of a snapshot reads its sibling's map, so
-	// whole maps would cost the square of the volume's size.
+	// ReadGroupMap is ReadMap without the other extent groups. Each group of a snapshot reads its
+	// sibling's map, so whole maps would cost the square of the volume's size.
 	ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (core.Map, error)
 	// Propose commits one fenced command and returns the volume's new version.
 	Propose(ctx context.Context, f core.Fence, c core.Command) (block.Version, error)
 
-	// PlaceRuns chooses disks for at most core.MaxRunsPerBirth unallocated runs. It commits nothing.
+	// PlaceExtentGroups chooses disks for at most core.MaxGroupsPerAllocation unallocated extent
+	// groups. It commits nothing.
 	PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]core.Run, error)
-	// ReplaceDisk returns the placement that Map.Move orders for a committed run. If there is nothing
-	// to move, the placement is unchanged. It commits nothing.
+	// ReplaceDisk returns the placement that Map.Move orders for a committed extent group. If there is
+	// nothing to move, the placement is unchanged. It commits nothing.
 	ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (core.Run, error)
-	// ReportFull says that a disk refuses writes to at most core.MaxRunsPerBirth runs, and returns what
-	// to do about it. The disk is zero if PlaceRuns found no room. An error counts as core.RemedyNone.
+	// ReportFull says that a disk refuses writes to at most core.MaxGroupsPerAllocation extent
+	// groups, and returns what to do about it. The disk is zero if PlaceExtentGroups found no room.
+	// An error counts as core.RemedyNone.
 	ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (core.Remedy, error)
 	// ReserveCopy returns advice for copying between two disks. With reserve set, it also takes a
 	// share of the cluster's rate limit. A core.WorkRebuild makes other servers' snapshots wait.

@@ -30,8 +30,8 @@ func (s migrationSlots) free() {
 	}
 }
 
-// slotsFor returns the slots that limit the migration of a run. Rebuilds have their own, so that
-// they do not queue behind balancing, nor those of live volumes behind those of snapshots.
+// slotsFor returns the slots that limit the migration of an extent group. Rebuilds have their own, so
+// that they do not queue behind balancing, nor those of live volumes behind those of snapshots.
 func (v *volume) slotsFor(run block.RunIndex) migrationSlots {
 	v.mu.Lock()
 	defer v.mu.Unlock()

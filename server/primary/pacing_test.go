@@ -70,7 +70,7 @@ func TestSnapshotsForOneDiskLeaveSlotsForAnother(t *testing.T) {
 	})
 }
 
-// digestLog is a Member that records the length of each comparison. Its content is all zeros.
+// digestLog is a replica that records the length of each comparison. Its content is all zeros.
 type digestLog struct {
 	member.Replica
 	lengths []int64

@@ -2,10 +2,10 @@ package primary
 
 import "github.com/gabion-storage/gabion/server/primary/core"
 
-// The driver's part in telling slow replicas from dead ones: it passes on what the members observe,
+// The driver's part in telling slow replicas from dead ones: it passes on what the replicas observe,
 // and which calls wait for them. The core decides. See "Slow or dead" in LOAD.md.
 
-// reportProgress tells the core what each member has observed; mu is held.
+// reportProgress tells the core what each replica has observed; mu is held.
 func (v *volume) reportProgress() {
 	for _, cp := range v.core.Copies() {
 		replica := cp.Member

@@ -16,7 +16,7 @@ import (
 // repairBuffers holds buffers of core.RepairStep bytes.
 var repairBuffers = sync.Pool{New: func() any { return new([core.RepairStep]byte) }}
 
-// equalise carries out an Equalise and reports its result.
+// repairRange carries out a RepairRange and reports its result.
 func (v *volume) equalise(a core.Equalise) {
 	began, turn := time.Now(), a.Op.Turn()
 	copied, of, err := v.repair(a, turn.Work)

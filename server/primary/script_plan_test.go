@@ -31,7 +31,7 @@ func (s *script) planVerb(verb string, args []string) {
 		})
 	case "remedy": // none | move | mark-out: the answer to ReportFull
 		s.remedy = core.Remedy(slices.Index(remedyNames, args[0]))
-	case "flag": // A [full]: sets the computed fields of a membership
+	case "flag": // A [full]: sets the computed fields of a replica record
 		for i := range s.meta.m.Members {
 			if m := &s.meta.m.Members[i]; m.Disk == diskID(args[0]) {
 				m.Full = has(args, "full")
@@ -120,7 +120,7 @@ func diskNames(disks []block.DiskID) (names string) {
 	return names
 }
 
-// plannedPlacement applies the stored move to a run.
+// plannedPlacement applies the stored move to an extent group.
 func (s *memMetadata) plannedPlacement(r core.Run) core.Run {
 	switch m := s.m.Move; {
 	case !slices.Contains(m.Runs, r.Index) || m.To.IsZero():
@@ -132,7 +132,7 @@ func (s *memMetadata) plannedPlacement(r core.Run) core.Run {
 	return r
 }
 
-// moveRun changes the placement of a run, and strikes it off the stored move.
+// moveRun changes the placement of an extent group, and strikes it off the stored move.
 func (s *memMetadata) moveRun(next core.Run) {
 	i := slices.IndexFunc(s.m.Runs, func(r core.Run) bool { return r.Index == next.Index })
 	for n, m := range s.m.Members {

@@ -363,7 +363,7 @@ func (s *script) volume(args []string) {
 			}
 		}
 	}
-	if d, ok := option(args, "emptied"); ok { // a member whose extent groups have all moved away
+	if d, ok := option(args, "emptied"); ok { // a replica whose extent groups have all moved away
 		s.meta.m.Members = append(s.meta.m.Members,
 			core.Membership{Disk: diskID(d), In: true, Incarnation: s.member(d).incarnation})
 	}

@@ -82,7 +82,7 @@ func query[T any](r *run, args ...string) T { return decode[T](r, r.do(args...))
 
 func (r *run) show(name string) volumeView { return query[volumeView](r, "volume", "show", name) }
 
-// listAll returns all volumes and snapshots, without their members.
+// listAll returns all volumes and snapshots, without their replicas.
 func (r *run) listAll() []volumeView {
 	return append(query[[]volumeView](r, "volume", "list"), query[[]volumeView](r, "snapshot", "list")...)
 }

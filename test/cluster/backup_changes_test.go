@@ -56,7 +56,7 @@ func TestChangedBlocksAndReverts(t *testing.T) {
 			l.verifyDiffs(t, "a c")
 		}},
 		{"a resync", func(t *testing.T) {
-			// The leader asks the first member, which is then the resynced one.
+			// The leader asks the first replica, which is then the resynced one.
 			first := l.stateOf(t, "c").Places[0].Node
 			n := slices.IndexFunc(l.Servers, func(s *cluster.Server) bool { return s.Node == first })
 			away, other := l.Servers[n], l.Servers[(n+1)%3]

@@ -95,7 +95,7 @@ func (r *racks) offTheGrid(t *testing.T) {
 	r.identical(t)
 }
 
-// neighbours writes the sectors of one block from eight concurrent writers, while a member is
+// neighbours writes the sectors of one block from eight concurrent writers, while a secondary is
 // killed and then the primary.
 func (r *racks) neighbours(t *testing.T) {
 	r.whole(t)
@@ -132,7 +132,7 @@ func (r *racks) neighbours(t *testing.T) {
 	r.identical(t)
 }
 
-// without runs a function while a member is down.
+// without runs a function while a secondary is down.
 func (r *racks) without(t *testing.T, end func(), meanwhile func()) {
 	t.Helper()
 	before := r.left()
@@ -185,7 +185,7 @@ func (r *racks) survivesAny(t *testing.T) {
 	testkit.Eventually(t, time.Minute, survivesAny, func() bool { return strings.Contains(cli(t, r.Servers[0], "status"), survivesAny) })
 }
 
-// leavePolitely stops one member gracefully, then all the others, and restarts them in two
+// leavePolitely stops one secondary gracefully, then all the others, and restarts them in two
 // different orders.
 func (r *racks) leavePolitely(t *testing.T) {
 	primary, other, member := r.Servers[0], r.Servers[1], r.Servers[2]

@@ -111,7 +111,7 @@ func history(c *client.Client, user int, random *rand.Rand, depth int, w writers
 	}
 }
 
-// Each block of a volume is a linearizable register across all connections, even while members fail
+// Each block of a volume is a linearizable register across all connections, even while replicas fail
 // and come back.
 func TestBlocksAreRegisters(t *testing.T) {
 	t.Parallel()

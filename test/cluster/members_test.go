@@ -173,11 +173,11 @@ func (l *load) burden(c *client.Client, random *rand.Rand) (stop func() waits) {
 	}
 }
 
-// trouble is a fault of a member other than the primary, and its recovery.
+// trouble is a fault of a replica other than the primary, and its recovery.
 type trouble struct {
 	name       string
 	begin, end func(t *testing.T, s *cluster.Server)
-	stays      bool          // the member is not marked out
+	stays      bool          // the replica is not marked out
 	lasts      time.Duration // after it was marked out
 	rounds     int
 }
@@ -329,7 +329,7 @@ func (r *racks) leader(t *testing.T) (leader *cluster.Server) {
 	return leader
 }
 
-// suffer injects a fault into a member. It returns when the fault ended and when all replicas were
+// suffer injects a fault into a replica. It returns when the fault ended and when all replicas were
 // in sync again.
 func (r *racks) suffer(t *testing.T, victim *cluster.Server, trouble trouble) (ended, whole time.Time) {
 	t.Helper()
@@ -351,7 +351,7 @@ func (r *racks) suffer(t *testing.T, victim *cluster.Server, trouble trouble) (e
 // longestPause is three times the documented bound, because the machine may be busy.
 const longestPause = 3 * 2500 * time.Millisecond
 
-// endure injects a fault into a member of a volume under load, and returns the maximum latency.
+// endure injects a fault into a replica of a volume under load, and returns the maximum latency.
 func (r *racks) endure(t *testing.T, l *load, random *rand.Rand, victim *cluster.Server, trouble trouble) time.Duration {
 	stop := l.burden(r.dial(t), random)
 	<-time.After(300 * time.Millisecond) // let the load start
@@ -371,8 +371,8 @@ func (r *racks) endure(t *testing.T, l *load, random *rand.Rand, victim *cluster
 	return longest
 }
 
-// B156: a resync transfers little more than the member missed, even if the primary that tracked the
-// missed writes is gone. It transfers almost nothing to a member that missed nothing.
+// B156: a resync transfers little more than the replica missed, even if the primary that tracked the
+// missed writes is gone. It transfers almost nothing to a replica that missed nothing.
 func TestCatchUpTraffic(t *testing.T) {
 	total, missed := int64(scaled(64, 4096))<<20, int64(scaled(8, 64))<<20
 	r := startWithVolume(t, fmt.Sprintf("%dMiB", 2*total>>20), rig.Spec{})

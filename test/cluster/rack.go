@@ -74,7 +74,7 @@ func (r *Rack) Namespace() int { return r.holder.Process.Pid }
 // Cut silently drops all packets to and from the rack. The link stays up.
 func (r *Rack) Cut() error { return ip(0, "link set "+r.port+" master "+nobody) }
 
-// Mend undoes Cut.
+// Heal undoes Cut.
 func (r *Rack) Mend() error { return ip(0, "link set "+r.port+" master "+bridge) }
 
 // Limit lets the link carry so many bytes per second in each direction, headers included. Each end
@@ -97,7 +97,7 @@ func (r *Rack) SetPortMTU(mtu int) error {
 // CutPorts is like Cut, but drops only packets that the rack sends to or from the given TCP ports.
 func (r *Rack) CutPorts(ports ...int) error { return r.rules("add", ports) }
 
-// MendPorts undoes CutPorts.
+// HealPorts undoes CutPorts.
 func (r *Rack) MendPorts(ports ...int) error { return r.rules("del", ports) }
 
 func (r *Rack) rules(do string, ports []int) error {

@@ -20,8 +20,7 @@ import (
 	"github.com/gabion-storage/gabion/test/netns"
 )
 
-// patience is the timeout for every wait on a server. It is generous because the machine may be
-// busy.
+// timeout limits every wait on a server. It is generous because the machine may be busy.
 const patience = 60 * time.Second
 
 // acceptTemporaryStorage keeps the status healthy wherever the temporary directory is.

@@ -38,7 +38,7 @@ func (s *Cuts) Cut(ctx context.Context, api metapb.MetadataClient, in *metapb.Cu
 	return v, err
 }
 
-// CutGroup is Cut for a group snapshot. It returns the members.
+// SnapshotGroup is Clone for a group snapshot. It returns the members.
 func (s *Cuts) CutGroup(ctx context.Context, api metapb.MetadataClient, in *metapb.CutGroupRequest) ([]*metapb.Volume, error) {
 	earlier, err := apiclient.Group(ctx, api, in.GetName())
 	if err != nil && !errors.Is(err, block.ErrNotFound) {

@@ -10,7 +10,7 @@ import (
 // has ended.
 type Action interface{ action() }
 
-// SealCopy finds a replica's Member and seals it. The result goes to Sealed.
+// SealReplica finds a replica's Handle and seals it. The result goes to Sealed.
 type SealCopy struct {
 	Copy   *Copy
 	Volume VolumeInfo
@@ -18,28 +18,28 @@ type SealCopy struct {
 	Chosen bool // an operator chose this replica: fill its missing extents with zeros
 }
 
-// AskPromise requests a read lease with Member.Promise. The result goes to Promised.
+// AskLease requests a read lease with Handle.GrantLease. The result goes to LeaseGranted.
 type AskPromise struct{ Copy *Copy }
 
-// EndPromise releases a read lease with Member.EndPromise.
+// EndLease releases a read lease with Handle.EndLease.
 type EndPromise struct{ Member member.Replica }
 
-// SyncCopy calls Member.Sync. The result goes to Synced.
+// SyncReplica calls Handle.Sync. The result goes to Synced.
 type SyncCopy struct{ Copy *Copy }
 
-// BirthRuns allocates runs with Member.Birth. The result goes to Born.
+// AllocateGroups allocates extent groups with Handle.Allocate. The result goes to Allocated.
 type BirthRuns struct {
 	Copy *Copy
 	Runs []block.RunIndex
 }
 
-// GrowCopy calls Member.Grow. The result goes to Grown.
+// GrowReplica calls Handle.Grow. The result goes to Grown.
 type GrowCopy struct {
 	Copy *Copy
 	Size int64
 }
 
-// ClearMarks clears dirty bits with Member.ClearMarks. The result goes to Cleared.
+// ClearDirtyBits clears dirty bits with Handle.ClearDirtyBits. The result goes to Cleared.
 type ClearMarks struct {
 	Copy  *Copy
 	Upto  block.Sequence
@@ -49,39 +49,39 @@ type ClearMarks struct {
 	Expire bool
 }
 
-// RestoreRuns recreates missing extents with Member.Restore. The result goes to Restored.
+// RestoreGroups recreates missing extents with Handle.Restore. The result goes to Restored.
 type RestoreRuns struct {
 	Copy *Copy
 	Runs []block.RunIndex
 }
 
-// ArriveRun allocates a migration's target with Member.Arrive. The result goes to Arrived.
+// ArriveGroup allocates a migration's target with Handle.Arrive. The result goes to Arrived.
 type ArriveRun struct {
 	Copy *Copy
 	Run  block.RunIndex
 }
 
-// SettleRuns cleans up after migrations with Member.Settle. The result goes to Settled.
+// SettleGroups cleans up after migrations with Handle.Settle. The result goes to Settled.
 type SettleRuns struct {
 	Copy       *Copy
 	Here, Gone []block.RunIndex
 }
 
-// CutCopy starts a snapshot or clone with Member.Cut. The result goes to Cut.
+// StartClone starts a snapshot or clone with Handle.StartClone. The result goes to CloneStarted.
 type CutCopy struct {
 	Copy   *Copy
 	Member member.Replica
 	Cut    block.Cut
 }
 
-// FinishCopy completes a clone with Member.FinishCut. The result goes to CopyFinished.
+// AwaitClone completes a clone with Handle.FinishClone. The result goes to CloneFinished.
 type FinishCopy struct {
 	Copy   *Copy
 	Member member.Replica
 	Volume block.VolumeID
 }
 
-// EndCut aborts a clone with Member.EndCut.
+// AbortClone aborts a clone with Handle.AbortClone.
 type EndCut struct {
 	Member member.Replica
 	Volume block.VolumeID
@@ -93,8 +93,8 @@ type ReadMarks struct {
 	Of  []*Copy
 }
 
-// Equalise repairs a range: it compares From and To, and writes the blocks that differ to To with
-// the given sequence number. The result goes to Equalised.
+// RepairRange repairs a range: it compares From and To, and writes the blocks that differ to To with
+// the given sequence number. The result goes to RangeRepaired.
 type Equalise struct {
 	Op             *Op
 	Offset, Length int64

@@ -7,27 +7,27 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// This file decides which runs are allocated ahead of their first writes. They only ever join a
+// This file decides which extent groups are allocated ahead of their first writes. They only ever join a
 // batch that a write waits for. See "Allocating ahead" in server/primary/COMMANDS.md.
 
 const (
 	burstGap     = time.Second // without an allocation, after which a burst has ended
 	freeJumps    = 5           // in a burst, that allocate nothing ahead; mkfs makes fewer
-	aheadPerJump = 32          // runs that each further jump allocates ahead
+	aheadPerJump = 32          // extent groups that each further jump allocates ahead
 )
 
-// burst describes the runs that writes have allocated in quick succession.
+// burst describes the extent groups that writes have allocated in quick succession.
 type burst struct {
-	until           time.Duration // when it ends, unless another run is allocated
+	until           time.Duration // when it ends, unless another extent group is allocated
 	lowest, highest block.RunIndex
 	last            block.RunIndex
-	// jumps counts the runs that lay before their predecessor by more than a quarter of the burst's
+	// jumps counts the extent groups that lay before their predecessor by more than a quarter of the burst's
 	// span. About two in seven random writes do. Ascending writes do not, even if slightly reordered.
 	jumps int
-	ahead int // runs that were allocated ahead
+	ahead int // extent groups that were allocated ahead
 }
 
-// add records a run that was allocated for a write.
+// add records an extent group that was allocated for a write.
 func (b *burst) add(run block.RunIndex, now time.Duration) {
 	if now >= b.until {
 		*b = burst{lowest: run, highest: run, last: run}
@@ -39,7 +39,7 @@ func (b *burst) add(run block.RunIndex, now time.Duration) {
 	b.last, b.until = run, now+burstGap
 }
 
-// allowance returns how many more runs may be allocated ahead.
+// allowance returns how many more extent groups may be allocated ahead.
 func (b *burst) allowance(now time.Duration) int {
 	if now >= b.until {
 		return 0
@@ -47,8 +47,8 @@ func (b *burst) allowance(now time.Duration) int {
 	return max(0, b.jumps-freeJumps)*aheadPerJump - b.ahead
 }
 
-// runsAhead chooses the unallocated runs that join the batch, from within the burst's span. They
-// follow the batch's first run, so the remaining gaps stay scattered and writes to them still jump.
+// groupsAhead chooses the unallocated extent groups that join the batch, from within the burst's span.
+// They follow the batch's first group, so the remaining gaps stay scattered and writes to them still jump.
 func (b *allocation) runsAhead(c *Core) (runs []block.RunIndex) {
 	burst, batch := &b.burst, b.batch
 	limit := min(burst.allowance(c.clock.tick), MaxRunsPerBirth-len(batch))
@@ -64,8 +64,8 @@ func (b *allocation) runsAhead(c *Core) (runs []block.RunIndex) {
 	return runs
 }
 
-// mayAllocateAhead reports whether the volume is healthy and has no work that more runs would add
-// to.
+// mayAllocateAhead reports whether the volume is healthy and has no work that more extent groups would
+// add to.
 func (b *allocation) mayAllocateAhead(c *Core) bool {
 	return c.Active() && !c.shortage.on && len(c.cloning.wanted) == 0 &&
 		c.migration.phase == migrationIdle && !c.migration.due &&
@@ -74,8 +74,8 @@ func (b *allocation) mayAllocateAhead(c *Core) bool {
 
 func takesRunsAhead(cp *Copy) bool { return cp.inSync() && isComplete(cp) && !cp.room.full }
 
-// reviewPlacement returns the placed runs to allocate. It drops those ahead unless the whole batch
-// is on healthy replicas of the volume, whose leases will cover them while the commit is pending.
+// reviewPlacement returns the placed extent groups to allocate. It drops those ahead unless the whole
+// batch is on healthy replicas of the volume, whose leases will cover them while the commit is pending.
 func (b *allocation) reviewPlacement(c *Core, runs []Run) []Run {
 	unfit := func(disk block.DiskID) bool {
 		return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.Disk == disk && takesRunsAhead(cp) })
@@ -88,7 +88,7 @@ func (b *allocation) reviewPlacement(c *Core, runs []Run) []Run {
 	return slices.DeleteFunc(runs, func(r Run) bool { return !slices.Contains(b.batch, r.Index) })
 }
 
-// proposesAhead reports whether runs may be committed that no request waits for.
+// proposesAhead reports whether extent groups may be committed that no request waits for.
 func (b *allocation) proposesAhead() bool { return b.phase == allocProposed && len(b.ahead) > 0 }
 
 // extendBurst adds the committed batch to the burst.
@@ -98,7 +98,7 @@ func (b *allocation) extendBurst(c *Core) {
 		b.burst.add(run, c.clock.tick)
 	}
 	if len(b.ahead) > 0 {
-		// Writes may have asked for some of the runs meanwhile.
+		// Writes may have asked for some of the extent groups meanwhile.
 		b.wanted = slices.DeleteFunc(b.wanted, func(r block.RunIndex) bool { return c.runs.at(r) != wanted })
 		b.ahead = nil
 		c.wake(opBlocked)
@@ -106,7 +106,7 @@ func (b *allocation) extendBurst(c *Core) {
 }
 
 // retryWithoutAhead ends the burst and returns a failed batch without a report or a delay, because
-// the runs ahead may be what failed.
+// the extent groups ahead may be what failed.
 func (b *allocation) retryWithoutAhead(c *Core) {
 	b.ahead, b.burst = nil, burst{}
 	c.wake(opBlocked)

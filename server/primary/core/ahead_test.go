@@ -34,7 +34,7 @@ func openNewVolume(t *testing.T, runs int64) *newVolume {
 	return v
 }
 
-// writeTo writes to each of the runs, with up to depth requests at a time.
+// writeTo writes to each of the extent groups, with up to depth requests at a time.
 func (v *newVolume) writeTo(depth int, runs ...block.RunIndex) {
 	v.t.Helper()
 	for some := range slices.Chunk(runs, depth) {
@@ -60,7 +60,7 @@ func (v *newVolume) allocated() []block.RunIndex {
 	return v.c.runs.allocatedOn(v.c.replicaOn(numbered(1)))
 }
 
-// wantOnly fails unless exactly these runs are allocated.
+// wantOnly fails unless exactly these extent groups are allocated.
 func (v *newVolume) wantOnly(runs []block.RunIndex) {
 	v.t.Helper()
 	if want := slices.Compact(slices.Sorted(slices.Values(runs))); !slices.Equal(v.allocated(), want) {
@@ -68,7 +68,7 @@ func (v *newVolume) wantOnly(runs []block.RunIndex) {
 	}
 }
 
-// randomRuns draws n of the count runs from first on.
+// randomRuns draws n of the count extent groups from first on.
 func randomRuns(seed uint64, n int, first, count block.RunIndex) (runs []block.RunIndex) {
 	r := rand.New(rand.NewPCG(seed, 0))
 	for range n {
@@ -77,7 +77,7 @@ func randomRuns(seed uint64, n int, first, count block.RunIndex) (runs []block.R
 	return runs
 }
 
-// Without allocating ahead, a write at depth 1 waits for one commit per run.
+// Without allocating ahead, a write at depth 1 waits for one commit per extent group.
 func TestScatteredWritesShareCommits(t *testing.T) {
 	for _, c := range []struct {
 		runs           block.RunIndex

@@ -8,14 +8,14 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// allocation is the state of run allocation. It handles one batch at a time: place the runs, seal
-// new disks, allocate on every disk, and commit. A run is committed only when it is durable on every
-// in-sync replica of the run.
+// allocation is the progress of allocating extent groups. It handles one batch at a time: place the
+// groups, seal new disks, allocate on every disk, and commit. A group is committed only when it is
+// durable on every in-sync replica of the group.
 type allocation struct {
 	wanted       []block.RunIndex // in order of demand, not in a batch yet
 	phase        allocPhase
-	batch        []block.RunIndex // the wanted runs that are being allocated
-	ahead        []block.RunIndex // allocated with them; not wanted in the run table until written to
+	batch        []block.RunIndex // the wanted extent groups that are being allocated
+	ahead        []block.RunIndex // allocated with them; not wanted in the group table until written to
 	burst        burst
 	placed       []Run
 	replicas     []*Copy      // the distinct replicas in placed
@@ -28,7 +28,7 @@ type allocation struct {
 	problem      string       // why an allocation that requests wait for is failing
 	refusal      refusal      // of placements that find no room
 
-	singly        int  // number of upcoming batches with one run each; see tooLarge
+	singly        int  // number of upcoming batches with one extent group each; see tooLarge
 	limitReported bool // the FileSizeLimit event was sent
 
 	preallocation preallocation
@@ -36,7 +36,7 @@ type allocation struct {
 
 var errMissedAllocation = errors.New("an extent group was allocated while the replica was reconnecting")
 
-// without reports whether the current batch places runs on a replica without allocating them there.
+// without reports whether the current batch places extent groups on a replica without allocating them there.
 func (b *allocation) without(cp *Copy) bool {
 	return b.phase >= allocRunning && slices.Contains(b.replicas, cp) && !slices.Contains(b.participants, cp)
 }
@@ -52,7 +52,7 @@ const (
 	allocProposed            // CommitRuns is under way, or in doubt
 )
 
-// want requests the allocation of the unallocated runs in [off, end).
+// want requests the allocation of the unallocated extent groups in [off, end).
 func (b *allocation) want(c *Core, off, end int64) {
 	for run := block.RunIndex(off >> c.runs.shift); run <= block.RunIndex((end-1)>>c.runs.shift); run++ {
 		if c.runs.at(run) == unallocated {
@@ -112,7 +112,7 @@ func (c *Core) Placed(runs []Run, err error) {
 	c.advanceReplicas()
 }
 
-// checkPlacement checks that exactly the runs of the batch were placed.
+// checkPlacement checks that exactly the extent groups of the batch were placed.
 func checkPlacement(batch []block.RunIndex, runs []Run) error {
 	if len(runs) != len(batch) {
 		return fmt.Errorf("%w: the placement covers %d of %d extent groups", block.ErrInvalid, len(runs), len(batch))
@@ -125,9 +125,9 @@ func checkPlacement(batch []block.RunIndex, runs []Run) error {
 	return nil
 }
 
-// start allocates the batch once the availability of all its disks is known. A replica
-// that is out, or new and unreachable, gets the runs when it resyncs. If too few replicas remain,
-// the batch fails and is placed again.
+// start allocates the batch once the availability of all its disks is known. A replica that is out, or
+// new and unreachable, gets the extent groups when it resyncs. If too few replicas remain, the batch
+// fails and is placed again.
 func (b *allocation) start(c *Core) {
 	var participants []*Copy
 	for _, cp := range b.replicas {
@@ -138,10 +138,10 @@ func (b *allocation) start(c *Core) {
 			participants = append(participants, cp)
 		case cp.commitPending: // wait until it is known whether it is marked in
 			return
-		case cp.recorded && !cp.inSync(): // marked out; its resync creates the runs
+		case cp.recorded && !cp.inSync(): // marked out; its resync creates the extent groups
 		case cp.state != replicaUnreachable || !cp.deferred || cp.inSync() && !cp.leaveRefused &&
 			c.runs.coveredElsewhere(cp, isComplete):
-			return // a seal, a Takeover or a Leave comes first
+			return // a seal, a Takeover or a MarkOut comes first
 		case cp.inSync() || len(b.replicas) < 2:
 			b.failed(c, fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, cp.Disk, cp.problem))
 			return
@@ -167,8 +167,8 @@ func (b *allocation) start(c *Core) {
 	}
 }
 
-// minParticipants returns how many disks must allocate a run before it is committed: the policy's
-// minimum, or fewer if the metadata service has already allowed that by marking replicas out.
+// minParticipants returns how many disks must allocate an extent group before it is committed: the
+// policy's minimum, or fewer if the metadata service has already allowed that by marking replicas out.
 func (b *allocation) minParticipants(c *Core, r Run) int {
 	n := 0
 	for _, d := range r.Disks {
@@ -195,7 +195,7 @@ func (b *allocation) dropParticipant(c *Core, cp *Copy, cause error) bool {
 	return true
 }
 
-// count returns how many of the replicas a run is placed on.
+// count returns how many of the replicas an extent group is placed on.
 func count(replicas []*Copy, r Run) (n int) {
 	for _, cp := range replicas {
 		if slices.Contains(r.Disks, cp.Disk) {
@@ -205,7 +205,7 @@ func count(replicas []*Copy, r Run) (n int) {
 	return n
 }
 
-// Born takes the result of BirthRuns.
+// Allocated takes the result of AllocateGroups.
 func (c *Core) Born(cp *Copy, err error) {
 	b := &c.allocation
 	refused := errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrPrecondition)
@@ -229,7 +229,7 @@ func (c *Core) Born(cp *Copy, err error) {
 }
 
 // command builds the command that commits the batch. Disks that are new to the volume are
-// marked in if they allocated the runs, and out otherwise.
+// marked in if they allocated the extent groups, and out otherwise.
 func (b *allocation) command(c *Core) CommitRuns {
 	cmd := CommitRuns{Runs: b.placed}
 	for _, cp := range b.replicas {
@@ -274,7 +274,7 @@ func (c *Core) addReplica(cp *Copy, m Membership) {
 	}
 }
 
-// reseal forces another seal of a replica whose runs changed after its seal began. Only a seal
+// reseal forces another seal of a replica whose extent groups changed after its seal began. Only a seal
 // after the commit finds out which extents it lacks.
 func (c *Core) reseal(cp *Copy) {
 	switch cp.state {
@@ -325,7 +325,7 @@ func (b *allocation) failed(c *Core, err error) {
 }
 
 // returnBatch ends a batch that allocated nothing. Requests that touch it fail with err, unless
-// that is nil; the others ask for their runs again, in the old order.
+// that is nil; the others ask for their extent groups again, in the old order.
 func (b *allocation) returnBatch(c *Core, err error) {
 	b.phase = allocIdle
 	for _, run := range b.batch {
@@ -349,7 +349,7 @@ func (b *allocation) returnBatch(c *Core, err error) {
 	}
 }
 
-// mayBeAllocated reports whether a run's allocation may already be committed, so that another
+// mayBeAllocated reports whether an extent group's allocation may already be committed, so that another
 // primary may have written to it.
 func (b *allocation) mayBeAllocated(set setIndex) bool {
 	return set == wanted && b.phase == allocProposed

@@ -26,7 +26,7 @@ func (c *Core) reportUnreachable(cp *Copy) {
 func (c *Core) countOutages() {
 	for _, cp := range c.replicas {
 		o := &cp.outage
-		if !o.logged || !cp.holdsData() { // its runs may have moved away
+		if !o.logged || !cp.holdsData() { // its extent groups may have moved away
 			c.endOutage(cp)
 		} else if o.ticks++; o.ticks >= blockedTicks && !o.announced && cp.problem != "" {
 			o.announced = true

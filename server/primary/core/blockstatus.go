@@ -6,7 +6,8 @@ import (
 	"github.com/gabion-storage/gabion/server/replica/member"
 )
 
-// Stretch is a range with a single answer to BLOCK_STATUS. Unborn means that it is unallocated.
+// Stretch is a range with a single answer to BLOCK_STATUS. Unallocated means that the range
+// has no replicas yet.
 type Stretch struct {
 	Length int64
 	Unborn bool
@@ -38,7 +39,7 @@ func (c *Core) Look(off, end int64) Stretch {
 }
 
 // Stable returns how many bytes at the start of a range are not being written and are still stored
-// on the given member. A run that has migrated away may already be deleted there.
+// on the given replica. An extent group that has migrated away may already be deleted there.
 func (c *Core) Stable(off, length int64, on member.Replica) int64 {
 	changing, stop := c.locks.changes(off, off+length)
 	set, stop := c.runs.stretch(off, stop)

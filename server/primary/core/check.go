@@ -67,7 +67,7 @@ type Finding struct {
 	First  int64 // the offset of the first
 }
 
-// giveUpAfter is how often unreadable blocks fail the copy of a run before it leaves them out.
+// giveUpAfter is how often unreadable blocks fail the copy of an extent group before it leaves them out.
 const giveUpAfter = 2
 
 // verifies reports whether a replica was sealed with checksums.
@@ -81,7 +81,7 @@ func (m *repair) checksAlone(set *replicaSet) bool {
 	return m.kind.verifies() || m.kind == kindReconcile && slices.ContainsFunc(set.replicas, (*Copy).suspect)
 }
 
-// checks reports whether a repair of a stretch is a Check instead of an Equalise for each target.
+// checks reports whether a repair of a stretch is a Check instead of a RepairRange for each target.
 func (c *Core) checks(m *repair, set *replicaSet) bool {
 	if m.compares(set) || m.kind == kindResync && m.selected != nil {
 		return true

@@ -8,17 +8,17 @@ import (
 
 // migrationState is a replica's part in migrations, and the cleanup that they leave on its disk.
 type migrationState struct {
-	hosted    bool             // it was a migration's target, and may hold a partial run
-	adopted   uint64           // for a guest, its life when its host adopted the run
+	hosted    bool             // it was a migration's target, and may hold a partial extent group
+	adopted   uint64           // for a guest, its life when its host adopted the extent group
 	hostLife  uint64           // the host's life at that time
-	leftover  bool             // runs that migrated away must be deleted from its disk
-	unsettled []block.RunIndex // migrated runs that the disk must keep or delete
+	leftover  bool             // extent groups that migrated away must be deleted from its disk
+	unsettled []block.RunIndex // migrated extent groups that the disk must keep or delete
 	since     uint64           // migration epoch in which the last of them left
 	cleanup   call
 }
 
-// epochs tells when the ops that may know a run's old placement have finished. Every op in flight is of
-// the current epoch or the previous one.
+// epochs tells when the ops that may know an extent group's old placement have finished. Every op in
+// flight is of the current epoch or the previous one.
 type epochs struct {
 	current uint64 // from 1
 	begun   [2]int // requests and repairs in flight, by the parity of their epoch
@@ -31,7 +31,7 @@ func (e *epochs) enter(op *Op) {
 }
 
 // drained reports whether all ops that started in or before an epoch have finished. Until then
-// they may access a migrated run on its old disk, so the run must not be deleted there.
+// they may access a migrated extent group on its old disk, so the group must not be deleted there.
 func (e *epochs) drained(epoch uint64) bool {
 	if e.current == epoch && e.begun[(epoch+1)%2] == 0 { // the previous epoch has drained
 		e.current++
@@ -39,8 +39,8 @@ func (e *epochs) drained(epoch uint64) bool {
 	return e.current > epoch+1 || e.current == epoch+1 && e.begun[epoch%2] == 0
 }
 
-// vacate schedules the deletion of runs that have left a replica, and retries the writes for which
-// it had no room.
+// vacate schedules the deletion of extent groups that have left a replica, and retries the writes for
+// which it had no room.
 func (c *Core) vacate(from *Copy, runs ...block.RunIndex) {
 	from.membership.Moved = c.generation
 	if from.state >= replicaSealed {
@@ -55,16 +55,16 @@ func (c *Core) vacate(from *Copy, runs ...block.RunIndex) {
 	c.wake(opSpace)
 }
 
-// cleanupBatch bounds the runs in one SettleRuns. Deleting runs takes time, and a slow call would
-// time the replica out.
+// cleanupBatch bounds the extent groups in one SettleGroups. Deleting groups takes time, and a slow
+// call would time the replica out.
 const cleanupBatch = 4
 
-// startCleanup tells a replica which migrated runs to keep and which to delete.
+// startCleanup tells a replica which migrated extent groups to keep and which to delete.
 func (c *Core) startCleanup(cp *Copy) {
 	if len(cp.migration.unsettled) == 0 || cp.migration.cleanup.running || cp.deferred || c.commands.migrationPending(c, cp) || !c.layouts.knowsRemovals(cp) || !c.epochs.drained(cp.migration.since) {
 		return
 	}
-	if cp.resync != nil && cp.resync.phase == resyncRestoring { // Restore could recreate a deleted run
+	if cp.resync != nil && cp.resync.phase == resyncRestoring { // Restore could recreate a deleted extent group
 		return
 	}
 	a := SettleRuns{Copy: cp}
@@ -96,7 +96,7 @@ func (c *Core) Settled(a SettleRuns, err error) {
 }
 
 // cleanupUnconfirmed reports whether the metadata service awaits confirmation that an in-sync
-// replica has deleted the runs that migrated off it. One confirmation follows the last run.
+// replica has deleted the extent groups that migrated off it. One confirmation follows the last group.
 func (c *Core) cleanupUnconfirmed(cp *Copy) bool {
 	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || cp.Disk != c.migration.plan.From)
 }

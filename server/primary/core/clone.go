@@ -214,7 +214,7 @@ func (k *clone) take(c *Core) {
 	}
 }
 
-// Cut takes the result of CutCopy.
+// CloneStarted takes the result of StartClone.
 func (c *Core) Cut(a CutCopy, err error) {
 	if c.cloning.partDone(c, a.Copy, err) {
 		c.cloning.resumeIfTaken(c)
@@ -259,7 +259,7 @@ func (k *clone) partDone(c *Core, cp *Copy, err error) bool {
 }
 
 // mayGoWithout reports whether the attempt goes on without a replica that has no room. As for a
-// write, each of its runs must keep two others. The leader first gets time to reclaim space.
+// write, each of its extent groups must keep two others. The leader first gets time to reclaim space.
 func (k *clone) mayGoWithout(c *Core, cp *Copy) bool {
 	waited := k.attempts > 0 && k.fullSince > 0 && c.clock.tick-k.fullSince >= remedyTimeout
 	return k.next.Revert && waited && k.full.IsZero() &&
@@ -268,8 +268,8 @@ func (k *clone) mayGoWithout(c *Core, cp *Copy) bool {
 		})
 }
 
-// command returns the command that the clone needs, if any, and whether all other commands
-// must wait. They wait until TakeCut is decided, so that it records the runs and replicas that were
+// command returns the command that the clone needs, if any, and whether all other commands must wait.
+// They wait until TakeClone is decided, so that it records the extent groups and replicas that were
 // cloned.
 func (k *clone) command() (cmd Command, exclusive bool) {
 	switch k.phase {

@@ -162,7 +162,7 @@ func (c *Core) MapRead(m Map, err error) {
 }
 
 // adopt applies the parts of a map that other components decide, such as attachments, wanted size
-// and policy. Placements, memberships and the cache epoch change only by this core's commands.
+// and policy. Placements, replica records and the cache epoch change only by this core's commands.
 func (c *Core) adopt(m Map) {
 	size, epoch := c.info.Size, c.info.CacheEpoch
 	c.info = m.Volume
@@ -222,7 +222,7 @@ func (k *command) in(m Map) bool {
 		return m.has(cmd.Member) && !slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Disk == cmd.Member.Disk && mb.Moved > 0 })
 	case MoveRun:
 		return m.places(cmd.Run)
-	case DropReplica: // it applies to all its runs or to none
+	case DropReplica: // it applies to all its extent groups or to none
 		return !slices.Contains(m.disksOf(cmd.Runs[0]), cmd.Disk)
 	case ConfirmWriteThrough:
 		return m.Volume.WriteThrough
@@ -238,7 +238,7 @@ func (k *command) in(m Map) bool {
 	panic(fmt.Sprintf("primary: unknown command %T", k.cmd))
 }
 
-// has reports whether the map contains a membership, ignoring the fields about migration.
+// has reports whether the map contains a replica record, ignoring the fields about migration.
 func (m *Map) has(mb Membership) bool {
 	return slices.ContainsFunc(m.Members, func(x Membership) bool {
 		return x.Disk == mb.Disk && x.In == mb.In && x.Incarnation == mb.Incarnation &&
@@ -246,10 +246,10 @@ func (m *Map) has(mb Membership) bool {
 	})
 }
 
-// places reports whether a run is committed on these disks.
+// places reports whether an extent group is committed on these disks.
 func (m *Map) places(r Run) bool { return slices.Equal(m.disksOf(r.Index), r.Disks) }
 
-// disksOf returns the disks of a run, or nil if it is unallocated.
+// disksOf returns the disks of an extent group, or nil if it is unallocated.
 func (m *Map) disksOf(run block.RunIndex) []block.DiskID {
 	i, ok := slices.BinarySearchFunc(m.Runs, run, func(x Run, i block.RunIndex) int { return int(x.Index) - int(i) })
 	if !ok {
@@ -328,7 +328,7 @@ func (q *commands) refused(c *Core, err error) {
 	}
 }
 
-// leavePending reports whether a Leave for the replica is pending.
+// markOutPending reports whether a MarkOut for the replica is pending.
 func (q *commands) leavePending(cp *Copy) bool {
 	if q.pending == nil {
 		return false

@@ -25,7 +25,7 @@ type Core struct {
 	serving    bool           // the first takeover is done, so sessions are accepted
 	diverged   bool           // a repair was abandoned, so the replicas may differ
 
-	// Replicas, and where the runs are.
+	// Replicas, and where the extent groups are.
 	replicas  []*Copy // in order of first mention; never removed
 	runs      runTable
 	migration migration
@@ -321,7 +321,7 @@ func (c *Core) Generation() block.Generation { return c.generation }
 // Running returns the number of requests that are in flight or wait for a sync.
 func (c *Core) Running() int { return c.count[opRunning] + c.count[opSyncing] }
 
-// Copies returns all replicas, in order of first mention. The caller must not modify the slice.
+// Replicas returns all replicas, in order of first mention. The caller must not modify the slice.
 func (c *Core) Copies() []*Copy { return c.replicas }
 
 // Over returns the reason why the core has ended, or nil if it has not.

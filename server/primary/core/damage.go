@@ -15,7 +15,7 @@ const damageEvery = 5 * time.Second
 type damage struct {
 	pending   []Finding
 	notBefore time.Duration
-	// unreadable counts, by run, the attempts to copy it that unreadable blocks have failed.
+	// unreadable counts, by extent group, the attempts to copy it that unreadable blocks have failed.
 	unreadable map[block.RunIndex]int
 }
 

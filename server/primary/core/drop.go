@@ -9,7 +9,7 @@ import (
 // A drop is a migration without a target: it verifies and flushes the replicas that stay, and commits
 // DropReplica. See "Dropping a replica" in server/primary/REPLICAS.md.
 
-// startDrop begins a batch of the planned runs that can do without the replica now.
+// startDrop begins a batch of the planned extent groups that can do without the replica now.
 func (d *drops) startDrop(c *Core) {
 	m := &c.migration
 	if !d.mayDrop(c) {

@@ -10,9 +10,9 @@ import (
 // ErrTooLarge from a placement, an allocation or a growth means that an image file would pass the
 // largest file of its file system. The disk is healthy, and waiting does not help.
 
-// tooLarge fails the requests that wait for a run beyond the limit with ErrNoSpace,
-// whatever the on-full policy. The error does not say which run of a batch is beyond it, so the
-// runs of a larger batch are first retried one at a time.
+// tooLarge fails the requests that wait for an extent group beyond the limit with ErrNoSpace,
+// whatever the on-full policy. The error does not say which group of a batch is beyond it, so the
+// groups of a larger batch are first retried one at a time.
 func (b *allocation) tooLarge(c *Core, err error) {
 	if len(b.batch) > 1 {
 		b.returnBatch(c, nil)
@@ -33,7 +33,7 @@ func (c *Core) postponeGrowth(cp *Copy, err error) bool {
 	if !errors.Is(err, block.ErrTooLarge) || !cp.required() || cp.requestedSize <= c.info.Size {
 		return false
 	}
-	// Poll: the disk may be about to delete the run that is in the way, and no event says when.
+	// Poll: the disk may be about to delete the extent group that is in the way, and no event says when.
 	if cp.membership.Moved > 0 {
 		c.reads.wanted, c.reads.deferred = true, true
 	}

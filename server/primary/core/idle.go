@@ -13,7 +13,7 @@ import (
 const idleBeforeClose = 5 * time.Second
 
 // cleanupWait is how long a volume stays open for the unreachable target of an abandoned migration.
-// The metadata does not record its partial run, so no map would reopen the volume.
+// The metadata does not record its partial extent group, so no map would reopen the volume.
 const cleanupWait = 10 * time.Minute
 
 // ErrIdle is the result of Over for a core that CloseIfIdle retired.

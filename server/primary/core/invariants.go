@@ -372,7 +372,7 @@ func checkAction(action Action) error {
 }
 
 // checkReconciliation checks that no live replica is left without a reconciliation. Its dirty bits
-// would be cleared, and reads of its runs would wait for ever.
+// would be cleared, and reads of its extent groups would wait for ever.
 func checkReconciliation(c *Core) error {
 	for _, cp := range c.replicas {
 		if cp.inSync() && cp.state == replicaLive && cp.reconciled == 0 && c.reconciliation.finished() {

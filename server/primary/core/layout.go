@@ -10,7 +10,7 @@ import (
 // This file keeps the replicas' layout records up to date. layout_wait.go decides what waits for
 // them. See server/primary/LAYOUT.md.
 
-// StoreLayout calls Member.StoreLayout. The result goes to LayoutStored.
+// StoreLayout calls Handle.StoreLayout. The result goes to LayoutStored.
 type StoreLayout struct {
 	Copy   *Copy
 	Layout *block.Layout
@@ -27,14 +27,14 @@ type layouts struct {
 
 	committed uint64 // the last change by a command, or of the label
 	removed   uint64 // the last change that may have taken data or a duty from a replica
-	// Every write depends on the change everywhere, and on those in recent that name its runs.
+	// Every write depends on the change everywhere, and on those in recent that name its extent groups.
 	everywhere uint64
 	recent     []layoutChange
 	forgotten  uint64 // the last change that was dropped from recent
 	behind     bool   // an in-sync replica may lack the change committed
 }
 
-// layoutChange is a change that concerns only some runs.
+// layoutChange is a change that concerns only some extent groups.
 type layoutChange struct {
 	serial    uint64
 	runs      []block.RunIndex
@@ -47,7 +47,7 @@ type keptLayout struct {
 	stored  uint64 // the last serial that it stored, or that it answered with having no record
 	due     bool   // it was sealed, or had no room, since it last stored a record
 	retryAt int    // tick before which a record that did not fit is not sent again
-	intent  uint64 // the change that announced its Join or MoveRun, or 0
+	intent  uint64 // the change that announced its MarkIn or MoveExtentGroup, or 0
 }
 
 const (
@@ -71,7 +71,7 @@ func (l *layouts) changeAll() {
 	l.everywhere, l.removed = l.serial, l.serial
 }
 
-// changeRuns starts a new layout on which the writes to some runs depend.
+// changeGroups starts a new layout on which the writes to some extent groups depend.
 func (l *layouts) changeRuns(runs []block.RunIndex, allocates bool) {
 	if l.change(); !allocates {
 		l.removed = l.serial

@@ -50,13 +50,13 @@ func (l *layouts) coversClone(c *Core) bool {
 // may a resync or a cleanup change that data.
 func (l *layouts) knowsRemovals(cp *Copy) bool { return cp.hasLayout(l.removed) }
 
-// announced reports whether each run of a commit pending replica has an in-sync replica whose record
-// says that it may join.
+// announced reports whether each extent group of a commit pending replica has an in-sync replica whose
+// record says that it may be marked in.
 func (l *layouts) announced(c *Core, cp *Copy) bool {
 	return cp.layout.intent > 0 && c.runs.coveredElsewhere(cp, func(o *Copy) bool { return o.hasLayout(cp.layout.intent) })
 }
 
-// wakeIfLate lets mutations proceed without a slow replica that holds only other runs.
+// wakeIfLate lets mutations proceed without a slow replica that holds only other extent groups.
 func (l *layouts) wakeIfLate(c *Core) {
 	if slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.layout.call.ticks == LateTicks }) {
 		c.wake(opBlocked)

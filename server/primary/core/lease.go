@@ -93,7 +93,7 @@ func (l *leases) has(c *Core, cp *Copy, since arrival) bool {
 }
 
 // cover reports whether every required replica of a set has a lease. No other primary can then
-// have written to its runs before the arrival, because it must first seal one of those replicas.
+// have written to its extent groups before the arrival, because it must first seal one of those replicas.
 func (l *leases) cover(c *Core, set *replicaSet, since arrival) bool {
 	ok := true
 	for _, cp := range set.replicas {
@@ -102,9 +102,9 @@ func (l *leases) cover(c *Core, set *replicaSet, since arrival) bool {
 	return ok
 }
 
-// solePrimary reports whether no other primary can have allocated a run or grown the volume before
-// an arrival. That requires sealing a replica, so leases from all replicas rule it out. If there is
-// no replica, or one is unreachable, the metadata service confirms the grant instead.
+// solePrimary reports whether no other primary can have allocated an extent group or grown the volume
+// before an arrival. That requires sealing a replica, so leases from all replicas rule it out. If there
+// is no replica, or one is unreachable, the metadata service confirms the grant instead.
 func (l *leases) solePrimary(c *Core, since arrival) bool {
 	allSealed, held := !c.allocation.addingReplicas(), true
 	members := false
@@ -116,7 +116,7 @@ func (l *leases) solePrimary(c *Core, since arrival) bool {
 	if members && allSealed {
 		return held
 	}
-	if c.allocation.proposesAhead() { // a successor could write to those runs without any delay
+	if c.allocation.proposesAhead() { // a successor could write to those extent groups without any delay
 		return false
 	}
 	if c.reads.confirmed > since.mapReads {
@@ -129,7 +129,7 @@ func (l *leases) solePrimary(c *Core, since arrival) bool {
 	return left > 0
 }
 
-// Promised takes the result of AskPromise.
+// LeaseGranted takes the result of AskLease.
 func (c *Core) Promised(cp *Copy, err error) {
 	if !c.answered(cp, &cp.lease.call, "read lease", err) {
 		return
@@ -161,8 +161,8 @@ func (l *leases) anyFenced(c *Core, replicas []*Copy) bool {
 	})
 }
 
-// fencedAll reports whether every run has a fenced replica, so that no older primary can complete a
-// write.
+// fencedAll reports whether every extent group has a fenced replica, so that no older primary can
+// complete a write.
 func (l *leases) fencedAll(c *Core) bool {
 	return !c.runs.some(func(replicas []*Copy) bool { return !l.anyFenced(c, replicas) })
 }
@@ -172,8 +172,8 @@ func (c *Core) OnlyReader() bool {
 	return c.leases.noStaleReaders || c.clock.tick >= c.leases.began+block.PromiseTime
 }
 
-// mayAllocate reports whether runs may be allocated. An older primary reads unallocated runs as
-// zeros without asking a replica, so it must first have lost both a replica's lease and the
+// mayAllocate reports whether extent groups may be allocated. An older primary reads unallocated groups
+// as zeros without asking a replica, so it must first have lost both a replica's lease and the
 // confirmation of its grant.
 func (l *leases) mayAllocate(c *Core) bool {
 	if !c.OnlyReader() {

@@ -6,9 +6,9 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// leaveCommand returns the command that marks out a replica which blocks requests and whose runs
-// are all served by others. The replica is unreachable, restarted, full or has lost extents. Dirty
-// bits record the writes that it misses until it resyncs.
+// markOutCommand returns the command that marks out a replica which blocks requests and whose extent
+// groups are all served by others. The replica is unreachable, restarted, full or has lost extents.
+// Dirty bits record the writes that it misses until it resyncs.
 func (c *Core) leaveCommand() (cmd Leave, ok bool) {
 	for _, cp := range c.replicas {
 		if !cp.inSync() || isComplete(cp) || cp.state == replicaAdmitted || cp.seal.switching || !c.runs.coveredElsewhere(cp, isComplete) {
@@ -27,8 +27,8 @@ func (c *Core) leaveCommand() (cmd Leave, ok bool) {
 	return Leave{}, false
 }
 
-// leaveRejected handles a rejected command if it is a Leave. Requests keep waiting for the replica,
-// and the Leave is sent again at the next retry. Other commands are not delayed.
+// markOutRejected handles a rejected command if it is a MarkOut. Requests keep waiting for the replica,
+// and the MarkOut is sent again at the next retry. Other commands are not delayed.
 func (q *commands) leaveRejected(c *Core) bool {
 	l, ok := q.pending.cmd.(Leave)
 	if ok {
@@ -37,7 +37,7 @@ func (q *commands) leaveRejected(c *Core) bool {
 	return ok
 }
 
-// markedOut applies a committed Leave and unblocks the requests that waited for the replica.
+// markedOut applies a committed MarkOut and unblocks the requests that waited for the replica.
 func (c *Core) markedOut(cmd Leave) {
 	cp := c.replicaOn(cmd.Disk)
 	cp.membership.In, cp.reconciled, cp.leaveRefused = false, 0, false

@@ -36,7 +36,7 @@ const (
 	RemedyMarkOut               // the other replicas suffice, so the full one is marked out
 )
 
-// MaxRunsPerBirth is the largest number of runs in one allocation.
+// MaxGroupsPerAllocation is the largest number of extent groups in one allocation.
 const MaxRunsPerBirth = 256
 
 // VolumeInfo is a volume's identity, size and policy.
@@ -51,7 +51,7 @@ type VolumeInfo struct {
 	// WaitWhenFull means that a write waits for space instead of failing with ErrNoSpace.
 	WaitWhenFull bool
 	BlockSize    int64 // preferred block size announced to clients: 4096 or 512 bytes
-	Replicas     int   // the fewest disks that any run has; some runs may have more
+	Replicas     int   // the fewest disks that any extent group has; some groups may have more
 	Version      block.Version
 	CacheEpoch   block.CacheEpoch
 	// WantsWriteThrough means that a change to write-through waits for ConfirmWriteThrough.
@@ -65,7 +65,7 @@ type VolumeInfo struct {
 	// of them costs each replica a sync.
 	Snapshot, Encrypted bool
 	Description         string
-	// Preallocate means that the volume gets all its runs and blocks once it has been written.
+	// Preallocate means that the volume gets all its extent groups and blocks once it has been written.
 	Preallocate bool
 }
 
@@ -76,16 +76,16 @@ type Map struct {
 	Node        string           // the holder of the grant
 	Opened      bool             // a takeover was committed under this grant
 	Orderly     bool             // no previous primary can still serve reads
-	Runs        []Run            // allocated runs, in order of Index
+	Runs        []Run            // allocated extent groups, in order of Index
 	Members     []Membership     // in order of Disk
 	Attachments []Attachment     // in order of ID
 	Cuts        []PendingCut     // snapshots and clones to create, in this order
-	Move        Move             // has no runs if there is none, or it is paused
+	Move        Move             // has no extent groups if there is no move, or it is paused
 	Scrub       Scrub            // the scrub in progress, as last reported; its ID is 0 if there is none
-	LacksRuns   bool             // it is preallocated and written, and has runs left to allocate
+	LacksRuns   bool             // it is preallocated and written, and has extent groups left to allocate
 }
 
-// Move is the planner's order to replace, add or drop one replica of some runs.
+// Move is the planner's order to replace, add or drop one replica of some extent groups.
 type Move struct {
 	From   block.DiskID     // zero: add a replica
 	To     block.DiskID     // zero: drop a replica
@@ -114,14 +114,14 @@ func (m *Map) needsResync() bool {
 	})
 }
 
-// Run is the placement of an extent group: 16 consecutive extents that are stored on the same
+// ExtentGroup is the placement of an extent group: 16 consecutive extents that are stored on the same
 // disks.
 type Run struct {
 	Index block.RunIndex
 	Disks []block.DiskID
 }
 
-// minReplicas returns how many replicas a new run needs while the others are unreachable.
+// minReplicas returns how many replicas a new extent group needs while the others are unreachable.
 func (r Run) minReplicas() int {
 	if len(r.Disks) >= 3 {
 		return 2
@@ -129,8 +129,8 @@ func (r Run) minReplicas() int {
 	return 1
 }
 
-// Membership is the metadata record of one replica. It applies to all of the volume's runs on that
-// disk. In means that the replica is in sync.
+// ReplicaRecord is the metadata record of one replica. It applies to all of the volume's extent groups
+// on that disk. In means that the replica is in sync.
 type Membership struct {
 	Disk        block.DiskID
 	In          bool
@@ -139,8 +139,8 @@ type Membership struct {
 	// Chosen means that an operator has since chosen the replica because no complete one is left.
 	// Its missing extents become zeros.
 	Chosen bool
-	// Moved is the last generation in which a run migrated off the disk, until its deletion there
-	// is confirmed. Otherwise it is 0.
+	// Moved is the last generation in which an extent group migrated off the disk, until its deletion
+	// there is confirmed. Otherwise it is 0.
 	Moved block.Generation
 	// Leftover means that Moved is set and the disk is reachable. It is ignored in commands.
 	Leftover bool
@@ -183,8 +183,8 @@ type Fence struct {
 	Version    block.Version
 }
 
-// Command is a Takeover, CommitRuns, Leave, Join, MoveRun, DropReplica, TakeCut, FinishCut,
-// ConfirmSize, ConfirmDetach or ConfirmWriteThrough.
+// Command is a Takeover, CommitExtentGroups, MarkOut, MarkIn, MoveExtentGroup, DropReplica, TakeClone,
+// FinishClone, ConfirmSize, ConfirmDetach or ConfirmWriteThrough.
 type Command interface{ command() }
 
 // Takeover atomically records which replicas are in sync, with which incarnations, and whether
@@ -195,36 +195,36 @@ type Takeover struct {
 	RaiseCacheEpoch bool
 }
 
-// CommitRuns commits an allocation that is durable on every in-sync replica of each run.
+// CommitExtentGroups commits an allocation that is durable on every in-sync replica of each extent group.
 type CommitRuns struct {
 	Runs    []Run
 	Members []Membership // disks new to the volume: in as sealed, or out if unreachable
 }
 
-// Leave marks a replica out before a write that it missed is acknowledged. It is rejected with
-// ErrPrecondition if a run would lose its last in-sync replica. It is also rejected if a run would
-// fall below the policy's minimum, unless the replica's node is lost or the replica itself reported
-// a restart.
+// MarkOut marks a replica out before a write that it missed is acknowledged. It is rejected with
+// ErrPrecondition if an extent group would lose its last in-sync replica. It is also rejected if a
+// group would fall below the policy's minimum, unless the replica's node is lost or the replica itself
+// reported a restart.
 type Leave struct {
 	Disk      block.DiskID
 	Restarted bool
 	Full      bool // the replica works but has no room; rejected unless RemedyMarkOut still applies
 }
 
-// Join marks a resynced replica in, with the incarnation that its seal returned.
+// MarkIn marks a resynced replica in, with the incarnation that its seal returned.
 type Join struct{ Member Membership }
 
-// MoveRun commits a migration. The new disk holds the whole run durably and receives every write.
-// The old disk's Membership.Moved is set to this generation until a Join confirms that the run was
-// deleted there.
+// MoveExtentGroup commits a migration. The new disk holds the whole extent group durably and receives
+// every write. The old disk's ReplicaRecord.Moved is set to this generation until a MarkIn confirms
+// that the group was deleted there.
 type MoveRun struct {
 	Run     Run          // the new placement, with one disk replaced or appended
 	Members []Membership // the target as sealed, if it is new to the volume
-	Stamp   block.Stamp  // stored by the target after it had the whole run
+	Stamp   block.Stamp  // stored by the target after it had the whole extent group
 }
 
-// DropReplica removes a disk from runs whose other replicas are in sync, identical and flushed. It
-// sets Membership.Moved like MoveRun.
+// DropReplica removes a disk from extent groups whose other replicas are in sync, identical and
+// flushed. It sets ReplicaRecord.Moved like MoveExtentGroup.
 type DropReplica struct {
 	Disk block.DiskID
 	Runs []block.RunIndex // at most MaxRunsPerBirth
@@ -234,14 +234,14 @@ type DropReplica struct {
 // durable on every in-sync replica.
 type ConfirmWriteThrough struct{}
 
-// TakeCut records the point in time of a snapshot or clone. The new volume gets the runs and
+// TakeClone records the point in time of a snapshot or clone. The new volume gets the extent groups and
 // replicas that this volume has at the expected version. The primary must not have changed them
-// since Member.Cut.
+// since Handle.StartClone.
 type TakeCut struct {
 	Volume     block.VolumeID
-	Generation block.Generation // of the new volume, as in block.Cut
-	Age        time.Duration    // upper bound on the time between the cut and sending
-	Identical  bool             // the in-sync replicas had the same content at the cut
+	Generation block.Generation // of the new volume, as in block.Clone
+	Age        time.Duration    // upper bound on the delay from the clone's point in time to sending
+	Identical  bool             // the in-sync replicas had the same content at the clone's point in time
 	Attempt    uint64           // GroupAttempt.ID, for a member of a group snapshot
 }
 

@@ -21,11 +21,11 @@ type migration struct {
 
 	cancelled bool // the plan no longer includes this migration
 
-	plan        Move          // the planner's order, less the runs that are done
+	plan        Move          // the planner's order, less the extent groups that are done
 	hold        Hold          // of plan
-	due         bool          // the plan has runs to migrate
+	due         bool          // the plan has extent groups to migrate
 	notBefore   time.Duration // earliest start of the next attempt
-	abandonedAt time.Duration // when a migration last left a partial run on its target
+	abandonedAt time.Duration // when a migration last left a partial extent group on its target
 	attempts    int           // consecutive failures
 	lastFailure string        // why the last attempt failed
 }
@@ -74,7 +74,7 @@ func (c *Core) advanceMigration() {
 	}
 }
 
-// startMigration starts a drop, or requests a new placement for the next run.
+// startMigration starts a drop, or requests a new placement for the next extent group.
 func (c *Core) startMigration() {
 	m := &c.migration
 	if m.plan.To.IsZero() {
@@ -87,7 +87,7 @@ func (c *Core) startMigration() {
 	if ok && c.migrationHeld(best) {
 		return
 	}
-	if !ok { // no run has a live source
+	if !ok { // no extent group has a live source
 		m.notBefore = c.clock.tick + resyncBackoff
 		return
 	}
@@ -115,7 +115,7 @@ func (c *Core) Replaced(run Run, err error) {
 		c.migrationFailed(fmt.Sprintf("the new placement of extent group %d does not replace or add exactly one disk", m.was.Index))
 		return
 	}
-	// The run no longer needs to migrate, or the plan has changed.
+	// The extent group no longer needs to migrate, or the plan has changed.
 	if to.IsZero() || !m.plan.orders(from, to, run.Index) {
 		m.due, m.phase, m.notBefore = false, migrationIdle, c.clock.tick+TickEvery
 		c.act(MoveOver{})
@@ -153,7 +153,7 @@ func difference(a, b []block.DiskID) []block.DiskID {
 	return slices.DeleteFunc(slices.Clone(a), func(d block.DiskID) bool { return slices.Contains(b, d) })
 }
 
-// allocateTarget allocates the run on the target disk as soon as that disk is ready.
+// allocateTarget allocates the extent group on the target disk as soon as that disk is ready.
 func (c *Core) allocateTarget() {
 	to := c.migration.to
 	host := to.host
@@ -196,8 +196,8 @@ func (c *Core) Arrived(cp *Copy, err error) {
 	c.mirror(cp)
 }
 
-// allRegions returns every region of the migrating run. The target has none of its data, whatever
-// its dirty bits say.
+// allRegions returns every region of the migrating extent group. The target has none of its data,
+// whatever its dirty bits say.
 func (c *Core) allRegions() (dirtyBits []block.ExtentMarks) {
 	first := c.migration.run.Index.First()
 	for x := first; x < first+block.ExtentsPerRun && int64(x)*c.geometry.ExtentSize < c.info.Size; x++ {
@@ -238,7 +238,7 @@ func (c *Core) migrationCommand() MoveRun {
 	return cmd
 }
 
-// migrated applies a committed MoveRun: the host adopts the guest's run.
+// migrated applies a committed MoveExtentGroup: the host adopts the guest's extent group.
 func (c *Core) migrated(cmd MoveRun) {
 	m := &c.migration
 	to, from := m.to, m.from
@@ -264,7 +264,7 @@ func (c *Core) migrated(cmd MoveRun) {
 	c.strikeOff()
 }
 
-// migrationFailed abandons a migration and keeps the run's old placement.
+// migrationFailed abandons a migration and keeps the extent group's old placement.
 func (c *Core) migrationFailed(why string) {
 	m := &c.migration
 	if m.phase == migrationCopying {

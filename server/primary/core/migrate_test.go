@@ -167,7 +167,7 @@ func allData() (all Regions) {
 	return all
 }
 
-// moveOf is the order to move runs from one disk to another.
+// moveOf is the order to move extent groups from one disk to another.
 func moveOf(from, to byte, runs ...block.RunIndex) Move {
 	return Move{From: numbered(from), To: numbered(to), Runs: runs}
 }

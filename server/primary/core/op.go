@@ -13,7 +13,7 @@ import (
 type Op struct {
 	Req *block.Request
 	// IOs may run concurrently and in any order; the driver reports each with Finished. An IO
-	// without a Copy reads as zeros. A read that meets bad sectors is started several times, once
+	// without a Replica reads as zeros. A read that meets bad sectors is started several times, once
 	// for each part, so Req.Data must be kept in between.
 	IOs []IO
 	// Err is set before the first Finished if no part of the request was executed.
@@ -71,7 +71,7 @@ type IO struct {
 	EarlySync, Chained bool
 
 	op       *Op
-	life     uint64 // Copy.life when the IO was sent
+	life     uint64 // Replica.life when the IO was sent
 	remote   bool   // the replica is on another server
 	answered bool
 }
@@ -101,7 +101,7 @@ const (
 	opQueued             // waits in the range lock
 	opReady              // to be examined by the next Take
 	opBlocked            // waits for a replica, a lease, a layout record or the end of a pause
-	opAllocating         // waits for the allocation of a run
+	opAllocating         // waits for the allocation of an extent group
 	opSpace              // waits for space on a replica
 	opThrottled          // waits for the volume's rate limits
 	opYielding           // waits until fewer requests of its kind are in flight

@@ -35,7 +35,7 @@ func (c *Core) resyncHeld(cp *Copy) bool {
 	return !j.released
 }
 
-// migrationHeld reports whether a run must not begin its planned move yet.
+// migrationHeld reports whether an extent group must not begin its planned move yet.
 func (c *Core) migrationHeld(run block.RunIndex) bool {
 	m := &c.migration
 	if c.newHold == nil || c.shortage.on {

@@ -12,8 +12,8 @@ import (
 // afterReturn is how long a patrol leaves a returning server to the resyncs of other volumes.
 const afterReturn = time.Minute
 
-// startPatrol asks the replicas that are alone in some run for their busy regions, once the previous
-// patrol has ended.
+// startPatrol asks the replicas that are alone in some extent group for their busy regions, once the
+// previous patrol has ended.
 func (k *scrubbing) startPatrol(c *Core) {
 	if c.clock.tick < k.patrolAt || len(k.patrol) > 0 {
 		return

@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// This file decides which run migrates next. Safety does not depend on the planner's Move.
+// This file decides which extent group migrates next. Safety does not depend on the planner's Move.
 
 // adoptPlan records which migrations a map asks for. A new order is tried without delay, and
 // cancels a migration that it does not include.
@@ -34,19 +34,19 @@ func (c *Core) adoptPlan(mp Map) {
 	}
 }
 
-// orders reports whether the move includes a change to the given runs.
+// orders reports whether the move includes a change to the given extent groups.
 func (m *Move) orders(from, to block.DiskID, runs ...block.RunIndex) bool {
 	return m.From == from && m.To == to &&
 		!slices.ContainsFunc(runs, func(r block.RunIndex) bool { return !slices.Contains(m.Runs, r) })
 }
 
-// pending reports whether a run on these replicas still has to make the move.
+// pending reports whether an extent group on these replicas still has to make the move.
 func (m *Move) pending(set *replicaSet) bool {
 	return (m.From.IsZero() || set.on(m.From)) && !set.on(m.To)
 }
 
-// strikeOff removes finished runs from the plan, as the metadata service does, which saves a map
-// read per run.
+// strikeOff removes finished extent groups from the plan, as the metadata service does, which saves a map
+// read per group.
 func (c *Core) strikeOff() {
 	m := &c.migration
 	m.attempts, m.lastFailure, m.notBefore = 0, "", c.clock.tick
@@ -63,7 +63,7 @@ func (c *Core) strikeOff() {
 	}
 }
 
-// plannedRuns yields the runs that still have to make the planned move, in its order.
+// plannedGroups yields the extent groups that still have to make the planned move, in its order.
 func (c *Core) plannedRuns() iter.Seq2[block.RunIndex, *replicaSet] {
 	return func(yield func(block.RunIndex, *replicaSet) bool) {
 		plan := &c.migration.plan
@@ -75,8 +75,8 @@ func (c *Core) plannedRuns() iter.Seq2[block.RunIndex, *replicaSet] {
 	}
 }
 
-// nextPlanned returns the first planned run that has a source, preferring those with waiting
-// writes. Each failure moves on by one run, so that an unreadable one does not block the rest.
+// nextPlanned returns the first planned extent group that has a source, preferring those with waiting
+// writes. Each failure moves on by one group, so that an unreadable one does not block the rest.
 func (c *Core) nextPlanned() (run block.RunIndex, ok bool) {
 	var waiting, first, rest []block.RunIndex
 	if from := c.migration.plan.From; !from.IsZero() {

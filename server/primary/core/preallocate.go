@@ -7,8 +7,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// This file allocates the runs of a preallocated volume that no write has asked for. The disks do
-// the rest; see server/image/PREALLOCATION.md.
+// This file allocates the extent groups of a preallocated volume that no write has asked for. The disks
+// do the rest; see server/image/PREALLOCATION.md.
 
 const (
 	// preallocationBatch is small because a batch goes to one replica set, which must hold it all.
@@ -18,12 +18,12 @@ const (
 
 // preallocation is the position of that work.
 type preallocation struct {
-	next      block.RunIndex // all earlier runs are committed
+	next      block.RunIndex // all earlier extent groups are committed
 	notBefore time.Duration  // a committed allocation resets it
 }
 
-// lacksRuns reports whether a preallocated volume has runs left to allocate. A volume that was never
-// written stays without runs, which the format guard relies on.
+// lacksGroups reports whether a preallocated volume has extent groups left to allocate. A volume that
+// was never written stays without groups, which the format guard relies on.
 func (b *allocation) lacksRuns(c *Core) bool {
 	if !c.info.Preallocate {
 		return false

@@ -63,7 +63,7 @@ func (e *reconciliation) advance(c *Core) {
 	}
 }
 
-// participants lists the live in-sync replicas that share runs with others or have uncertain
+// participants lists the live in-sync replicas that share extent groups with others or have uncertain
 // checksums, and reports whether any of them is not yet reconciled.
 func (e *reconciliation) participants(c *Core) (all []*Copy, needed bool) {
 	for _, cp := range c.replicas {
@@ -92,7 +92,7 @@ func (e *reconciliation) markReconciled(c *Core, members []*Copy) {
 	}
 }
 
-// postpone schedules the reconciliation of replicas that share runs with cp but are absent
+// postpone schedules the reconciliation of replicas that share extent groups with rep but are absent
 // from the current one.
 func (e *reconciliation) postpone(c *Core, cp *Copy, present []*Copy) {
 	for _, o := range c.replicas {
@@ -212,7 +212,7 @@ func (e *reconciliation) repeat(c *Core) {
 }
 
 // require schedules the reconciliation of an admitted replica, and of unreachable replicas
-// that share runs with it. They may return with data that it has lost.
+// that share extent groups with it. They may return with data that it has lost.
 func (e *reconciliation) require(c *Core, cp *Copy) {
 	cp.reconciled = 0
 	for _, o := range c.replicas {

@@ -18,7 +18,7 @@ type Relation struct {
 	Scrub    uint64
 
 	// Selected is the result: the blocks that need work, with one set for each block.MaxFill bytes
-	// of the run. It stays nil if all data does.
+	// of the extent group. It stays nil if all data does.
 	Selected []block.BlockSet
 }
 
@@ -30,7 +30,7 @@ const (
 	ForRebuild     Purpose = iota // a resync, or a migration that deletes no in-sync replica
 	ForReplacement                // any other migration
 	ForDrop
-	ForHeir // the run is verified, and a sibling gets a note of that
+	ForHeir // the extent group is verified, and a sibling gets a note of that
 	ForScrub
 )
 
@@ -76,7 +76,7 @@ func (s *survey) selected() []block.BlockSet {
 	return s.relation.Selected
 }
 
-// whollyDirty reports whether a resync's list starts with all regions of a run.
+// whollyDirty reports whether a resync's list starts with all regions of an extent group.
 func (c *Core) whollyDirty(run block.RunIndex, left []block.ExtentMarks) bool {
 	_, end := c.runRange(run)
 	for x := run.First(); x <= c.geometry.Extent(end-1); x, left = x+1, left[1:] {
@@ -123,7 +123,7 @@ func (r *CheckResult) intact() bool {
 }
 
 // leavingNote leaves a note for an heir, if the steps of a survey, which have all ended, verified its
-// run on every source. It reports whether that is under way.
+// extent group on every source. It reports whether that is under way.
 func (c *Core) leavingNote(s *survey) bool {
 	if s == nil || s.relation == nil {
 		return false

@@ -98,7 +98,7 @@ func (s *shortage) failRefused(c *Core) {
 	}
 }
 
-// refusedRuns lists the runs of the refused ops that are parked or being retried.
+// refusedGroups lists the extent groups of the refused ops that are parked or being retried.
 func (s *shortage) refusedRuns(c *Core, f *refusal) (runs []block.RunIndex) {
 	for _, list := range c.lists {
 		for op := list.head; op != nil; op = op.next {

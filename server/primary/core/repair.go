@@ -164,8 +164,8 @@ func (c *Core) windowRepaired(op *Op) {
 	c.syncRepair(op)
 }
 
-// Equalised takes the result of Equalise: the bytes copied, or an error and the replica that caused
-// it.
+// RangeRepaired takes the result of RepairRange: the bytes copied, or an error and the replica that
+// caused it.
 func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 	a.From.busy--
 	a.To.busy--

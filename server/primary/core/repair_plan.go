@@ -14,7 +14,7 @@ const (
 	replicaMissing
 )
 
-// planRepair lists the Equalise and Check actions that repair an op's window.
+// planRepair lists the RepairRange and Check actions that repair an op's window.
 func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 	m := op.repair
 	if m.obsolete() {
@@ -137,7 +137,7 @@ func (c *Core) repairSource(set *replicaSet, off, end int64, but []*Copy) *Copy 
 	return best
 }
 
-// seniority is positive if clients may have read content from cp that o lacks, and negative in the
+// seniority is positive if clients may have read content from rep that o lacks, and negative in the
 // opposite case.
 func (cp *Copy) seniority(o *Copy) int {
 	return cmp.Or(cmp.Compare(o.reconciled, cp.reconciled), cmp.Compare(cp.lastServed, o.lastServed))

@@ -26,8 +26,8 @@ func (s replicaState) String() string {
 	return [...]string{"away", "sealing", "sealed", "admitted", "joining", "live"}[s]
 }
 
-// Copy is the primary's state for one replica: the part of the volume on one disk. The driver may
-// read Member and Tag without its lock only while an operation or a call on the replica is in
+// Replica is the primary's state for one replica: the part of the volume on one disk. The driver may
+// read Handle and Tag without its lock only while an operation or a call on the replica is in
 // flight.
 type Copy struct {
 	Disk   block.DiskID
@@ -43,12 +43,12 @@ type Copy struct {
 	reconciled   int     // number of its reconciliation; 0 if it still needs one
 	attempts     int     // consecutive failed resyncs
 	lastFailure  string  // why the last attempt failed
-	leaveRefused bool    // a Leave was rejected; reset at the next retry
+	leaveRefused bool    // a MarkOut was rejected; reset at the next retry
 	resync       *resync // progress of its resync, or nil
-	// restored lists, in order, the runs in which it has lacked extents since it was last in sync.
+	// restored lists, in order, the extent groups in which it has lacked extents since it was last in sync.
 	restored []block.RunIndex
-	// The target of a migration is a guest: a separate Copy that resyncs the one run. It uses the
-	// Member of its host, the Copy that keeps serving the disk's other runs.
+	// The target of a migration is a guest: a separate Replica that resyncs the one extent group. It
+	// uses the Handle of its host, the Replica that keeps serving the disk's other groups.
 	guest, host *Copy
 	// commitPending means that the replica has caught up and the command that marks it in may be
 	// committed. Until the outcome is known, every acknowledgement requires it.
@@ -72,7 +72,7 @@ type Copy struct {
 	// The replica's metadata. recorded is set once a committed command names the disk.
 	recorded   bool
 	membership Membership
-	runs       int // committed runs on this disk
+	runs       int // committed extent groups on this disk
 
 	size    int64             // lower bound on the image's size in bytes
 	problem string            // why it is unreachable; empty before the first attempt
@@ -93,7 +93,7 @@ type sealState struct {
 	notBefore    time.Duration // earliest time of the next seal
 	queued       bool          // the seal waits for admission
 	aborted      bool          // AbortSeal was sent
-	outdated     bool          // the replica's runs changed during the seal
+	outdated     bool          // the replica's extent groups changed during the seal
 	fenced       bool          // sealed in this generation, which excludes older primaries
 	checksums    bool          // as the last seal requested
 	corrupt      bool          // the last seal failed because the replica's files are damaged
@@ -151,8 +151,8 @@ func (cp *Copy) Local() bool { return cp.local }
 // IsSealed reports whether the core has accepted the replica's seal and has not yet admitted it.
 func (cp *Copy) IsSealed() bool { return cp.state == replicaSealed }
 
-// Host returns, for the target of a migration, the replica that serves the other runs of the same
-// disk. For any other replica it returns nil.
+// Host returns, for the target of a migration, the replica that serves the other extent groups of the
+// same disk. For any other replica it returns nil.
 func (cp *Copy) Host() *Copy { return cp.host }
 
 func (cp *Copy) record(m Membership) { cp.recorded, cp.membership = true, m }
@@ -161,7 +161,7 @@ func (cp *Copy) record(m Membership) { cp.recorded, cp.membership = true, m }
 func (cp *Copy) inSync() bool { return cp.recorded && cp.membership.In }
 
 // isComplete reports whether a replica is live and has lost no extents, so it can be a source for
-// all its runs.
+// all its extent groups.
 func isComplete(cp *Copy) bool { return cp.state == replicaLive && len(cp.seal.Lost) == 0 }
 
 // holdsData reports whether the replica may hold acknowledged data.
@@ -249,7 +249,7 @@ func (c *Core) advanceSealed(cp *Copy) {
 	case cp.inSync() && m.Admitted == c.generation && cp.continuous() && !cp.rolledBack():
 		cp.state = replicaAdmitted
 		c.startSync(cp)
-	case !cp.cleanedUp(): // clean up first: Restore erases the evidence that explains leftover runs
+	case !cp.cleanedUp(): // clean up first: Restore erases the evidence that explains leftover extent groups
 		c.startCleanup(cp)
 	case cp.recorded && !m.In:
 		c.startResync(cp)
@@ -259,7 +259,7 @@ func (c *Core) advanceSealed(cp *Copy) {
 }
 
 // admitting reports whether an in-sync replica is sealed but not yet live. Once the volume serves,
-// a replica counts only for strandedTicks, because reads of other replicas' runs may be waiting.
+// a replica counts only for strandedTicks, because reads of other replicas' extent groups may be waiting.
 func (c *Core) admitting() bool {
 	return slices.ContainsFunc(c.replicas, func(cp *Copy) bool {
 		overdue := c.serving && c.ticks-cp.seal.tick >= strandedTicks
@@ -291,7 +291,7 @@ func (c *Core) Sealed(cp *Copy, m member.Replica, s block.Sealed, err error) {
 	case slices.ContainsFunc(s.Unsettled, func(r block.RunIndex) bool { return c.runs.at(r) < firstSet }):
 		c.closeLink(m)
 		c.unreachable(cp, fmt.Errorf("%w: the disk holds extent groups that are missing from the metadata; the metadata was probably restored from an older backup", block.ErrPrecondition))
-	case cp.seal.outdated: // the seal listed outdated runs; repeat it
+	case cp.seal.outdated: // the seal listed outdated extent groups; repeat it
 		c.closeLink(m)
 	default:
 		c.sessions.dropParked(c, cp)
@@ -346,7 +346,7 @@ func (c *Core) lose(cp *Copy, err error) {
 	cp.lease.end()
 	cp.life++
 	cp.sync.lastEarly = 0
-	if cp.host == nil { // a guest shares its host's Member
+	if cp.host == nil { // a guest shares its host's Handle
 		c.closeLink(cp.Member)
 	}
 	if errors.Is(err, block.ErrIO) { // ErrCorrupt concerns only a range
@@ -369,7 +369,7 @@ func (c *Core) callFailed(cp *Copy, err error) {
 	c.lose(cp, err)
 }
 
-// closeLink closes a Member's link, if it has one.
+// closeLink closes a Handle's link, if it has one.
 func (c *Core) closeLink(m member.Replica) {
 	if m != nil && m.Remote() {
 		c.act(HangUp{Member: m})

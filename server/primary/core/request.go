@@ -308,7 +308,7 @@ func (c *Core) drop(op *Op) {
 	if op.lock.held {
 		c.release(op)
 	}
-	clear(op.IOs[:cap(op.IOs)]) // drop references to members and payloads
+	clear(op.IOs[:cap(op.IOs)]) // drop references to replica handles and payloads
 	if cap(op.IOs) > maxKeptIOs {
 		op.IOs = op.one[:0]
 	}

@@ -21,7 +21,7 @@ type resync struct {
 	// where a crash has left checksums uncertain.
 	exact     bool
 	uncertain []block.ExtentMarks
-	survey    *survey // of the latest run that had one
+	survey    *survey // of the latest extent group that had one
 	lookahead lookahead
 	hold      Hold
 	released  bool // by hold
@@ -68,8 +68,8 @@ func (c *Core) resyncFailed(cp *Copy, err error) {
 	cp.attempts++
 }
 
-// sources lists the live in-sync replicas that share runs with cp. ok reports whether they cover
-// all of its runs.
+// sources lists the live in-sync replicas that share extent groups with rep. ok reports whether they
+// cover all of its groups.
 func (c *Core) sources(cp *Copy) (list []*Copy, ok bool) {
 	for _, o := range c.replicas {
 		if o != cp && o.inSync() && o.state == replicaLive && c.runs.share(cp, o) {
@@ -79,7 +79,7 @@ func (c *Core) sources(cp *Copy) (list []*Copy, ok bool) {
 	return list, c.runs.coveredElsewhere(cp, isComplete)
 }
 
-// startResync starts a resync if every run of the replica has a source.
+// startResync starts a resync if every extent group of the replica has a source.
 func (c *Core) startResync(cp *Copy) {
 	if cp.waitsForRoom() && !cp.room.expected(c.clock.tick) {
 		return
@@ -99,7 +99,7 @@ func (c *Core) startResync(cp *Copy) {
 	c.act(RestoreRuns{Copy: cp, Runs: runs})
 }
 
-// runsToRestore lists the runs in which a replica lacks data that dirty bits do not cover.
+// groupsToRestore lists the extent groups in which a replica lacks data that dirty bits do not cover.
 func (c *Core) runsToRestore(cp *Copy) (runs []block.RunIndex) {
 	if cp.rolledBack() {
 		return c.runs.allocatedOn(cp)
@@ -264,8 +264,8 @@ func (c *Core) resyncSynced(cp *Copy) {
 	}
 }
 
-// joinCommand returns the command that marks a resynced replica in, commits a migration, or
-// confirms that a replica has deleted the runs that migrated off it. It returns nil if none is due.
+// markInCommand returns the command that marks a resynced replica in, commits a migration, or confirms
+// that a replica has deleted the extent groups that migrated off it. It returns nil if none is due.
 func (c *Core) joinCommand() Command {
 	for _, cp := range c.replicas {
 		whole := cp.state == replicaResyncing && cp.resync.phase == resyncDone && cp.size >= c.wantedSize &&
@@ -290,8 +290,8 @@ func (c *Core) restartResyncs(source *Copy) {
 	}
 }
 
-// clearCommitPending unblocks the requests that waited for a replica which was lost while its Join
-// or MoveRun was pending, now that the command has failed.
+// clearCommitPending unblocks the requests that waited for a replica which was lost while its MarkIn
+// or MoveExtentGroup was pending, now that the command has failed.
 func (c *Core) clearCommitPending(cp *Copy) {
 	if cp.state != replicaResyncing {
 		cp.commitPending = false
@@ -299,11 +299,11 @@ func (c *Core) clearCommitPending(cp *Copy) {
 	}
 }
 
-// markedIn applies a committed Join. The replica may have become unreachable meanwhile.
+// markedIn applies a committed MarkIn. The replica may have become unreachable meanwhile.
 func (c *Core) markedIn(m Membership) {
 	cp := c.replicaOn(m.Disk)
 	was := cp.inSync()
-	if cp.record(m); was { // the Join only confirmed a cleanup
+	if cp.record(m); was { // the MarkIn only confirmed a cleanup
 		cp.commitPending = false
 		return
 	}

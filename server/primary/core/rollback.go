@@ -31,8 +31,8 @@ func diagnoseRollback(cp *Copy) (problem, remedy string) {
 }
 
 // outranked reports whether a sealed replica could have been rolled back by too little for a stamp to
-// show it, while others that share all its runs are more likely to be current. It then resyncs from
-// them, by their dirty bits. A reconciliation could choose it as the source.
+// show it, while others that share all its extent groups are more likely to be current. It then resyncs
+// from them, by their dirty bits. A reconciliation could choose it as the source.
 func (t *takeover) outranked(c *Core, cp *Copy) bool {
 	if cp.state != replicaSealed || cp.runs == 0 || cp.continuous() {
 		return false
@@ -55,7 +55,7 @@ func (t *takeover) predatesWrites(c *Core, cp *Copy) bool {
 }
 
 // outranks compares an up-to-date replica with one that has restarted. The order is strict, so the
-// best replica of each run stays in. Unflushed bits are the trace of recent writes.
+// best replica of each extent group stays in. Unflushed bits are the trace of recent writes.
 func (cp *Copy) outranks(restarted *Copy) bool {
 	switch a, b := &cp.seal.Sealed, &restarted.seal.Sealed; {
 	case cp.state != replicaSealed, cp.continuous() && a.Unflushed:
@@ -71,7 +71,7 @@ func (cp *Copy) outranks(restarted *Copy) bool {
 func (cp *Copy) continuous() bool { return cp.seal.Incarnation == cp.membership.Incarnation }
 
 // movedOff returns Seal.Moved. The metadata has forgotten a former replica, but a rollback can bring
-// its runs back. Sealed refuses those that are not allocated elsewhere.
+// its extent groups back. Sealed refuses those that are not allocated elsewhere.
 func (c *Core) movedOff(cp *Copy) block.Generation {
 	if c.takeover.committed && cp.membership.Admitted == 0 {
 		return max(cp.membership.Moved, c.generation-1)

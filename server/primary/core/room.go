@@ -11,7 +11,7 @@ import (
 // too early fills the disk again, or marks the replica in just before its next refusal.
 type room struct {
 	lacking  bool          // it was marked out, or its last resync failed, because it was full
-	full     bool          // Membership.Full in the last map
+	full     bool          // ReplicaRecord.Full in the last map
 	trimmed  bool          // it has since missed a trim, so a resync may itself free space
 	since    time.Duration // when it last ran out
 	relapses int           // how often it had run out shortly before
@@ -36,7 +36,7 @@ func (r *room) ranOut(now time.Duration) {
 	r.lacking, r.trimmed, r.since = true, false, now
 }
 
-// observe takes Membership.Full from a map. A disk that fell below its high-water mark has room.
+// observe takes ReplicaRecord.Full from a map. A disk that fell below its high-water mark has room.
 func (r *room) observe(full bool) {
 	if r.full && !full {
 		r.lacking = false
@@ -44,7 +44,7 @@ func (r *room) observe(full bool) {
 	r.full = full
 }
 
-// expected reports whether a resync is worth trying. Membership.Full is only a hint: it lags, and
+// expected reports whether a resync is worth trying. ReplicaRecord.Full is only a hint: it lags, and
 // the missing data may fit above the high-water mark.
 func (r *room) expected(now time.Duration) bool {
 	switch waited := now - r.since; {

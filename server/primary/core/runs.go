@@ -7,10 +7,10 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// runTable maps each run to its replicas. Pages exist only where runs are allocated or wanted, so
-// an empty 64 TiB volume costs one slice header.
+// groupTable maps each extent group to its replicas. Pages exist only where groups are allocated or
+// wanted, so an empty 64 TiB volume costs one slice header.
 type runTable struct {
-	shift int // from an offset to its run
+	shift int // from an offset to its extent group
 	pages []*[runPage]setIndex
 	sets  []replicaSet        // sets[i] is setIndex i+firstSet
 	known map[string]setIndex // keyed by concatenated disk ids; never iterated
@@ -18,7 +18,7 @@ type runTable struct {
 
 const runPage = 256
 
-// setIndex is a run's entry in the table.
+// setIndex is an extent group's entry in the table.
 type setIndex uint32
 
 const (
@@ -27,10 +27,10 @@ const (
 	firstSet                    // this and higher values: allocated on that replica set
 )
 
-// replicaSet lists the replicas of some runs in order of placement. A guest comes last.
+// replicaSet lists the replicas of some extent groups in order of placement. A guest comes last.
 type replicaSet struct {
 	replicas []*Copy
-	runs     int // number of runs with this set
+	runs     int // number of extent groups with this set
 }
 
 // on reports whether one of the replicas is on a disk.
@@ -38,7 +38,7 @@ func (s *replicaSet) on(disk block.DiskID) bool {
 	return slices.ContainsFunc(s.replicas, func(cp *Copy) bool { return cp.Disk == disk })
 }
 
-// sources counts the replicas from which a run can be copied.
+// sources counts the replicas from which an extent group can be copied.
 func (s *replicaSet) sources() (n int) {
 	for _, cp := range s.replicas {
 		if cp.inSync() && isComplete(cp) {
@@ -48,7 +48,7 @@ func (s *replicaSet) sources() (n int) {
 	return n
 }
 
-// committed returns a run's replicas, or nil if it is unallocated.
+// committed returns an extent group's replicas, or nil if it is unallocated.
 func (t *runTable) committed(r block.RunIndex) *replicaSet {
 	if s := t.at(r); s >= firstSet {
 		return t.set(s)
@@ -76,7 +76,7 @@ func (t *runTable) put(r block.RunIndex, s setIndex) {
 	t.pages[p][r%runPage] = s
 }
 
-// count adds n to the run counts of a set and of its replicas.
+// count adds n to the number of extent groups of a set, and of each of its replicas.
 func (t *runTable) count(s setIndex, n int) {
 	if s < firstSet {
 		return
@@ -88,7 +88,7 @@ func (t *runTable) count(s setIndex, n int) {
 	}
 }
 
-// all yields the committed runs in order, each with its replica set.
+// all yields the committed extent groups in order, each with its replica set.
 func (t *runTable) all() iter.Seq2[block.RunIndex, *replicaSet] {
 	return func(yield func(block.RunIndex, *replicaSet) bool) {
 		for p, page := range t.pages {
@@ -104,7 +104,7 @@ func (t *runTable) all() iter.Seq2[block.RunIndex, *replicaSet] {
 	}
 }
 
-// some reports whether ok is true for the replicas of any run.
+// some reports whether ok is true for the replicas of any extent group.
 func (t *runTable) some(ok func(replicas []*Copy) bool) bool {
 	return slices.ContainsFunc(t.sets, func(s replicaSet) bool { return s.runs > 0 && ok(s.replicas) })
 }
@@ -132,7 +132,7 @@ func (t *runTable) setOf(replicas []*Copy) setIndex {
 	return s
 }
 
-// allocatedOn lists the committed runs that a replica holds, in order.
+// allocatedOn lists the committed extent groups that a replica holds, in order.
 func (t *runTable) allocatedOn(cp *Copy) (runs []block.RunIndex) {
 	for r, set := range t.all() {
 		if slices.Contains(set.replicas, cp) {
@@ -159,7 +159,7 @@ func (t *runTable) holdsPartOf(cp *Copy, r *block.Request) bool {
 	return false
 }
 
-// keepsTwoWithout reports whether each run of a replica has two others that are usable.
+// keepsTwoWithout reports whether each extent group of a replica has two others that are usable.
 func (t *runTable) keepsTwoWithout(cp *Copy, usable func(*Copy) bool) bool {
 	return !t.some(func(replicas []*Copy) bool {
 		rest := 0
@@ -172,8 +172,8 @@ func (t *runTable) keepsTwoWithout(cp *Copy, usable func(*Copy) bool) bool {
 	})
 }
 
-// stretch returns the replica set of the run at off, and how far, up to end, the following runs
-// have the same set.
+// stretch returns the replica set of the extent group at off, and how far, up to end, the following
+// groups have the same set.
 func (t *runTable) stretch(off, end int64) (setIndex, int64) {
 	run := block.RunIndex(off >> t.shift)
 	set := t.at(run)
@@ -196,8 +196,8 @@ func (t *runTable) partlyUnavailable() bool {
 	})
 }
 
-// coveredElsewhere reports whether every run of cp is also on another in-sync replica that
-// satisfies ok. It is true for a replica without runs.
+// coveredElsewhere reports whether every extent group of rep is also on another in-sync replica that
+// satisfies ok. It is true for a replica without groups.
 func (t *runTable) coveredElsewhere(cp *Copy, ok func(*Copy) bool) bool {
 	return !t.some(func(replicas []*Copy) bool {
 		return slices.Contains(replicas, cp) &&

@@ -19,7 +19,7 @@ const (
 // ReportScrub calls Metadata.ReportScrub. The result goes to ScrubReported.
 type ReportScrub struct{ Scrub Scrub }
 
-// ListStale calls Member.Stale. The result goes to StaleListed.
+// ListStale calls Handle.Stale. The result goes to StaleListed.
 type ListStale struct{ Copy *Copy }
 
 func (ReportScrub) action() {}
@@ -35,8 +35,8 @@ type scrubbing struct {
 	reported   int64  // the offset in the last report
 	reporting  bool
 	reportAt   time.Duration // earliest time of the next report
-	survey     *survey       // of the run that the scrub has reached
-	ahead      *survey       // of the next allocated run, so that it does not delay the steps
+	survey     *survey       // of the extent group that the scrub has reached
+	ahead      *survey       // of the next allocated extent group, so that it does not delay the steps
 
 	patrol    []block.ExtentMarks // regions that are left
 	patrolAt  time.Duration
@@ -56,7 +56,7 @@ type scrubStep struct {
 	scrub           uint64 // 0 for a patrol
 	after           int64  // the offset that it continues from; only holes lie between that and off
 	off, end        int64
-	final           bool // no data follows in its run
+	final           bool // no data follows in its extent group
 	ended           bool
 	stores          bool  // it makes added checksums durable
 	compared        int64 // bytes of its range that were compared on all replicas
@@ -166,7 +166,7 @@ func (k *scrubbing) next(c *Core) {
 	k.markSafe()
 }
 
-// stepAhead adds steps behind those that run, up to the end of their run. A scrub that adds
+// stepAhead adds steps behind those that run, up to the end of their extent group. A scrub that adds
 // checksums gets none, because a step that stores them must follow all earlier ones.
 func (k *scrubbing) stepAhead(c *Core) {
 	if k.current.ID == 0 || k.survey == nil || len(k.patrol) > 0 || c.info.Unchecked || c.diverged {
@@ -189,7 +189,7 @@ func (c *Core) copying() bool {
 	return slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.resync != nil })
 }
 
-// reaches provides the surveys of an allocated run and of the next one.
+// reaches provides the surveys of an allocated extent group and of the next one.
 func (k *scrubbing) reaches(c *Core, run block.RunIndex) {
 	if k.survey, k.ahead = k.ahead, nil; k.survey == nil || k.survey.run != run {
 		k.survey = k.surveyRun(c, run)
@@ -201,7 +201,7 @@ func (k *scrubbing) reaches(c *Core, run block.RunIndex) {
 	}
 }
 
-// surveyRun surveys a run. A scrub that adds checksums skips nothing, because holes need them
+// surveyGroup surveys an extent group. A scrub that adds checksums skips nothing, because holes need them
 // too. Nor does one that lacks an in-sync replica: its checks wait for that.
 func (k *scrubbing) surveyRun(c *Core, run block.RunIndex) *survey {
 	set := c.runs.committed(run)

@@ -342,8 +342,8 @@ func DeviceInfo(v *VolumeInfo, readOnly bool, n block.SessionNumber) block.Info 
 }
 
 // dropParked closes the connections that have pending requests, and those of devices, whose sockets
-// may hold some, if cp is the first replica of some run to be fenced. An older primary may have
-// served that run until now. Clients may have resent the requests there, followed by newer writes
+// may hold some, if rep is the first replica of some extent group to be fenced. An older primary may have
+// served that group until now. Clients may have resent the requests there, followed by newer writes
 // that must not be overwritten.
 func (s *sessions) dropParked(c *Core, cp *Copy) {
 	if !c.serving || !cp.inSync() || !c.runs.some(func(replicas []*Copy) bool {

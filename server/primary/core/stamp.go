@@ -14,7 +14,7 @@ import (
 // StampEvery is the interval between the stamps of a volume that is being written.
 const StampEvery = 5 * time.Second
 
-// StoreStamp calls Member.StoreStamp. The result goes to StampStored.
+// StoreStamp calls Handle.StoreStamp. The result goes to StampStored.
 type StoreStamp struct {
 	Copy  *Copy
 	Stamp block.Stamp
@@ -55,7 +55,7 @@ type keptStamp struct {
 	call      call
 	stored    block.Stamp   // the highest that it has confirmed, to this primary or an earlier one
 	witnessed block.Stamp   // the highest that the metadata has; at most stored
-	needed    block.Stamp   // no Join or MoveRun for it is sent until it has stored this one
+	needed    block.Stamp   // no MarkIn or MoveExtentGroup for it is sent until it has stored this one
 	rejected  bool          // its last seal has shown a rollback that no other replica can repair
 	flaggedAt block.Version // at which the metadata service was last told so
 }

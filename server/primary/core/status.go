@@ -59,7 +59,7 @@ type MemberStatus struct {
 	Disk  block.DiskID
 	State MemberState
 	Left  int64 // bytes left to compare in its resync
-	// Returning means that a replica that is away has been reached again, and makes progress.
+	// Returning means that an unreachable replica has been reached again, and makes progress.
 	Returning bool
 	// Lags means that the replica has lately had a backlog, or stood still for a second or more.
 	Lags bool

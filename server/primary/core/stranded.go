@@ -2,9 +2,9 @@ package core
 
 import "slices"
 
-// A replica is stranded when it can neither serve nor be marked out, because one of its runs has no
-// other in-sync replica in service. Writes to all of its runs wait for it. Reads continue wherever
-// another replica is left. See "Stranded replicas" in server/primary/REPLICAS.md.
+// A replica is stranded when it can neither serve nor be marked out, because one of its extent groups
+// has no other in-sync replica in service. Writes to all of its groups wait for it. Reads continue
+// wherever another replica is left. See "Stranded replicas" in server/primary/REPLICAS.md.
 
 // strandedTicks is how long reads wait for such a replica, which may only be restarting: 2 s.
 const strandedTicks = 10

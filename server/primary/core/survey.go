@@ -7,18 +7,18 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// A survey finds the regions of a run that are holes on all replicas, so that scrubs, resyncs and
-// migrations can skip them. See "Skipping holes" in server/primary/CHECKS.md.
+// A survey finds the regions of an extent group that are holes on all replicas, so that scrubs, resyncs
+// and migrations can skip them. See "Skipping holes" in server/primary/CHECKS.md.
 
-// Regions is a set of the regions of one run, with a bitmap per extent.
+// Regions is a set of the regions of one extent group, with a bitmap per extent.
 type Regions [block.ExtentsPerRun]uint64
 
-// Survey asks replicas which regions of a run may hold data. It locks nothing and cannot fail: a
-// replica that does not answer may have data anywhere. The result goes to Surveyed.
+// Survey asks replicas which regions of an extent group may hold data. It locks nothing and cannot
+// fail: a replica that does not answer may have data anywhere. The result goes to Surveyed.
 type Survey struct {
 	Of             []*Copy
 	Geometry       block.Geometry
-	Offset, Length int64 // the run, clipped to the volume's size
+	Offset, Length int64 // the extent group, clipped to the volume's size
 	Dirty          bool  // regions with a dirty bit count as data
 
 	into *survey
@@ -41,12 +41,12 @@ type survey struct {
 	note       *survey // the one that leaves a note for an heir
 }
 
-// runRange returns the bytes of a run, clipped to the volume's size.
+// groupRange returns the bytes of an extent group, clipped to the volume's size.
 func (c *Core) runRange(run block.RunIndex) (off, end int64) {
 	return int64(run) << c.runs.shift, min(c.info.Size, int64(run+1)<<c.runs.shift)
 }
 
-// startSurvey surveys a run on some replicas. Without any, all regions count as data.
+// startSurvey surveys an extent group on some replicas. Without any, all regions count as data.
 func (c *Core) startSurvey(run block.RunIndex, of []*Copy, dirty bool) *survey {
 	off, end := c.runRange(run)
 	s := &survey{run: run, off: off, end: end}
@@ -87,7 +87,7 @@ func (s *replicaSet) current() []*Copy {
 }
 
 // nextData returns the next step at or after off: at most RepairStep bytes that begin and end in
-// regions with data. If there is none, it returns the end of the run twice.
+// regions with data. If there is none, it returns the end of the extent group twice.
 func (c *Core) nextData(s *survey, off int64) (start, stop int64) {
 	base, end := c.runRange(s.run)
 	size := c.geometry.RegionSize()
@@ -105,9 +105,9 @@ func (c *Core) nextData(s *survey, off int64) (start, stop int64) {
 // surveying reports whether a resync's list may still have regions that it will skip as holes.
 func (j *resync) surveying() bool { return j.survey != nil && !j.survey.applied }
 
-// skipHoles removes the regions without data from the next extent of a resync or migration, and
-// from the rest of its run. It returns false while it waits for the survey. Only a run with a wholly
-// dirty extent is worth one.
+// skipHoles removes the regions without data from the next extent of a resync or migration, and from
+// the rest of its extent group. It returns false while it waits for the survey. Only a group with a
+// wholly dirty extent is worth one.
 func (c *Core) skipHoles(cp *Copy) bool {
 	j := cp.resync
 	left := j.dirtyBits[j.next:]
@@ -130,8 +130,8 @@ func (c *Core) skipHoles(cp *Copy) bool {
 	return true
 }
 
-// surveyFor surveys a run for a replica that resyncs, or a guest. A guest starts empty, but needs
-// the dirty bits of its sources if the replicas that stay may differ from them; see mayDiffer.
+// surveyFor surveys an extent group for a replica that resyncs, or a guest. A guest starts empty, but
+// needs the dirty bits of its sources if the replicas that stay may differ from them; see mayDiffer.
 func (c *Core) surveyFor(cp *Copy, run block.RunIndex) *survey {
 	set := c.runs.committed(run)
 	r := Relation{Purpose: ForRebuild, Sources: set.current(), Target: cp}

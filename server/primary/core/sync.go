@@ -166,10 +166,10 @@ func (c *Core) unsync(op *Op) {
 type FinalSync struct {
 	Copies   []*Copy        // the replicas to sync
 	Upto     block.Sequence // the last mutation
-	Complete bool           // every run is on one of Copies
+	Complete bool           // every extent group is on one of Replicas
 	// Equal means that all replicas are in sync, so all dirty bits may be cleared afterwards.
 	Equal bool
-	// Stamp, unless it is 0, is for Copies to store after their sync. Equal then holds only once the
+	// Stamp, unless it is 0, is for Replicas to store after their sync. Equal then holds only once the
 	// metadata has it for all of them.
 	Stamp block.Stamp
 }
@@ -178,7 +178,7 @@ type FinalSync struct {
 func (c *Core) PlanFinalSync() FinalSync {
 	s := FinalSync{Upto: c.sequence, Complete: true, Equal: c.ReplicasEqual(), Stamp: c.stamps.final(c)}
 	for _, cp := range c.replicas {
-		if cp.needsFlush() && cp.syncable() { // includes a replica whose Join may be committed
+		if cp.needsFlush() && cp.syncable() { // includes a replica whose MarkIn may be committed
 			s.Copies = append(s.Copies, cp)
 			s.Equal = s.Equal && cp.state == replicaLive
 		} else {

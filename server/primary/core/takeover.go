@@ -22,8 +22,8 @@ func (t *takeover) intact(c *Core, cp *Copy) bool {
 }
 
 // command builds the Takeover command. It marks out replicas that lack data which others have, and
-// unreachable ones that are not needed. If a run has no intact replica, it raises the cache epoch;
-// the reconciliation may then choose any replica's content.
+// unreachable ones that are not needed. If an extent group has no intact replica, it raises the cache
+// epoch; the reconciliation may then choose any replica's content.
 func (t *takeover) command(c *Core) Takeover {
 	cmd := Takeover{Members: t.memberList(c)}
 	for _, cp := range c.replicas {
@@ -57,7 +57,7 @@ func (t *takeover) shouldMarkOut(c *Core, cp *Copy) bool {
 	return !sealed(cp) && c.runs.coveredElsewhere(cp, sealed)
 }
 
-// memberList returns all memberships as a takeover would record them now, in order of Disk.
+// replicaList returns all replica records as a takeover would record them now, in order of Disk.
 func (t *takeover) memberList(c *Core) []Membership {
 	var list []Membership
 	for _, cp := range c.replicas {
@@ -97,7 +97,7 @@ func (t *takeover) due(c *Core) bool {
 	return due
 }
 
-// awaitsUnreachable reports whether data that cp may have lost could survive only on an unreachable
+// awaitsUnreachable reports whether data that rep may have lost could survive only on an unreachable
 // replica, and the takeover has not yet waited long enough for it.
 func (t *takeover) awaitsUnreachable(c *Core, cp *Copy) bool {
 	awaited := func(o *Copy) bool {
@@ -137,14 +137,14 @@ func (t *takeover) applied(c *Core, cmd Takeover, epoch block.CacheEpoch) {
 	c.wake(opBlocked)
 }
 
-// shares reports whether another in-sync replica holds any run of cp.
+// shares reports whether another in-sync replica holds any extent group of rep.
 func (c *Core) shares(cp *Copy) bool {
 	return slices.ContainsFunc(c.replicas, func(o *Copy) bool { return o != cp && o.inSync() && c.runs.share(cp, o) })
 }
 
 // mayLack reports whether a sealed replica may have lost data: its host or open instance has
 // restarted since it was admitted, and it has unflushed or lost extents, or missed recent writes. A
-// replica without committed runs has no data to lose.
+// replica without committed extent groups has no data to lose.
 func (t *takeover) mayLack(c *Core, cp *Copy) bool {
 	return cp.runs > 0 && cp.seal.Incarnation.Since(cp.membership.Incarnation) == block.Rebooted &&
 		(cp.seal.Unflushed || len(cp.seal.Lost) > 0 || t.predatesWrites(c, cp))

@@ -40,10 +40,10 @@ type Turn struct {
 // Turn returns the turn that the action asks for.
 func (a AskTurn) Turn() *Turn { return &a.repair.pace }
 
-// Turn returns the turn of the op of a running Equalise or Check.
+// Turn returns the turn of the op of a running RepairRange or Check.
 func (op *Op) Turn() Turn { return op.repair.pace }
 
-// RebuildYields reports whether the rebuild of a committed run is WorkSnapshotRebuild.
+// RebuildYields reports whether the rebuild of a committed extent group is WorkSnapshotRebuild.
 func (c *Core) RebuildYields(run block.RunIndex) bool {
 	return c.rebuildYields(c.runs.committed(run).replicas)
 }
@@ -104,7 +104,7 @@ func (c *Core) startStep(m *repair) {
 	c.act(a)
 }
 
-// workOf classifies a step, given the replicas of its run.
+// workOf classifies a step, given the replicas of its extent group.
 func (c *Core) workOf(m *repair, replicas []*Copy) Work {
 	degraded := slices.ContainsFunc(replicas, func(cp *Copy) bool { return cp.host == nil && !isCurrent(cp) })
 	switch {
@@ -120,7 +120,7 @@ func (c *Core) workOf(m *repair, replicas []*Copy) Work {
 	return WorkRebuild
 }
 
-// TurnCame takes the result of AskTurn. paced becomes Equalise.Paced. It returns false if the step
+// TurnCame takes the result of AskTurn. paced becomes RepairRange.Paced. It returns false if the step
 // is no longer needed.
 func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 	m := a.repair
@@ -143,7 +143,7 @@ func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 	return true
 }
 
-// Degraded reports whether a committed run has a replica that is out of sync or out of service.
+// Degraded reports whether a committed extent group has a replica that is out of sync or out of service.
 func (c *Core) Degraded(run block.RunIndex) bool {
 	return slices.ContainsFunc(c.runs.committed(run).replicas, func(cp *Copy) bool { return !isCurrent(cp) })
 }

@@ -11,22 +11,22 @@ import (
 // Before a drop, the replicas that stay are checked and repaired, with the leaving one as a source.
 // See "Before a replica is deleted" in server/primary/CHECKS.md.
 
-// dropEvery is how long verified runs are collected for one DropReplica. A new primary repeats that
-// much work, and one run.
+// dropEvery is how long verified extent groups are collected for one DropReplica. A new primary repeats
+// that much work, and one group.
 const dropEvery = 2 * time.Second
 
-// drops is the progress of a drop, one batch of runs at a time. A run loses a replica only when
-// the others are verified, in sync and flushed.
+// drops is the progress of a drop, one batch of extent groups at a time. A group loses a replica only
+// when the others are verified, in sync and flushed.
 type drops struct {
 	runs       []block.RunIndex        // of the current batch
 	current    *verification           // of the last of them
-	batchEnds  time.Duration           // when the verified runs are dropped
-	held       map[block.RunIndex]bool // failed runs, which wait until the others are done; never iterated
+	batchEnds  time.Duration           // when the verified extent groups are dropped
+	held       map[block.RunIndex]bool // failed groups, which wait until the others are done; never iterated
 	why        string                  // the reason for the last of them
 	reconciled bool                    // this drop has repeated the reconciliation
 }
 
-// verification is the progress of checking one run.
+// verification is the progress of checking one extent group.
 type verification struct {
 	survey    *survey
 	offset    int64 // of the next step
@@ -38,7 +38,7 @@ type verification struct {
 	full        *Copy         // it had no room for a repair
 }
 
-// verifyNext starts to verify the next run that can do without the replica, if there is one.
+// verifyNext starts to verify the next extent group that can do without the replica, if there is one.
 func (d *drops) verifyNext(c *Core) bool {
 	m := &c.migration
 	for r, set := range c.plannedRuns() {
@@ -103,7 +103,7 @@ func (v *verification) add(a Check, r *CheckResult) {
 	v.mayBeIntact = v.mayBeIntact || len(r.Lost) > 0 && (r.Unreadable || !asked)
 }
 
-// objection says why a verified run must keep the leaving replica. It is empty if it need not.
+// objection says why a verified extent group must keep the leaving replica. It is empty if it need not.
 func (d *drops) objection(c *Core, v *verification) string {
 	from := c.migration.from.Disk
 	switch {
@@ -119,7 +119,7 @@ func (d *drops) objection(c *Core, v *verification) string {
 	return ""
 }
 
-// endBatch goes on to drop the verified runs. If there are none, the drop is tried again later.
+// endBatch goes on to drop the verified extent groups. If there are none, the drop is tried again later.
 func (d *drops) endBatch(c *Core) {
 	m := &c.migration
 	switch {

@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// verifyCase is a drop of the last of three replicas from two runs. The checks of run 0 have ended.
+// verifyCase is a drop of the last of three replicas from two extent groups. The checks of group 0 have ended.
 type verifyCase struct {
 	*Core
 	kept, leaving *Copy
@@ -45,7 +45,7 @@ func (c verifyCase) surveysEnd() {
 	}
 }
 
-// finds reports the result of a check of the current run, and then that of a clean one.
+// finds reports the result of a check of the current extent group, and then that of a clean one.
 func (c verifyCase) finds(r CheckResult, sources ...*Copy) {
 	v := c.drops.current
 	a := Check{Sources: sources, Op: &Op{repair: dropRepair(0, 1, c.leaving, v)}}

@@ -56,7 +56,7 @@ func (w *writes) note(r window, size int64, replicas int) {
 	}
 }
 
-// writtenRegions lists, in order, the regions with recent writes and those of the given runs.
+// writtenRegions lists, in order, the regions with recent writes and those of the given extent groups.
 func (w *writes) writtenRegions(g block.Geometry, whole []block.RunIndex) (list []block.ExtentMarks) {
 	regions := map[block.ExtentIndex]uint64{}
 	for _, words := range []map[int64]uint64{w.older.words, w.newer.words} {

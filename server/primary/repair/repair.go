@@ -40,7 +40,7 @@ const (
 	Writes
 )
 
-// callOn returns a call on the Member that the replica has now.
+// callOn returns a call on the Handle that the replica has now.
 func callOn(cp *core.Copy, kind Kind, do func(context.Context, member.Replica) error) Call {
 	replica := cp.Member
 	return Call{Copy: cp, Kind: kind, Do: func(ctx context.Context) error { return do(ctx, replica) }}

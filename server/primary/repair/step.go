@@ -33,7 +33,7 @@ type Result struct {
 	Of     *core.Copy // the replica that caused Err
 }
 
-// Step is the Task of a core.Equalise of at most MaxStep bytes. It uses no block checksums.
+// Step is the Task of a core.RepairRange of at most MaxStep bytes. It uses no block checksums.
 type Step struct {
 	job        core.Equalise
 	generation block.Generation

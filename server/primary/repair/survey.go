@@ -11,7 +11,7 @@ import (
 // surveyEntries limits the descriptors that a survey asks for at a time.
 const surveyEntries = 4096
 
-// FindData carries out a Survey on one replica. It relies on Member.Status, which reports a hole only
+// FindData carries out a Survey on one replica. It relies on Replica.Status, which reports a hole only
 // where the checksums expect zeros. After an error, the rest of the range counts as data: the repairs
 // that visit it deal with the cause.
 func FindData(ctx context.Context, a core.Survey, g block.Generation, m member.Replica) (data core.Regions) {

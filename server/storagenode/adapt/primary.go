@@ -161,7 +161,7 @@ func ProposeRequest(f core.Fence, c core.Command) *metapb.ProposeRequest {
 	return req
 }
 
-// Runs converts extent group placements to the primary's type.
+// ExtentGroups converts extent group placements to the primary's type.
 func Runs(runs []*metapb.Run) ([]core.Run, error) {
 	out := make([]core.Run, 0, len(runs))
 	for _, r := range runs {

@@ -109,7 +109,7 @@ func (m Metadata) ReportEvent(ctx context.Context, e core.Event) error {
 }
 
 // Standing implements replica.Registry. While a quorum recovery keeps a volume closed, every disk
-// counts as a member: the lost metadata may have committed a migration to it.
+// counts as holding a replica: the lost metadata may have committed a migration to it.
 func (m Metadata) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error) {
 	mp, err := m.API.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
 	return block.Generation(mp.GetGrant().GetGeneration()), hasMember(mp, disk) || mp.GetVolume().GetRecovery() != nil, err
@@ -153,7 +153,7 @@ func (r LocalRegistry) Fate(ctx context.Context, cluster block.ClusterID, id blo
 	return r.Registry.Fate(ctx, cluster, id)
 }
 
-// Standing implements replica.Registry. The target of a move in progress counts as a member, which
+// Standing implements replica.Registry. The target of a move in progress counts as a replica, which
 // keeps its files. Only the leader's answer can lead to their removal.
 func (r LocalRegistry) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error) {
 	if mp := r.View().Map(id); hasMember(mp, disk) || mp.GetMove().GetToDisk() == disk.String() {

@@ -11,14 +11,14 @@ import (
 	"github.com/gabion-storage/gabion/server/replica"
 )
 
-// noMembers is a leader that knows no disk as a member.
+// noMembers is a leader that knows no replica on any disk.
 type noMembers struct{ replica.Registry }
 
 func (noMembers) Standing(context.Context, block.VolumeID, block.DiskID) (block.Generation, bool, error) {
 	return 9, false, nil
 }
 
-// The local state keeps the files of members and of a move's target. The leader decides on others.
+// The local state keeps the files of replicas and of a move's target. The leader decides on others.
 func TestLocalStanding(t *testing.T) {
 	state, id := metadata.New(), block.VolumeID{UUID: block.NewUUID()}
 	apply := func(c *metapb.Command) {

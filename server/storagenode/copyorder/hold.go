@@ -200,7 +200,7 @@ func (h *Hold) review(v *metadata.View, of standings) {
 	h.passes = h.stalls >= len(slices.Collect(h.ahead(of)))
 }
 
-// patience returns how long a relative may take for so many bytes.
+// timeout returns how long a relative may take for so many bytes.
 func patience(v *metadata.View, bytes int64) time.Duration {
 	const longest = 7 * 24 * 60 * 60 // seconds
 	rate := int64(slowCopy)

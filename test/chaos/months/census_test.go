@@ -45,7 +45,7 @@ type sight struct {
 type object struct {
 	*metapb.Volume
 	details *metapb.GetVolumeResponse
-	disks   []*disk // its members
+	disks   []*disk // of its replicas
 	inSync  []*disk
 	target  *disk // of its move, if any
 }

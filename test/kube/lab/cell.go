@@ -17,7 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
-// Cell is a cluster of Gabion servers, one in each rack.
+// Cluster is a set of Gabion servers, one in each rack.
 type Cell struct {
 	Servers []*cluster.Server
 	API     *client.Client // of the metadata service

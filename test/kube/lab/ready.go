@@ -10,7 +10,7 @@ import (
 	"k8s.io/client-go/rest"
 )
 
-// Patience is the timeout for every wait in a test. It is generous because the machine may be busy.
+// Timeout limits every wait in a test. It is generous because the machine may be busy.
 const Patience = time.Minute
 
 // pollPause is the polling interval.

@@ -25,7 +25,7 @@ const (
 	clientShare, shareCycle = 100 * time.Millisecond, 500 * time.Millisecond
 	// catchUp is how much lost time a scrub may make up for: that share, and timers that fire late.
 	catchUp = clientShare + 20*time.Millisecond
-	// A step may never report back. It stops counting after patience times the duration of recent
+	// A step may never report back. It stops counting after this multiple of the duration of recent
 	// steps, within these limits.
 	patience                 = 4
 	minPatience, maxPatience = 200 * time.Millisecond, 5 * time.Second

@@ -200,7 +200,7 @@ func Ready(node *corev1.Node) bool {
 	return false
 }
 
-// Patience is the timeout for every wait on an emulated node. It only has to end a hung test. Six
+// Timeout limits every wait on an emulated node. It only has to end a hung test. Six
 // tests share one node, so on a slow host a single wait can last as long as all of them together.
 const Patience = 12 * time.Minute
 
