@@ -134,6 +134,9 @@ func (d failedDevice) Submit(batch []*block.Request) {
 	}
 }
 
+// ForLoops implements block.Device.
+func (failedDevice) ForLoops() block.LoopDevice { return nil }
+
 // Status implements block.Device.
 func (d failedDevice) Status(dst []block.Status, _, _ int64, _ int) ([]block.Status, error) {
 	return dst, d.err

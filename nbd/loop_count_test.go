@@ -36,16 +36,18 @@ func (e anyName) Open(ctx context.Context, name string, s block.Stream) (block.D
 	if err != nil {
 		return nil, err
 	}
-	return namedDevice{d.(crowdDevice), name, e.m}, nil
+	return &namedDevice{d.(*crowdDevice), name, e.m}, nil
 }
 
 type namedDevice struct {
-	crowdDevice
+	*crowdDevice
 	name string
 	m    *manyVolumes
 }
 
-func (d namedDevice) SubmitIn(in *round.Round, batch []*block.Request) {
+func (d *namedDevice) ForLoops() block.LoopDevice { return d }
+
+func (d *namedDevice) SubmitIn(in *round.Round, batch []*block.Request) {
 	d.m.loopOf.Store(d.name, in.Loop)
 	d.m.now.Add(d.m.cost.Load())
 	d.crowdDevice.SubmitIn(in, batch)

@@ -33,21 +33,6 @@ const (
 	joinAfter = 2 * maxShallow
 )
 
-// roundDevice is a Device that a loop may call.
-type roundDevice interface {
-	// SubmitIn is a Submit that never blocks, and may leave I/O to the end of the round.
-	SubmitIn(r *round.Round, batch []*block.Request)
-}
-
-// roundDeviceOf looks through the wrappers that pass Submit on unchanged.
-func roundDeviceOf(dev block.Device) (roundDevice, bool) {
-	if wrapper, ok := dev.(interface{ SubmitsTo() block.Device }); ok {
-		return roundDeviceOf(wrapper.SubmitsTo())
-	}
-	d, ok := dev.(roundDevice)
-	return d, ok
-}
-
 // membership lends a connection's reader role to a loop, while the reader goroutine sleeps.
 type membership struct {
 	hash uint64 // of the volume; set before the transmission phase
@@ -75,8 +60,7 @@ func (c *conn) suitsLoop() bool {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	_, ok := roundDeviceOf(c.dev)
-	return ok
+	return c.dev.ForLoops() != nil
 }
 
 // sleepInLoop lets the loop read the connection until that would block, or the connection ends.
@@ -226,8 +210,8 @@ func (c *conn) changesLoop() bool {
 func (c *conn) submitIn(in *round.Round, inPart bool) bool {
 	rd := &c.reader
 	c.mu.Lock()
-	dev, ok := roundDeviceOf(c.dev)
-	if !ok || c.reason != nil || c.moving.active || c.needsProbe(rd.batch) ||
+	dev := c.dev.ForLoops()
+	if dev == nil || c.reason != nil || c.moving.active || c.needsProbe(rd.batch) ||
 		c.srv.cfg.Fault.Armed(faultpoint.NBDParse, c.volume) || c.inflight+len(rd.batch) > min(maxShallow, c.srv.cfg.MaxRequests) {
 		c.mu.Unlock()
 		return false

@@ -35,7 +35,9 @@ type crowdDevice struct {
 	c *crowd
 }
 
-func (d crowdDevice) SubmitIn(in *round.Round, batch []*block.Request) {
+func (d *crowdDevice) ForLoops() block.LoopDevice { return d }
+
+func (d *crowdDevice) SubmitIn(in *round.Round, batch []*block.Request) {
 	d.c.requests.Add(int64(len(batch)))
 	if !d.c.started.Swap(true) {
 		d.c.rounds.Add(1)
@@ -68,7 +70,7 @@ func serveForCrowd(t testing.TB, change func(*nbd.Config, *served)) *crowd {
 	c.served = serve(t, func(cfg *nbd.Config, s *served) {
 		c.held = parked(s.volume)
 		cfg.BootTime = func() time.Duration { return time.Duration(c.boot.Load()) }
-		cfg.Exports = wrapped{s.exports, func(d block.Device, _ block.Stream) block.Device { return crowdDevice{d, c} }}
+		cfg.Exports = wrapped{s.exports, func(d block.Device, _ block.Stream) block.Device { return &crowdDevice{d, c} }}
 		if change != nil {
 			change(cfg, s)
 		}

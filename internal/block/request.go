@@ -1,6 +1,10 @@
 package block
 
-import "fmt"
+import (
+	"fmt"
+
+	"github.com/gabion-storage/gabion/internal/round"
+)
 
 // Op is a request's operation.
 type Op uint8
@@ -89,12 +93,20 @@ type Device interface {
 	// order, once the started ones have finished and all acknowledged data is durable. A resumable
 	// stream also gets ErrMoved when a newer stream has written; it must then open the volume again.
 	Submit(batch []*Request)
+	// ForLoops returns the device as an event loop calls it, or nil if Submit may wait for a socket.
+	ForLoops() LoopDevice
 	// Status appends descriptors of [off, off+length) to dst, at most limit of
 	// them, covering at least its beginning. Adjacent descriptors differ.
 	Status(dst []Status, off, length int64, limit int) ([]Status, error)
 	// Disconnect completes with ErrShutdown the requests not yet sent to a replica. It returns when
 	// the stream has no I/O in flight and all its requests are completed.
 	Disconnect()
+}
+
+// LoopDevice is the part of a Device that an event loop calls.
+type LoopDevice interface {
+	// SubmitIn is a Submit that never blocks, and may leave I/O to the end of the round.
+	SubmitIn(r *round.Round, batch []*Request)
 }
 
 // IO is an operation that a primary sends to a replica. It carries the generation for

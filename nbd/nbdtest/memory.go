@@ -189,6 +189,9 @@ func (d *device) Info() block.Info {
 	}
 }
 
+// ForLoops implements block.Device.
+func (*device) ForLoops() block.LoopDevice { return nil }
+
 // Submit implements block.Device.
 func (d *device) Submit(batch []*block.Request) {
 	d.m.Calls.Add(1)

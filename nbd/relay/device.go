@@ -148,6 +148,9 @@ func (d *device) Info() block.Info {
 	return d.info
 }
 
+// ForLoops returns nil, because Submit waits for the socket.
+func (*device) ForLoops() block.LoopDevice { return nil }
+
 // Submit implements block.Device. It returns when the socket has taken the
 // batch, so a client sends no faster than the other server reads.
 func (d *device) Submit(batch []*block.Request) {

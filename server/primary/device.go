@@ -54,6 +54,9 @@ func (d *device) Info() block.Info {
 // Submit implements block.Device.
 func (d *device) Submit(batch []*block.Request) { d.SubmitIn(nil, batch) }
 
+// ForLoops implements block.Device.
+func (d *device) ForLoops() block.LoopDevice { return d }
+
 // SubmitIn is Submit in a round of an event loop, unless in is nil. It then never waits for a disk,
 // and the round starts the IOs together with those of other volumes.
 func (d *device) SubmitIn(in *round.Round, batch []*block.Request) {

@@ -79,12 +79,6 @@ type localDevice struct {
 	release func()
 }
 
-// The NBD server finds SubmitsTo by a type assertion, which another signature would silently fail.
-var _ interface{ SubmitsTo() block.Device } = localDevice{}
-
-// SubmitsTo lets the NBD server's event loops reach the wrapped Device.
-func (d localDevice) SubmitsTo() block.Device { return d.Device }
-
 // Disconnect implements block.Device.
 func (d localDevice) Disconnect() {
 	d.Device.Disconnect()
