@@ -137,6 +137,8 @@ func TestACloseDuringAWriteBackTrustsNoLostPage(t *testing.T) {
 // noMemory is a machine whose shared memory is missing.
 type noMemory struct{ vfs.FS }
 
+func (noMemory) SharedMemory(_, _ string) (shm.Memory, error) { return nil, block.ErrUnsupported }
+
 // Whatever may have changed the data behind the shadow's back brings the doubt of a power cut.
 func TestTheShadowIsIgnoredAfterAGap(t *testing.T) {
 	for name, gap := range map[string]func(*sumsLab){

@@ -100,7 +100,7 @@ func InspectDisk(path string) (id image.Identity, blank bool, err error) {
 var errDryRun = errors.New("this is a dry run")
 
 // dryRun is a file system that stops image.Init at its first change, which follows all its checks.
-type dryRun struct{}
+type dryRun struct{ vfs.OS }
 
 func (dryRun) OpenDir(path string) (vfs.Dir, error) {
 	dir, err := vfs.OS{}.OpenDir(path)

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/internal/shm"
 )
 
 // OS is the real file system.
@@ -22,6 +23,9 @@ func (OS) OpenDir(path string) (Dir, error) {
 	}
 	return &osDir{fd: fd, name: path, ring: new(ring), top: true}, nil
 }
+
+// SharedMemory implements FS.
+func (OS) SharedMemory(name, anchor string) (shm.Memory, error) { return shm.Open(name, anchor) }
 
 type osDir struct {
 	fd   int

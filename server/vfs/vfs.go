@@ -19,6 +19,7 @@ import (
 	"unsafe"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/internal/shm"
 )
 
 // ErrWouldBlock is returned unwrapped by TryReadAt, and passed to the completions of posted
@@ -38,10 +39,12 @@ const (
 	Direct                     // O_DIRECT; ErrUnsupported where the file system has none
 )
 
-// FS opens directories by path.
+// FS is a machine's file systems.
 type FS interface {
 	// OpenDir pins a directory. The operator supplies path, so symbolic links are followed.
 	OpenDir(path string) (Dir, error)
+	// SharedMemory opens memory that outlives the process; see shm.Open.
+	SharedMemory(name, anchor string) (shm.Memory, error)
 }
 
 // Dir is a pinned directory. Names are single components. Safe for concurrent use, except Close.

@@ -31,6 +31,10 @@ type mapped struct {
 	spare   []byte // the end of the last window, which is in no chunk yet
 }
 
+// Open opens or creates the memory of a name. anchor is the path of a file: once that is gone, any
+// later Open may discard the memory. ErrInUse: another process has it.
+func Open(name, anchor string) (Memory, error) { return openIn(directory, name, anchor) }
+
 func openIn(dir, name, anchor string) (_ Memory, err error) {
 	var info unix.Statfs_t
 	if err := unix.Statfs(dir, &info); err != nil {

@@ -2,11 +2,11 @@ package link
 
 import (
 	"fmt"
-	"syscall"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/buffer"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // This file is a link's use of the server's memory budget. See "Flow control" in DESIGN.md. Requests
@@ -17,8 +17,8 @@ var errClosing = fmt.Errorf("%w: the connection is closing", block.ErrUnavailabl
 // joinBudget gives a connection access to the memory of its replica.
 func (c *conn) joinBudget() {
 	o := budget.Options{Source: budget.Link, Volume: c.volume, Disk: c.disk, Done: c.ctx.Done(), Evict: c.evict}
-	if socket, ok := c.nc.(syscall.Conn); ok {
-		o.Socket, _ = socket.SyscallConn() // fails only if the connection has ended
+	if tcp, ok := c.nc.(*socket.Conn); ok {
+		o.Socket, _ = tcp.SyscallConn() // fails only if the connection has ended
 	}
 	c.memory = c.srv.cfg.Budget.Join(o)
 }

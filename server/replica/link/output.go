@@ -63,18 +63,18 @@ func (o *output) send(conn net.Conn) error {
 	return err
 }
 
-// tryWriter is a connection that can write without blocking.
-type tryWriter interface{ TryWrite(p []byte) int }
-
-var _, _ tryWriter = (*socket.Conn)(nil), (*socket.TLSConn)(nil)
-
 // trySend is a non-blocking send. If it returns false, send must write the remainder.
 func (o *output) trySend(conn net.Conn) bool {
-	c, ok := conn.(tryWriter)
-	if !ok || len(o.pieces) > 0 {
+	if len(o.pieces) > 0 {
 		return false
 	}
-	if o.queued += c.TryWrite(o.chunk.Data[o.queued:o.used]); o.queued < o.used {
+	switch c := conn.(type) {
+	case *socket.Conn:
+		o.queued += c.TryWrite(o.chunk.Data[o.queued:o.used])
+	case *socket.TLSConn:
+		o.queued += c.TryWrite(o.chunk.Data[o.queued:o.used])
+	}
+	if o.queued < o.used {
 		return false
 	}
 	o.count.Add(uint64(o.used))

@@ -62,5 +62,5 @@ func (s *memShared) Close(keep bool) {
 }
 
 func (h *hookFS) SharedMemory(name, anchor string) (shm.Memory, error) {
-	return shm.Open(h.fs, name, anchor)
+	return h.fs.SharedMemory(name, anchor)
 }

@@ -58,6 +58,8 @@ type Base interface {
 	// Probe returns the kind and the end of the first part of a range, without reading data: Zeros,
 	// Lost, or Inherited for data.
 	Probe(r Range) (kind Kind, end int64, err error)
+	// Trust describes blocks by their stored checksums. It returns false unless all are trusted.
+	Trust(b Blocks) (bool, error)
 	// Drain waits for the writes in the extent of a range. It returns false if no further block of
 	// that extent may become needed.
 	Drain(r Range) bool

@@ -18,8 +18,6 @@ const batchReflinks = 64
 // Donor is a Base whose blocks a log can share.
 type Donor interface {
 	Base
-	// Trust describes blocks by their stored checksums. It returns false unless all are trusted.
-	Trust(b Blocks) (bool, error)
 	// File returns the data, at the volume's offsets.
 	File() vfs.File
 	// KeepsZeros reports whether blocks of zeros should keep their space in the base.

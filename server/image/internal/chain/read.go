@@ -172,6 +172,9 @@ func (NoBase) Read(parts []Blocks) error {
 // Probe implements Base.
 func (NoBase) Probe(r Range) (Kind, int64, error) { return Lost, r.End, nil }
 
+// Trust implements Base.
+func (NoBase) Trust(Blocks) (bool, error) { return false, nil }
+
 // Drain implements Base.
 func (NoBase) Drain(Range) bool { return false }
 

@@ -80,9 +80,9 @@ func (l *Layer) guessSums(base Base, b Blocks, set Ranges) error {
 	clear(b.Found)
 	return l.View(set, func(list []Piece) error {
 		for _, p := range list {
-			if donor, ok := base.(Donor); !ok || !inBase(p) {
+			if !inBase(p) {
 				b.Part(p.Range).Found[0] = p.Found()
-			} else if _, err := donor.Trust(b.Part(p.Range)); err != nil {
+			} else if _, err := base.Trust(b.Part(p.Range)); err != nil {
 				return err
 			}
 		}

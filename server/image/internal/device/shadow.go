@@ -65,7 +65,7 @@ func (d *Device) OpenShadow(process block.UUID, where vfs.Identity) error {
 	if where.Reusable { // the instance can outlast a remount, which may have lost writes
 		err = errors.New("the kernel cannot tell mounts of this file system apart; use XFS, ext4, or Linux 6.8 or later")
 	} else if i.dir != nil { // otherwise no process can continue the instance
-		s.memory, err = shm.Open(i.fs, d.Name, i.path)
+		s.memory, err = i.fs.SharedMemory(d.Name, i.path)
 	}
 	if s.memory != nil {
 		token, _ := vfs.ReadFile(d.Dir, TokenFile, JSONLimit) // without it, the shadow is invalid
