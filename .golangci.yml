@@ -167,7 +167,9 @@ linters:
         image-device:
           files: ["**/server/image/internal/device/**"]
           list-mode: lax
-          allow: [github.com/gabion-storage/gabion/server/image/internal/grid]
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/device
           deny: *image
         image-index:
           files: ["**/server/image/internal/index/**"]
@@ -199,6 +201,8 @@ linters:
             - github.com/gabion-storage/gabion/server/image/internal/chain
             - github.com/gabion-storage/gabion/server/image/internal/device
             - github.com/gabion-storage/gabion/server/image/internal/index
+            - github.com/gabion-storage/gabion/server/image/internal/datafile
+            - github.com/gabion-storage/gabion/server/image/internal/volume
           deny: *image
         image-plain:
           files: ["**/server/image/internal/plain/**"]

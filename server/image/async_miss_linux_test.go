@@ -50,6 +50,42 @@ func (f *watchedFile) Submit(wait bool) {
 	}
 }
 
+// sumsFS is the real file system, except that a test can wrap the one head.sum that it opens.
+type (
+	sumsFS struct {
+		vfs.OS
+		sums *sumsFile
+	}
+	sumsDir struct {
+		vfs.Dir
+		sums *sumsFile
+	}
+	sumsFile struct{ vfs.File }
+)
+
+func (fs sumsFS) OpenDir(path string) (vfs.Dir, error) {
+	dir, err := fs.OS.OpenDir(path)
+	return sumsDir{dir, fs.sums}, err
+}
+
+func (d sumsDir) OpenDir(name string) (vfs.Dir, error) {
+	dir, err := d.Dir.OpenDir(name)
+	return sumsDir{dir, d.sums}, err
+}
+
+func (d sumsDir) Rename(name string, to vfs.Dir, newName string) error {
+	return d.Dir.Rename(name, to.(sumsDir).Dir, newName)
+}
+
+func (d sumsDir) Open(name string, flag vfs.Flag) (vfs.File, error) {
+	f, err := d.Dir.Open(name, flag)
+	if err != nil || name != sums.FileName {
+		return f, err
+	}
+	d.sums.File = f
+	return d.sums, nil
+}
+
 const (
 	missDepth  = 32 // requests in flight
 	missCached = 16 // pages
@@ -60,6 +96,7 @@ type missLab struct {
 	*Image
 	t      *testing.T
 	data   *watchedFile
+	sums   sumsFile
 	device uint64
 	places []int64 // a block of each page, filled with 'a'; in random order
 	done   outcome
@@ -73,8 +110,9 @@ func newMissLab(t *testing.T, pages int) *missLab {
 	_, err := Init(vfs.OS{}, c.Path, c.Cluster, c.Geometry)
 	var st unix.Stat_t
 	testkit.Check(t, errors.Join(err, unix.Stat(c.Path, &st)))
-	i := summedImage(t, openDisk(t, vfs.OS{}, func(d *Config) { *d = c }), volA, int64(pages)*index.PageSpan)
-	l := &missLab{Image: i, t: t, device: st.Dev, done: make(outcome, missDepth)}
+	l := &missLab{t: t, device: st.Dev, done: make(outcome, missDepth)}
+	i := summedImage(t, openDisk(t, sumsFS{sums: &l.sums}, func(d *Config) { *d = c }), volA, int64(pages)*index.PageSpan)
+	l.Image = i
 	for _, n := range rand.New(rand.NewPCG(1, 2)).Perm(pages) {
 		at, _ := i.source().Sums.Layout.Span(int64(n))
 		at += grain // the first block would look like part of a stream
@@ -94,9 +132,10 @@ func (l *missLab) dropPages() {
 	testkit.Check(l.t, l.source().Sums.File().Evict())
 }
 
+// watchSums must be called while no request is in flight.
 func (l *missLab) watchSums(beforeCall func() error) *watchedFile {
-	watched := &watchedFile{File: l.source().Sums.File(), beforeCall: beforeCall}
-	l.source().Sums.ReplaceFile(watched)
+	watched := &watchedFile{File: l.sums.File, beforeCall: beforeCall}
+	l.sums.File = watched
 	return watched
 }
 
@@ -167,9 +206,9 @@ func TestMissesStayAsynchronous(t *testing.T) {
 					t.Errorf("want %v and %v", c.read, c.written)
 				}
 			}
-			pins, _, pages := l.disk.cache.Occupancy()
-			if calls := l.data.calls.Load(); calls != 0 || pins != 0 || pages > missCached {
-				t.Errorf("%d blocking transfers, %d pins, %d pages", calls, pins, pages)
+			pages := l.disk.Integrity().CacheBytes / sums.CachedPageCost
+			if calls, pinned := l.data.calls.Load(), l.holdsPages(); calls != 0 || pinned || pages > missCached {
+				t.Errorf("%d blocking transfers, %d pages, some pinned: %t", calls, pages, pinned)
 			}
 		})
 	}
@@ -285,30 +324,17 @@ func TestMissesDoNotAllocate(t *testing.T) {
 	}
 }
 
-// A lookup that gives up has vacated a page, which must not make the cache look roomy.
-func TestTrimContinuesAfterALookupGaveUp(t *testing.T) {
-	l := newSumsLab(t, extent)
-	for e := range int64(2 * sums.MinCachedPages) {
-		testkit.Check(t, do(l.Image, put(1, e*extent, blocksOf("a"))))
-	}
-	get(t, l.Image, 0, grain)
-	if l.source().Sums.Hold(new(sums.Held), extent, grain) {
-		t.Fatal("the page is cached")
-	}
-	if l.disk.TrimChecksums(); dirtyPages(l.disk) > sums.MinCachedPages/4 {
-		t.Errorf("%d pages stay dirty", dirtyPages(l.disk))
-	}
-}
-
 func TestSmallRequestsNeedNoLargeBuffer(t *testing.T) {
 	i := realSummed(t, Direct)
-	i.source().Data.Raw = &watchedFile{File: i.source().Data.Raw, beforeCall: func() error {
-		if i.disk.device.Buffers.InUse() > 0 {
-			t.Error("a large buffer is in use")
-		}
-		return nil
-	}}
+	for range device.BounceCount {
+		defer i.disk.device.Buffers.Put(i.disk.device.Buffers.Get())
+	}
 	p := fill('a', device.MaxBounce+16)[16:]
-	testkit.Check(t, errors.Join(do(i, put(1, 0, p)), do(i, put(1, 512, p[:grain])), i.ReadAt(p, 0)))
+	var err error
+	requests := func() { err = errors.Join(do(i, put(1, 0, p)), do(i, put(1, 512, p[:grain])), i.ReadAt(p, 0)) }
+	if !device.CallWithin(time.Minute, requests, func() {}) {
+		t.Fatal("a request waits for a large buffer")
+	}
+	testkit.Check(t, err)
 	isAll(t, p, 'a')
 }

@@ -28,8 +28,8 @@ func TestBallastLastsAsLongAsTheChains(t *testing.T) {
 	d := openDisk(t, mem, withReserve)
 	holds := func(expected int64) {
 		t.Helper()
-		if info := testkit.Must(d.device.Dir.Stat(device.BallastFile)); info.Allocated != expected || d.device.Space.Ballast() != expected {
-			t.Fatalf("the file has %d bytes and counts as %d, want %d", info.Allocated, d.device.Space.Ballast(), expected)
+		if info := testkit.Must(d.device.Dir.Stat(device.BallastFile)); info.Allocated != expected || d.ballast() != expected {
+			t.Fatalf("the file has %d bytes and counts as %d, want %d", info.Allocated, d.ballast(), expected)
 		}
 	}
 	takeLogged(t, summedImage(t, d, volA, extent), volB)

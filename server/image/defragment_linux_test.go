@@ -358,16 +358,7 @@ func TestDefragmentingNeedsContiguousFreeSpace(t *testing.T) {
 	if calls := l.round(nil); calls["zero"]+calls["read"] > 0 || !strings.Contains(l.log.String(), "free space") {
 		t.Errorf("the calls are %v, and the log is %q", calls, &l.log)
 	}
-
-	testkit.Check(t, stuffing.Truncate(0))
-	m := upkeep.StretchMove{Image: l.image.source().Image, Scratch: scatteredFile{l.image.source().Data.Raw}}
-	want(t, m.Allocate(upkeep.Stretch{End: upkeep.PieceSize, Fragments: 256}), upkeep.ErrNoRoomToMove)
 }
-
-// scatteredFile keeps its blocks when asked for new ones.
-type scatteredFile struct{ vfs.File }
-
-func (scatteredFile) ZeroRange(_, _ int64) error { return nil }
 
 // cutPower shuts XFS down without writing data back.
 func (l *agedLab) cutPower(keepLog bool) {

@@ -6,12 +6,14 @@ import (
 	"math/rand/v2"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -37,6 +39,7 @@ type burst struct {
 	unsettled   int
 	tasks       []func()
 	interleaved bool // a file operation is interrupted
+	saving      bool // that operation is on a log
 	operations  int
 	err         error
 }
@@ -59,7 +62,7 @@ type request struct {
 type paths struct {
 	posted     int // asynchronous writes to head.img
 	concurrent int // those that completed while another transfer was in flight
-	duringSave int // writes that queued for the next batch of saves while one was running
+	duringSave int // writes that queued for a save while a log was in use
 	durable    int // those that carried their own sync
 	blocking   int
 }
@@ -169,16 +172,11 @@ func (d *driver) interleave(op vfstest.Op) {
 	if d.interleaved || !slices.Contains([]string{"read", "write", "datasync"}, op.Kind) {
 		return
 	}
-	running, waiting := d.image.saves()
-	saving := running && waiting == 0
-	d.interleaved = true
+	d.interleaved, d.saving = true, strings.HasSuffix(op.Name, ".log")
 	for d.oneIn(3) || op.Kind == "datasync" && d.oneIn(2) {
 		d.event()
 	}
-	if d.interleaved = false; saving {
-		_, waiting = d.image.saves()
-		d.seen.duringSave += waiting
-	}
+	d.interleaved, d.saving = false, false
 }
 
 // event takes a random step that waits for no other request.
@@ -230,10 +228,15 @@ func (d *driver) start(r *request) {
 
 // post posts a request, and some writes as commits.
 func (d *driver) post(r *request) bool {
+	post := d.image.post
 	if r.changes() && d.oneIn(2) {
-		return d.image.postCommit(r.io, r)
+		post = d.image.postCommit
 	}
-	return d.image.post(r.io, r)
+	posted := post(r.io, r)
+	if a := index.WriteOf(r.io); posted && d.saving && r.changes() && !d.image.handle.Index.IsSaved(&a) {
+		d.seen.duringSave++
+	}
+	return posted
 }
 
 // inline tries to execute a request in the page cache.

@@ -76,7 +76,7 @@ func TestTrimsLeaveRoomForDeletions(t *testing.T) {
 			err = do(k.image(volA), erase(block.OpTrim, false, off, 512))
 		}
 		want(t, err, block.ErrNoSpace)
-		if left := k.disk.device.Space.Free(); left < floor || left > floor+2*device.MinLoan || k.disk.device.Space.Ballast() < device.BallastSize/2 {
+		if left := k.disk.device.Space.Free(); left < floor || left > floor+2*device.MinLoan || k.disk.ballast() < device.BallastSize/2 {
 			t.Errorf("%d bytes are left, want %d with half of the ballast", left, floor)
 		}
 		k.check(volB)

@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
@@ -170,7 +172,9 @@ func (f *familyModel) write(v *modelVolume, i *Image, run block.RunIndex) error 
 	}
 	count := 1
 	if v.source == nil && f.random.IntN(3) > 0 {
-		scatter(i) // with spare dirty bits, more writes can be posted
+		if err := markGroup(i, run); err != nil { // so that more writes can be posted
+			return err
+		}
 		if f.random.IntN(3) == 0 {
 			return f.overwrite(v, i, run)
 		}
@@ -188,6 +192,19 @@ func (f *familyModel) write(v *modelVolume, i *Image, run block.RunIndex) error 
 		}
 	}
 	return f.driver.run(i, requests...)
+}
+
+// markGroup sets all dirty bits of an extent group, like a fill that changes no block. The index
+// counts that as scattered writes, and marks whole extents in the other groups too.
+func markGroup(i *Image, run block.RunIndex) error {
+	x := i.handle.Index
+	off := int64(run) * x.Geometry.RunSize()
+	a := index.Access{Off: off, Length: min(x.Geometry.RunSize(), i.Size()-off), Only: new(grid.Ranges)}
+	if err := x.Admit(&a); err != nil {
+		return err
+	}
+	x.Finish(&a)
+	return nil
 }
 
 // trimOnAFullDisk trims while all free space belongs to the reserve.

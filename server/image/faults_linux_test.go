@@ -85,14 +85,14 @@ func sweepFaults(t *testing.T, task backgroundTask) {
 // faultSweep is the trials of one task.
 type faultSweep struct {
 	backgroundTask
-	blank   *vfstest.Mem       // the disk that each trial copies
-	mounted *mounted           // nil: in memory
-	pools   [3]*device.Buffers // for all its disks, which saves most allocations
-	clean   footprint          // after a run without a fault
+	blank   *vfstest.Mem   // the disk that each trial copies
+	mounted *mounted       // nil: in memory
+	pools   *device.Device // lends its buffers to all disks, which saves most allocations
+	clean   footprint      // after a run without a fault
 }
 
 func newFaultSweep(t *testing.T, task backgroundTask) *faultSweep {
-	s := &faultSweep{backgroundTask: task, blank: labFS(t), pools: [3]*device.Buffers{device.NewBuffers(), device.NewBuffers(), device.NewBuffers()}}
+	s := &faultSweep{backgroundTask: task, blank: labFS(t), pools: device.New(nil, nil)}
 	if task.xfs {
 		s.mounted = mount(t, "xfs")
 	}
@@ -105,7 +105,7 @@ func (s *faultSweep) rehearse(t *testing.T) []vfstest.Op {
 	if s.done(first) { // on a disk of its own, because looking warms the caches
 		t.Fatal("the task has nothing to do")
 	}
-	if first.disk.device.Space.Ballast() > 0 { // the trials can share its blocks
+	if info, _ := first.disk.device.Dir.Stat(device.BallastFile); info.Allocated > 0 { // the trials can share its blocks
 		d := openDisk(t, s.blank, func(c *Config) { c.Reserve = device.BallastSize })
 		d.device.TakeBallast()
 		testkit.Check(t, d.Close())
@@ -188,7 +188,7 @@ type faultLab struct {
 	kin
 	fs        vfs.FS
 	config    Config
-	pools     [3]*device.Buffers
+	pools     *device.Device
 	uncertain bool   // a crash or a fault of head.sum has cost checksums
 	obsolete  string // the file that a merge or a compaction must remove
 	observed  bool   // a task that changes no file has had the expected result
@@ -234,7 +234,7 @@ func (l *faultLab) open() error {
 		return nil
 	}, l.config)
 	if err == nil {
-		l.disk, d.device.Buffers, d.device.Digests, d.device.LoggedDigests = d, l.pools[0], l.pools[1], l.pools[2]
+		l.disk, d.device.Buffers, d.device.Digests, d.device.LoggedDigests = d, l.pools.Buffers, l.pools.Digests, l.pools.LoggedDigests
 	}
 	return err
 }
@@ -330,7 +330,7 @@ func (l *faultLab) footprint() (f footprint) {
 		}
 	}
 	if walk(l.config.Path); l.mem != nil {
-		f.total = l.stored() - l.disk.device.Space.Ballast()
+		f.total = l.stored() - l.disk.ballast()
 	}
 	f.listing = listing.String()
 	return f

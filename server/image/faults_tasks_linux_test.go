@@ -226,7 +226,7 @@ func imageTasks() []backgroundTask {
 			}
 		},
 		run:  func(l *faultLab) error { l.disk.TrimChecksums(); return nil },
-		done: func(l *faultLab) bool { return dirtyPages(l.disk) <= sums.MinCachedPages/4 },
+		done: func(l *faultLab) bool { return l.image(volA).unstoredPages() <= sums.MinCachedPages/4 },
 	}, {
 		name: "clearing of dirty bits", prepare: (*faultLab).withData,
 		run: withImage(volA, func(_ *faultLab, i *Image) error {
@@ -399,7 +399,14 @@ func blockTasks() []backgroundTask {
 	cloned := func(l *faultLab) { l.withData(); testkit.Check(l.t, l.start(volA, volB)()) }
 	return []backgroundTask{{
 		name: "unsharing", prepare: cloned,
-		run:  withImage(volA, func(_ *faultLab, i *Image) error { return i.pieces().UnsharePiece(0) }),
+		run: withImage(volA, func(_ *faultLab, i *Image) error {
+			pieces := upkeep.NewPieces(i.source().Image) // an image's own would try only once
+			for n := range int64(upkeep.WritesPerCopy) {
+				pieces.Count(put(1, n*grain, blocksOf("a")))
+			}
+			pieces.BeforeTransfer(put(1, 0, blocksOf("a")))
+			return nil
+		}),
 		done: func(l *faultLab) bool { return testkit.Must(l.image(volA).source().Data.Raw.Mapped(0, dataSize)) },
 	}, {
 		name: "preallocation", xfs: true, prepare: cloned,
@@ -424,7 +431,7 @@ func blockTasks() []backgroundTask {
 			(&agedLab{mounted: &mounted{t: l.t}, disk: l.disk, image: l.image(volA), content: l.content[volA]}).age()
 		},
 		run: func(l *faultLab) error {
-			l.disk.place(volA).scanned.Delay = 0 // skips the rounds of a backoff
+			l.disk.place(volA).scanned = upkeep.ScanResult{} // skips the rounds of a backoff
 			l.disk.Defragment(func() bool { return true })
 			return nil
 		},

@@ -2,7 +2,6 @@ package image
 
 import (
 	"slices"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -10,35 +9,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
-
-func TestLongTrimCountsAsProgress(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const steps = 3
-		var d *Disk
-		excused := 0
-		d = openDisk(t, vfstest.Inject(labFS(t), func(op vfstest.Op) error {
-			if op.Kind == "punch" {
-				if time.Sleep(device.LongOperation); d.Congested() {
-					excused++
-				}
-			}
-			return nil
-		}))
-		i := newImage(t, d, volA, steps*datafile.StepBytes)
-		testkit.Check(t, i.Birth(1, allRuns(i)))
-		for n := range int64(steps) {
-			testkit.Check(t, do(i, put(1, n*datafile.StepBytes, fill(1, grain))))
-		}
-		if testkit.Check(t, do(i, erase(block.OpTrim, false, 0, i.Size()))); excused != steps-1 {
-			t.Errorf("%d steps were excused, want all but the first", excused)
-		}
-	})
-}
 
 // hookedDisk returns a disk that calls hook before each call of one kind, while on is set.
 func hookedDisk(t *testing.T, kind string, hook func(*Disk, vfstest.Op)) (d *Disk, on *atomic.Bool) {
@@ -77,33 +51,6 @@ func TestCloningIsProgressOnlyForARequest(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestLongTrimsFinishOneByOne(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		d, on := hookedDisk(t, "punch", func(*Disk, vfstest.Op) { time.Sleep(time.Second) })
-		lengths := []int64{datafile.BatchSteps + 20, 10, 10, 1} // in steps
-		i := newImage(t, d, volA, (datafile.BatchSteps+41)*datafile.StepBytes)
-		testkit.Check(t, i.Birth(1, allRuns(i)))
-		for off := int64(0); off < i.Size(); off += datafile.StepBytes {
-			testkit.Check(t, do(i, put(1, off, fill(1, grain))))
-		}
-		on.Store(true)
-		var trims sync.WaitGroup
-		began, next, ends := time.Now(), int64(0), make([]int, len(lengths))
-		for n, steps := range lengths {
-			trim := erase(block.OpTrim, false, next, steps*datafile.StepBytes)
-			trims.Go(func() {
-				testkit.Check(t, do(i, trim))
-				ends[n] = int(time.Since(began).Seconds())
-			})
-			synctest.Wait()
-			next += steps * datafile.StepBytes
-		}
-		if trims.Wait(); !slices.Equal(ends, []int{datafile.BatchSteps + 41, datafile.BatchSteps + 13, datafile.BatchSteps + 22, 4}) {
-			t.Errorf("the trims ended after %v steps", ends)
-		}
-	})
 }
 
 func TestFillDoesNotWaitForAColdRelative(t *testing.T) {

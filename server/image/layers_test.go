@@ -14,7 +14,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
-	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/internal/usage"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -30,10 +29,6 @@ func (i *Image) snapshot() *snapshot.Logged {
 	return l
 }
 
-func (i *Image) pieces() *upkeep.Pieces { return i.source().Upkeep.(*upkeep.Pieces) }
-
-func (i *Image) backlog() *upkeep.Backlog { return &i.disk.place(i.handle.ID).backlog }
-
 // dataAllocated returns the space that head.img takes.
 func (i *Image) dataAllocated() (int64, error) {
 	if l := i.snapshot(); l != nil {
@@ -44,14 +39,6 @@ func (i *Image) dataAllocated() (int64, error) {
 }
 
 func (i *Image) strayRuns() []block.RunIndex { return i.disk.histories.StrayRuns(i.handle) }
-
-func (i *Image) saves() (running bool, waiting int) {
-	_ = i.content.Maintain(func(p *plain.Image) error {
-		running, waiting = p.Saves()
-		return nil
-	})
-	return running, waiting
-}
 
 // indexFile opens the image's head.idx a second time.
 func (i *Image) indexFile(t testing.TB) vfs.File {
@@ -69,9 +56,21 @@ func baseOf(t testing.TB, h *snapshot.History) (base *snapshot.SourceImage) {
 	return base
 }
 
-func dirtyPages(d *Disk) int {
-	_, dirty, _ := d.cache.Occupancy()
-	return dirty
+// unstoredPages counts the pages of checksums that have changed, and that head.sum has never had.
+func (i *Image) unstoredPages() (count int) {
+	s := i.source().Sums
+	for n := range s.Layout.Page(i.Size()-1) + 1 {
+		if !s.Unchanged(n) && i.handle.Coverage.Origin(n) == (index.Origin{}) {
+			count++
+		}
+	}
+	return count
+}
+
+// holdsPages reports whether any page of checksums stays pinned. It empties the image's part of the
+// cache, which waits for such pages.
+func (i *Image) holdsPages() bool {
+	return !device.CallWithin(time.Minute, i.source().Sums.DiscardAll, func() {})
 }
 
 // checkInvariants returns the first invariant that a layer of the image breaks.
@@ -184,3 +183,6 @@ func (d *Disk) used() map[block.VolumeID]int64 {
 
 // stale lists, in order, the regions whose checksums a crash would make uncertain now.
 func (i *Image) stale() []block.ExtentMarks { return i.handle.DirtyBits.Stale() }
+
+// ballast returns the part of the reserve that the disk counts as held by its ballast.
+func (d *Disk) ballast() int64 { return d.device.Space.Free() - d.device.Free() }

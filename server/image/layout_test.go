@@ -7,7 +7,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -49,12 +48,10 @@ func currentSerial(t *testing.T, m *vfstest.Mem) uint64 {
 
 func saysWhole(t *testing.T, m *vfstest.Mem, id block.VolumeID) bool {
 	t.Helper()
-	p, err := vfs.ReadFile(dirOf(t, m.Crash(0), id), volume.DescriptionFile, device.JSONLimit)
+	d, err := volume.ReadDescription(dirOf(t, m.Crash(0), id))
 	if errors.Is(err, block.ErrNotFound) {
 		return false
 	}
-	testkit.Check(t, err)
-	d, err := volume.DecodeDescription(p)
 	testkit.Check(t, err)
 	return d.Whole
 }

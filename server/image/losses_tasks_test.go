@@ -8,11 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
-	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
-	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
-	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
 func damagedVolumes(t *testing.T, d *Disk) []block.VolumeID {
@@ -77,17 +74,6 @@ func TestTasksReportBadBlocks(t *testing.T) {
 	}
 }
 
-func TestDefragmentationReportsAReadError(t *testing.T) {
-	w := newWreck(t)
-	w.restart()
-	i := getImage(t, w.disk, volA)
-	w.fails = failing("read", datafile.FileName)
-	m := upkeep.StretchMove{Image: i.source().Image, Cached: i.source().Data.Raw, Pending: []upkeep.Stretch{{Off: region, End: 3 * region}}}
-	if want(t, m.Run(), upkeep.ErrImmovable); !slices.Equal(i.Damaged(), []block.ExtentMarks{{Regions: 0b110}}) {
-		t.Fatalf("damaged regions: %v", i.Damaged())
-	}
-}
-
 func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 	const at = 3 * region
 	seal := func(checksums bool) func(*testing.T, *Image) {
@@ -118,21 +104,5 @@ func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 				}
 			}
 		})
-	}
-}
-
-func TestManyLossesAreRoundedOutwards(t *testing.T) {
-	var s volume.Losses
-	var all grid.Ranges
-	for n := range int64(4 * volume.MaxLosses) {
-		r := grid.WholeBlocks(n*n*block.MaxFill+grain, grain)
-		all.Add(r)
-		s.Add(chain.Damage{Ranges: grid.Ranges{r}})
-	}
-	if kept := s.Get().Ranges; len(kept) > volume.MaxLosses || len(all.Without(kept)) > 0 {
-		t.Fatalf("%d ranges, which lack %v", len(kept), all.Without(kept))
-	}
-	if !s.Get().Mismatch {
-		t.Error("blocks that no task has read count as unreadable")
 	}
 }

@@ -70,7 +70,7 @@ func TestPartialRestoreIsDetected(t *testing.T) {
 
 func TestDamagedHeaderSlotIsNoRollback(t *testing.T) {
 	l := threeVersions(t)
-	testkit.Must(l.indexFile(t).WriteAt(index.DamagedPage, l.handle.Headers.Current().Offset()))
+	testkit.Must(l.indexFile(t).WriteAt(fill(0xff, index.PageSize), l.handle.Headers.Current().Offset()))
 	testkit.Check(t, l.indexFile(t).Sync())
 	for range 2 {
 		l.crash(1)

@@ -34,6 +34,17 @@ func (w *world) expire(id block.VolumeID) {
 	w.image(id).ExpireMarks(block.Sequence(m.next))
 }
 
+// scatter writes to enough regions below end to make the image mark whole extents until its next
+// checkpoint. The regions must lack a dirty bit. No power cut interrupts these writes.
+func (w *world) scatter(id block.VolumeID, end int64) {
+	cut := w.cut
+	defer func() { w.cut = cut }()
+	w.cut = func() {}
+	for n := range int64(scatterCommits) { // downwards, because the image marks the regions ahead
+		w.write(id, block.OpWrite, false, end-(n+1)*region, grain)
+	}
+}
+
 // TestPowerCutWithSpareBits interrupts each step of setting, using and withdrawing spare bits.
 func TestPowerCutWithSpareBits(t *testing.T) {
 	for name, checksums := range map[string]bool{"plain": false, "checksums": true} {
@@ -46,7 +57,7 @@ func TestPowerCutWithSpareBits(t *testing.T) {
 			}
 			w.init()
 			w.open()
-			w.create(volA, 3*extent)
+			w.create(volA, 4*extent)
 			w.seal(volA, 1)
 			w.birth(volA, 0)
 			w.cut = w.checkPowerCuts
@@ -56,16 +67,29 @@ func TestPowerCutWithSpareBits(t *testing.T) {
 	}
 }
 
+// useSpareBits uses the first three extents. The fourth takes the scattered writes of each period.
 func useSpareBits(w *world) {
 	write := func(off int64) {
-		scatter(w.image(volA))
 		w.write(volA, block.OpWrite, false, off, 2*grain)
 		w.checkReport(volA)
 	}
+	periods := int64(0)
+	scatter := func() {
+		end := 4*extent - periods*scatterCommits*region%extent
+		if n := commitsDuring(w.image(volA), func() { w.scatter(volA, end) }); n < scatterCommits {
+			w.t.Fatalf("the writes of period %d have taken only %d commits", periods, n)
+		}
+		periods++
+	}
+	checkpoint := func() {
+		w.checkpoint(volA)
+		scatter()
+	}
+	scatter()
 	write(extent - grain) // marks two extents
-	w.checkpoint(volA)
-	write(9 * region)  // needs no commit
-	w.checkpoint(volA) // withdraws the bits of extent 1
+	checkpoint()
+	write(9 * region) // needs no commit
+	checkpoint()      // withdraws the bits of extent 1
 	write(extent + 9*region)
 	w.begin(volA, volB, 1)
 	write(20 * region)
@@ -75,12 +99,13 @@ func useSpareBits(w *world) {
 	write(30 * region)
 	w.expire(volA)
 	write(30 * region)
-	w.checkpoint(volA)
+	checkpoint()
 	write(9 * region)
 	w.expire(volA)
 	w.checkpoint(volA) // withdraws expired bits
 	w.seal(volA, 2)
 	w.clear(volA, true)
+	scatter()
 	write(2 * extent)
 	testkit.Check(w.t, w.disk.Close())
 }

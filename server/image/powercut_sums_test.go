@@ -367,12 +367,11 @@ func (w *world) checkConditions(m *model, e block.ExtentIndex, found []block.Ins
 
 // checkRot flips a bit in a good block for a moment, and expects a read to notice.
 func checkRot(i *Image, at int64) error {
-	i.disk.cache.ForgetCorruption() // a relative may have had the same damage
 	before := i.disk.Integrity().CorruptBlocks
 	p := vfs.AlignedBuffer(grain)
 	flip := func() error {
 		_, err := i.source().Data.Raw.ReadAt(p, at)
-		p[77] ^= 4
+		p[before/8%grain] ^= 1 << (before % 8) // always another bit, because equal damage counts once
 		_, failed := i.source().Data.Raw.WriteAt(p, at)
 		return errors.Join(err, failed)
 	}

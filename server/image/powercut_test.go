@@ -852,8 +852,9 @@ func life(w *world, rng *rand.Rand) {
 			w.seal(id, 1+block.Generation(rng.IntN(3)))
 			continue
 		}
-		if rng.IntN(20) == 0 {
-			scatter(w.image(id))
+		if rng.IntN(20) == 0 && m.born[0] && m.moves[0] == 0 {
+			w.clear(id, false)
+			w.scatter(id, extent/2)
 		}
 		if rng.IntN(10) == 0 {
 			w.checkpoint(id)

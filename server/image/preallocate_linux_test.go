@@ -76,7 +76,9 @@ func (l *thickLab) finish() int64 {
 	for l.step() {
 	}
 	size := l.image.Size()
-	found := upkeep.ProgressOf(testkit.Must(l.image.source().Data.MapSpace(grid.Range{End: size})))
+	m := testkit.Must(l.image.source().Data.MapSpace(grid.Range{End: size}))
+	found := Preallocation{Reserved: size - m.Holes.Size() - m.Shared.Size()}
+	found.Ready = found.Reserved - m.Unwritten.Size()
 	if reported := l.disk.Preallocation(volA); found.Ready != size || reported.Ready != size || reported.Reserved != size {
 		l.t.Errorf("of %d bytes, the file has %+v and the disk reports %+v", size, found, reported)
 	}
@@ -224,10 +226,10 @@ func TestPreallocationThatMayTakeNoSpaceStillMeasures(t *testing.T) {
 	}
 	before := l.disk.Preallocation(volA).Reserved
 	testkit.Check(t, l.change(4<<20))
-	l.image.backlog().PostponedAt = time.Time{}
-	if measure(); l.disk.Preallocation(volA).Reserved <= before {
-		t.Error("the space that a later write has taken does not count")
-	}
+	testkit.Eventually(t, time.Minute, "the space of a later write counts", func() bool {
+		measure()
+		return l.disk.Preallocation(volA).Reserved > before
+	})
 	l.finish()
 }
 

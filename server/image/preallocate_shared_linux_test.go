@@ -53,8 +53,9 @@ func TestSourceIsCompleteAgainWithoutACopy(t *testing.T) {
 	if p := l.progress(); p.Reserved != size-shared || p.Ready != p.Reserved {
 		t.Errorf("beside a clone of %d bytes, the progress is %+v", shared, p)
 	}
-	l.disk.unshareBelow = func(block.VolumeID) float64 { return 1 } // the clone is purged
-	l.image.backlog().AskedAt = time.Time{}
+	asked := false
+	l.disk.unshareBelow = func(block.VolumeID) float64 { asked = true; return 1 } // the clone is purged
+	testkit.Eventually(t, time.Minute, "a step that asks for the mark", func() bool { l.step(); return asked })
 	testkit.Check(t, l.change(0))
 	if p := l.progress(); p.Reserved != size-shared+grain {
 		t.Errorf("after one write, the progress is %+v", p)

@@ -8,7 +8,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/image/internal/copying"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -98,7 +97,10 @@ func TestRelocationLeavesRoomForWrites(t *testing.T) {
 	u, err := d.Usage()
 	testkit.Check(t, err)
 	testkit.Check(t, do(newImage(t, d.Disk, volC, 1<<30), erase(block.OpZero, true, 0, grid.Down(u.Available-u.Capacity/100))))
-	want(t, i.FinishCut(t.Context(), volB), copying.ErrNoRoomToRelocate)
+	refusal := i.FinishCut(t.Context(), volB)
+	if want(t, refusal, block.ErrNoSpace); !strings.Contains(refusal.Error(), "too full to copy them") {
+		t.Fatalf("the error does not explain the cause: %v", refusal)
+	}
 	testkit.Check(t, do(i, put(2, 8*grain, fill(2, grain))))
 }
 

@@ -5,10 +5,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -121,6 +123,13 @@ func (l *postLab) runCollector() {
 	collector := l.tasks[1]
 	l.tasks = l.tasks[:1]
 	collector()
+}
+
+// saves reports whether the running save of block 3 counts as the saver. It posts another write of
+// "e" to that block, whose collector must then return instead of waiting for the chain.
+func (l *postLab) saves() (running bool, probe awaited) {
+	probe = l.post(3, "e")
+	return device.CallWithin(10*time.Second, l.runCollector, func() {}), probe
 }
 
 func TestPostedWritesDelayNoLaterSave(t *testing.T) {

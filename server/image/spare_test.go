@@ -83,8 +83,17 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 	}
 }
 
-// scatter makes the image mark whole extents until its next checkpoint.
-func scatter(i *Image) { i.handle.DirtyBits.Scatter() }
+// scatterCommits is the number of commits after which an image marks whole extents; see DIRTY.md.
+const scatterCommits = 16
+
+// scatter makes the image mark whole extents until its next checkpoint. It writes the block at off,
+// and leaves all extents clean.
+func scatter(t *testing.T, i *Image, off int64) {
+	t.Helper()
+	for range scatterCommits {
+		testkit.Check(t, errors.Join(do(i, put(1, off, blocksOf("a"))), i.Sync(), i.ClearMarks(1, Behind|Unflushed)))
+	}
+}
 
 // spareLab has written the first region of extents 0 and 1, whose other behind bits are spare.
 // Extent 2 is clean, and no longer blank.
@@ -92,9 +101,7 @@ func spareLab(t *testing.T, checksums bool) *sumsLab {
 	t.Helper()
 	l := newSumsLab(t, extent)
 	testkit.Check(t, l.SetChecksums(checksums))
-	testkit.Check(t, do(l.Image, put(1, 2*extent, blocksOf("a"))))
-	testkit.Check(t, errors.Join(l.Sync(), l.ClearMarks(1, Behind|Unflushed)))
-	scatter(l.Image)
+	scatter(t, l.Image, 2*extent)
 	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("a"))))
 	testkit.Check(t, do(l.Image, put(1, extent, blocksOf("a"))))
 	return l
@@ -163,7 +170,7 @@ func TestScatteredWritesKeepTheBoundOnDoubt(t *testing.T) {
 func TestBlankExtentsAreMarkedWithTheirGroup(t *testing.T) {
 	for _, checksums := range []bool{false, true} {
 		i := largeImage(t, checksums)
-		scatter(i)
+		scatter(t, i, i.Size()-grain)
 		commits := commitsDuring(i, func() {
 			for e := range int64(2 * block.ExtentsPerRun) {
 				testkit.Check(t, do(i, put(1, e*i.handle.Index.Geometry.ExtentSize, fill(1, grain))))
@@ -225,8 +232,8 @@ func TestRunningCommitCoversLateWriters(t *testing.T) {
 				<-proceed
 			}
 			return nil
-		})), volA, extent)
-		scatter(i)
+		})), volA, 2*extent)
+		scatter(t, i, extent)
 		hold.Store(true)
 		commits := commitsDuring(i, func() {
 			var writers sync.WaitGroup

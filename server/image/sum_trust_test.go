@@ -8,7 +8,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -216,9 +215,11 @@ func TestPageWrittenDuringASnapshotIsNotTrusted(t *testing.T) {
 			return nil
 		}
 		armed = false
-		return errors.Join(l.source().Sums.Touch([]int64{0}), l.source().Sums.Flush([]int64{0}))
+		return errors.Join(l.source().Sums.Touch([]int64{0}), l.source().Sums.FlushExtent(0))
 	})), volA)
-	testkit.Check(t, l.source().Sums.Touch(l.handle.Coverage.SomeUncertainPages(index.MaxUncertainPages)[1:]))
+	for e := range block.ExtentIndex(block.ExtentsPerRun - 1) {
+		testkit.Check(t, l.source().Sums.TouchUncertain(e+1))
+	}
 	l.flushed(extent, "z")
 	armed = true
 	if takeLogged(t, l.Image, volB); armed {

@@ -74,8 +74,8 @@ func TestPostVerifiesAndSums(t *testing.T) {
 		testkit.Check(t, i.source().Data.Raw.PunchHole(2*grain, grain))
 		want(t, read(2*grain), block.ErrCorrupt)
 	}
-	if pins, _, _ := i.disk.cache.Occupancy(); pins != 0 {
-		t.Errorf("%d pages stay pinned", pins)
+	if i.holdsPages() {
+		t.Error("pages stay pinned")
 	}
 }
 

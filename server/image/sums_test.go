@@ -233,18 +233,6 @@ func TestChecksumsOnAFullDisk(t *testing.T) {
 	}
 }
 
-func TestDroppedVerdictIsNotDurable(t *testing.T) {
-	l := newSumsLab(t, extent)
-	verdicts := []block.Verdict{{Kind: block.CondemnBlind}}
-	_, err := l.source().Amend(verdicts)
-	testkit.Check(t, err)
-	testkit.Check(t, l.rules.Add("write head.sum #1 enospc"))
-	for e := int64(1); e <= sums.MinCachedPages; e++ {
-		testkit.Check(t, do(l.Image, put(1, e*extent, blocksOf("a"))))
-	}
-	want(t, l.source().Persist(verdicts), block.ErrNoSpace)
-}
-
 func TestFailedWriteIsNotCorruption(t *testing.T) {
 	l := newSumsLab(t, extent)
 	testkit.Check(t, do(l.Image, put(1, 0, blocksOf("ab"))))

@@ -14,8 +14,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -110,9 +112,8 @@ func TestAgedPieceOnXFSIsNotCopied(t *testing.T) {
 	}
 	testkit.Check(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
 	scatter(2, 2*upkeep.WritesPerCopy)
-	var m upkeep.PieceMap
-	_, err := i.source().Data.Raw.BlockStates(m[:], 0)
-	if shared := m.Shared(); err != nil || shared != upkeep.PieceSize/grain-2*upkeep.WritesPerCopy {
+	set, err := chain.SharedIn(i.source().Data.Raw, grid.Range{End: upkeep.PieceSize})
+	if shared := set.Size() / grain; err != nil || shared != upkeep.PieceSize/grain-2*upkeep.WritesPerCopy {
 		t.Errorf("%d blocks are still shared: %v", shared, err)
 	}
 }

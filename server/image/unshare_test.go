@@ -139,17 +139,6 @@ func TestSlowWriterDoesNotUnshare(t *testing.T) {
 	})
 }
 
-func TestDistantPiecesAreCountedApart(t *testing.T) {
-	l := newUnshareLab(t)
-	l.snapshot(volB)
-	for n := range int64(2 * upkeep.WritesPerCopy) {
-		w := put(2, n*upkeep.MaxCounters*upkeep.PieceSize, fill(2, grain))
-		if l.image.pieces().Count(w); l.image.pieces().Due(w) {
-			t.Fatalf("write %d is due", n)
-		}
-	}
-}
-
 func TestUnsharedDataIsSurveyedAtMostOnce(t *testing.T) {
 	l := newUnshareLab(t)
 	for surveys := range 2 { // a new image is known to share nothing, a reopened one is not

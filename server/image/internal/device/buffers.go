@@ -66,6 +66,3 @@ func SmallBuffer() *[]byte { return bounces.Get().(*[]byte) }
 
 // FreeSmall returns a buffer of SmallBuffer.
 func FreeSmall(p *[]byte) { bounces.Put(p) }
-
-// InUse returns the number of large buffers that are taken.
-func (b *Buffers) InUse() int { return len(b.slots) }

@@ -138,6 +138,3 @@ func (d *Device) Available() int64 {
 
 // Free returns the bytes that the file system has free.
 func (d *Device) Free() int64 { return d.Space.Free() - d.Space.ballast.Load() }
-
-// Ballast returns the part of the reserve that the ballast holds, in bytes.
-func (s *space) Ballast() int64 { return s.ballast.Load() }

@@ -54,3 +54,13 @@ func TestAPieceIsSurveyedOnceForEachReflink(t *testing.T) {
 		t.Fatal("the piece is not surveyed after another clone")
 	}
 }
+
+func TestDistantPiecesAreCountedApart(t *testing.T) {
+	p := clonedPieces()
+	for n := range int64(2 * WritesPerCopy) { // they share a counter, and differ in their block classes
+		w := &block.IO{Op: block.OpWrite, Offset: n*MaxCounters*PieceSize + n*grid.Grain, Length: 1, Data: []byte{1}}
+		if p.Count(w); p.Due(w) {
+			t.Fatalf("write %d is due", n)
+		}
+	}
+}
