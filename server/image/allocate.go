@@ -12,14 +12,12 @@ import (
 // extent can be assumed to be allocated.
 func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
 	what := fmt.Sprintf("allocate extents of volume %s at generation %d", i.handle.Name, g)
-	return i.handle.Operation(what, func() error { return i.allocateRuns(g, runs) })
-}
-
-func (i *Image) allocateRuns(g block.Generation, runs []block.RunIndex) error {
-	if err := i.content.Vacate(runs, nil); err != nil {
-		return err
-	}
-	return i.handle.Index.Birth(g, runs)
+	return i.handle.Operation(what, func() error {
+		if err := i.content.Vacate(runs, nil); err != nil {
+			return err
+		}
+		return i.index.Birth(g, runs)
+	})
 }
 
 // Restore durably allocates the missing extents of committed groups: missed allocations, damaged
@@ -32,14 +30,12 @@ func (i *Image) allocateRuns(g block.Generation, runs []block.RunIndex) error {
 // the errors of Birth.
 func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
 	what := fmt.Sprintf("restore extent groups of volume %s at generation %d", i.handle.Name, g)
-	return i.handle.Operation(what, func() error { return i.restore(g, runs) })
-}
-
-func (i *Image) restore(g block.Generation, runs []block.RunIndex) error {
-	if err := i.content.Vacate(runs, i.Lost(runs)); err != nil {
-		return err
-	}
-	return i.handle.Index.Restore(g, runs)
+	return i.handle.Operation(what, func() error {
+		if err := i.content.Vacate(runs, i.Lost(runs)); err != nil {
+			return err
+		}
+		return i.index.Restore(g, runs)
+	})
 }
 
 // Arrive durably allocates the extent groups as migration targets, zero-filled, at g, which must be
@@ -58,13 +54,13 @@ func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
 	if err := i.content.PreserveBlank(runs); err != nil {
 		return err
 	}
-	if err := i.handle.Index.DiscardArrivals(g, runs); err != nil {
+	if err := i.index.DiscardArrivals(g, runs); err != nil {
 		return err
 	}
 	if err := i.content.Vacate(runs, nil); err != nil {
 		return err
 	}
-	return i.handle.Index.Arrive(g, runs)
+	return i.index.Arrive(g, runs)
 }
 
 // Settle durably ends migrations. The extent groups in here become this disk's own. Those in gone
@@ -82,7 +78,7 @@ func (i *Image) settleRuns(g block.Generation, here, gone []block.RunIndex) erro
 	if err := i.content.PreserveBlank(gone); err != nil {
 		return err
 	}
-	if err := i.handle.Index.Settle(g, here, gone); err != nil {
+	if err := i.index.Settle(g, here, gone); err != nil {
 		return err
 	}
 	return i.content.ReclaimRuns(gone)
@@ -99,5 +95,5 @@ func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 		return nil, nil, err
 	}
 	defer i.handle.Leave()
-	return i.handle.Index.Unsettled(committed, moved)
+	return i.index.Unsettled(committed, moved)
 }

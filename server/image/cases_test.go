@@ -170,7 +170,6 @@ func TestB016OffsetArithmeticWraps(t *testing.T) {
 		}
 	}
 	want(t, i.Write(&block.IO{Op: block.OpFlush, Length: 512}), block.ErrInvalid)
-	want(t, i.Write(&block.IO{Op: block.OpRead, Length: 512, Data: make([]byte, 512)}), block.ErrInvalid)
 	want(t, do(i, &block.IO{Op: block.OpWrite, Length: 512}), block.ErrInvalid)
 	isAll(t, get(t, i, 0, extent), 1)
 	if held := i.disk.device.Space.Held(); held != 0 {

@@ -83,6 +83,6 @@ func (h *holder) compare() error {
 	}
 	return i.disk.device.InDir(i.handle.Name, func(dir vfs.Dir) error {
 		err := i.content.Maintain(func(p *plain.Image) error { return device.SameFile(dir, datafile.FileName, p.Data.Raw) })
-		return errors.Join(err, i.handle.Index.CheckFile(dir))
+		return errors.Join(err, i.index.CheckFile(dir))
 	})
 }

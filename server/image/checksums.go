@@ -42,39 +42,18 @@ const DefaultChecksumCache = 64 << 20
 // MinChecksumCache is the smallest limit that a server accepts, in bytes.
 const MinChecksumCache = 256 << 10
 
-// Integrity holds a disk's totals about checksums. Only CacheBytes can fall.
-type Integrity struct {
-	CorruptBlocks  uint64 // blocks that did not match their checksum
-	RepairedBlocks uint64 // bad blocks that were overwritten or found to be right
-	DamagedPages   uint64 // pages of checksum files that were damaged, other than by a crash
-	ReadErrors     uint64 // reads that the device failed
-	CacheHits      uint64 // lookups of checksum pages
-	CacheMisses    uint64
-	CacheBytes     uint64 // the present size of the disk's part of the cache
-}
-
-// Add returns the sum of the totals. CacheBytes is that of later.
-func (n Integrity) Add(later Integrity) Integrity {
-	later.CorruptBlocks += n.CorruptBlocks
-	later.RepairedBlocks += n.RepairedBlocks
-	later.DamagedPages += n.DamagedPages
-	later.ReadErrors += n.ReadErrors
-	later.CacheHits += n.CacheHits
-	later.CacheMisses += n.CacheMisses
-	return later
-}
+// Integrity holds a disk's totals about checksums.
+type Integrity = sums.Totals
 
 // CacheBudget is a limit on the memory for checksums, which its open disks share evenly.
-type CacheBudget struct{ shared sums.Budget }
+type CacheBudget = sums.Budget
 
 // NewCacheBudget returns a budget of so many bytes; 0 selects DefaultChecksumCache.
 func NewCacheBudget(bytes int64) *CacheBudget {
 	if bytes <= 0 {
 		bytes = DefaultChecksumCache
 	}
-	b := new(CacheBudget)
-	b.shared.SetLimit(bytes)
-	return b
+	return sums.NewBudget(bytes)
 }
 
 // ChecksumsDirty signals that the disk's checksum cache is full and mostly dirty. Requests then
@@ -91,9 +70,7 @@ func (d *Disk) TrimChecksums() {
 
 // Integrity returns the disk's totals since Open.
 func (d *Disk) Integrity() Integrity {
-	c := d.cache.Totals()
-	return Integrity{
-		CorruptBlocks: c.Corrupt, RepairedBlocks: c.Repaired, DamagedPages: c.Damaged, ReadErrors: d.device.ReadErrors.Load(),
-		CacheHits: c.Hits, CacheMisses: c.Misses, CacheBytes: c.Bytes,
-	}
+	n := d.cache.Totals()
+	n.ReadErrors = d.device.ReadErrors.Load()
+	return n
 }

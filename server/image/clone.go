@@ -8,7 +8,7 @@ import (
 )
 
 // Cut starts a snapshot or clone on this disk, with the current contents of c's extent groups;
-// FinishCut completes it. It waits for no sync. From then on a write clones its region first. It
+// Finish completes it. It waits for no sync. From then on a write clones its region first. It
 // aborts any clone of this image in progress. ErrUnavailable: a write is in progress.
 // ErrInvalid: c does not fit this volume.
 func (i *Image) Cut(c block.Cut) error {
@@ -16,15 +16,11 @@ func (i *Image) Cut(c block.Cut) error {
 	return i.handle.Operation(what, func() error { return i.copier.StartClone(c) })
 }
 
-// FinishCut returns when the clone that Cut started is complete, durable and independent of this
-// image. It can be repeated, even after success. If ctx ends, the clone stays in progress.
-// ErrStale: no clone is in progress, or it was aborted. Any other error has aborted it.
-func (i *Image) FinishCut(ctx context.Context, volume block.VolumeID) error {
-	return i.Finish(volume)(ctx)
-}
-
-// Finish returns a FinishCut that is bound to the latest attempt, even if another attempt starts
-// before the returned function is called.
+// Finish returns the function that completes the latest attempt to clone the image into a volume, even
+// if another attempt starts before its call. That function returns when the clone is durable and
+// independent of this image. It can be repeated, even after success. If its context ends, the clone
+// stays in progress. ErrStale: no clone is in progress, or it was aborted. Any other error has
+// aborted the clone.
 func (i *Image) Finish(volume block.VolumeID) func(context.Context) error {
 	return i.copier.Finisher(volume)
 }

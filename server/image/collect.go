@@ -67,7 +67,7 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 	if err != nil {
 		return nil, 0, err
 	}
-	runs, g = img.handle.Index.Arriving(), img.Generation()
+	runs, g = img.index.Arriving(), img.Generation()
 	if first && !img.hasLeftovers() { // it need not stay open
 		err = h.close(false)
 	}
@@ -76,7 +76,7 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 
 // hasLeftovers reports whether the collector or Tidy may have extent groups to free.
 func (i *Image) hasLeftovers() bool {
-	return len(i.handle.Index.Arriving())+len(i.disk.histories.StrayRuns(i.handle)) > 0
+	return len(i.index.Arriving())+len(i.disk.histories.StrayRuns(i.handle)) > 0
 }
 
 // CreateImage durably creates and opens an empty image, with no extents and generation 0. An

@@ -51,6 +51,7 @@ type checksums interface {
 	Resolve(verdicts []block.Verdict) error
 	HasLost(r grid.Range) (bool, error)
 	CanReconcile(damage chain.Damage) bool
+	Adopt(from snapshot.Peer, m *block.ChangeMap, seq block.Sequence) error
 }
 
 // placement keeps an image's snapshots valid while it gains and loses extents.

@@ -74,7 +74,7 @@ func (d *Disk) hasLosses(id block.VolumeID) bool {
 	if img == nil {
 		return false
 	}
-	here := len(img.handle.Index.RegionsOf(set)) > 0
+	here := len(img.index.RegionsOf(set)) > 0
 	if !here {
 		h.Losses.Remove(set)
 	}
@@ -114,4 +114,4 @@ func (i *Image) noteLostChain(err error) {
 	}
 }
 
-func (i *Image) hasExtents() bool { return i.handle.Index.LastPresent(i.Size()) > 0 }
+func (i *Image) hasExtents() bool { return i.index.LastPresent(i.Size()) > 0 }

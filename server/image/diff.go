@@ -51,7 +51,7 @@ func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error
 
 // MarkBehind marks the blocks of m in which the image may differ from the volume's other replicas.
 func (i *Image) MarkBehind(m *block.ChangeMap) {
-	g := i.handle.Index.Geometry
+	g := i.index.Geometry
 	off, end := m.Bounds()
 	for e := g.Extent(off); e <= g.Extent(end-1); e++ {
 		behind := i.handle.DirtyBits.Differing(e)

@@ -173,7 +173,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	d := &Disk{
 		device: device.New(cmp.Or(c.Log, slog.New(slog.DiscardHandler)), c.Fault),
 		fs:     fs, path: c.Path, mode: cmp.Or(c.Mode, Buffered), boot: c.Boot, process: c.Process,
-		holders: map[block.VolumeID]*holder{}, cache: sums.NewCache(&cmp.Or(c.Cache, NewCacheBudget(0)).shared),
+		holders: map[block.VolumeID]*holder{}, cache: sums.NewCache(cmp.Or(c.Cache, NewCacheBudget(0))),
 	}
 	d.device.Direct = d.mode == Direct
 	d.histories = snapshot.NewHistories(d.device, diskCatalog{d}, d.cache)
@@ -341,7 +341,7 @@ func (d *Disk) Usage() (Usage, error) {
 	if err != nil {
 		return Usage{}, fmt.Errorf("disk %s: %w", d.device.Name, err)
 	}
-	return Usage{Capacity: u.Capacity, Available: u.Available}, nil
+	return u, nil
 }
 
 // Counters are the disk's totals.
@@ -377,4 +377,4 @@ func closeImages(holders []*holder) (err error) {
 func (d *Disk) Congested() bool { return d.device.Congested() }
 
 // Usage is a disk's space in bytes. Both values exclude the reserve.
-type Usage struct{ Capacity, Available int64 }
+type Usage = vfs.Space

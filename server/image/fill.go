@@ -9,7 +9,7 @@ import (
 // Fill executes f and returns the blocks that it had to write; see block.Fill. relatives lists the
 // volumes that may have equal blocks, the most likely first. They need not be on this disk, and may
 // change at any time. Fill takes its own space credit, and is durable after the next Sync. It
-// returns the errors of Reserve and Write.
+// returns the errors of Reserve and Execute.
 func (i *Image) Fill(f *block.Fill, relatives []block.VolumeID) (written block.BlockSet, err error) {
 	return i.copier.Fill(f, relatives)
 }
@@ -26,6 +26,6 @@ func (i *Image) Offer(f *block.Fill, seed uint64, sums []uint64, relatives []blo
 // are not logged snapshots of one chain.
 func (i *Image) Adopt(from *Image, m *block.ChangeMap, seq block.Sequence) error {
 	return i.handle.Operation(fmt.Sprintf("fill volume %s from volume %s", i.handle.Name, from.handle.Name), func() error {
-		return i.copier.Adopt(from.content, m, seq)
+		return i.content.Adopt(from.content, m, seq)
 	})
 }

@@ -70,11 +70,7 @@ func (d *Disk) place(id block.VolumeID) *holder {
 func (d *Disk) all() []*holder {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	list := make([]*holder, 0, len(d.holders))
-	for _, id := range slices.SortedFunc(maps.Keys(d.holders), volume.CompareVolumes) {
-		list = append(list, d.holders[id])
-	}
-	return list
+	return slices.SortedFunc(maps.Values(d.holders), func(a, b *holder) int { return volume.CompareVolumes(a.ID, b.ID) })
 }
 
 // open is called with the holder's lock.

@@ -12,14 +12,15 @@ import (
 )
 
 // Image is a volume's replica on one disk. It is safe for concurrent use, but the caller must order
-// operations on the same 4 KiB block: no Write or Birth may overlap another operation on a block of
+// operations on the same 4 KiB block: no write or Birth may overlap another operation on a block of
 // its range.
 //
 // ErrIO from a mutating operation or Sync means that the disk instance has failed. After
 // Quarantine, CloseIfIdle or Disk.Close, all operations return ErrShutdown.
 type Image struct {
-	handle  *volume.Handle
 	disk    *Disk
+	handle  *volume.Handle
+	index   *index.Index // of handle
 	content content
 	copier  *copying.Copier
 
@@ -30,7 +31,7 @@ type Image struct {
 // close waits for running operations and closes the files. It syncs first if sync is set.
 func (i *Image) close(sync bool) (err error) {
 	closed := fmt.Errorf("%w: the image is closed", block.ErrShutdown)
-	i.copier.EndClones(closed) // a running FinishCut would delay the close
+	i.copier.EndClones(closed) // a running Finish would delay the close
 	if sync {
 		if err = i.syncForClose(); errors.Is(err, block.ErrIO) {
 			err = nil // the instance has failed, which was already reported
@@ -95,7 +96,7 @@ func (i *Image) Seal(g, admitted block.Generation) error {
 	}
 	defer i.handle.Leave()
 	abort := func() { i.copier.EndClones(fmt.Errorf("%w: the volume was sealed again", block.ErrStale)) }
-	if err := i.handle.Index.Seal(g, admitted, abort); err != nil {
+	if err := i.index.Seal(g, admitted, abort); err != nil {
 		return err
 	}
 	return i.content.JoinDurably(false)
@@ -122,7 +123,7 @@ func (i *Image) Grow(size int64) error {
 
 // Lost lists the groups' extents, below Size, that have no valid record or lie beyond the end of
 // head.img. If the groups were committed on this disk, it has lost these extents.
-func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex { return i.handle.Index.Lost(runs) }
+func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex { return i.index.Lost(runs) }
 
 // Unflushed reports whether any region of the extent groups has its unflushed bit set.
 func (i *Image) Unflushed(runs []block.RunIndex) bool { return i.handle.DirtyBits.Unflushed(runs) }

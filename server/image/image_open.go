@@ -23,7 +23,7 @@ func createImage(d *Disk, desc Description, place index.Link) error {
 	if err := d.device.Volumes.Mkdir(tmp); err != nil {
 		return err
 	}
-	err := d.fill(tmp, desc, place)
+	err := d.device.InDir(tmp, func(dir vfs.Dir) error { return d.fill(dir, desc, place) })
 	if err == nil {
 		err = d.device.Volumes.Rename(tmp, d.device.Volumes, desc.ID.String())
 	}
@@ -38,12 +38,7 @@ func createImage(d *Disk, desc Description, place index.Link) error {
 }
 
 // fill writes and syncs the files and directory of a new image.
-func (d *Disk) fill(tmp string, desc Description, place index.Link) error {
-	dir, err := d.device.Volumes.OpenDir(tmp)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
+func (d *Disk) fill(dir vfs.Dir, desc Description, place index.Link) error {
 	desc.Whole = false
 	text, err := desc.Encode()
 	if err != nil {
@@ -85,12 +80,13 @@ func openImage(d *Disk, id block.VolumeID, name string) (_ *Image, err error) {
 	if i.handle, err = volume.Open(d.device, diskCatalog{d}, id, name, dir); err != nil {
 		return nil, err
 	}
+	i.index = i.handle.Index
 	open := i.openPlain
 	if i.handle.Headers.Current().Link.Layer != 0 {
 		open = i.openLogged
 	}
 	if err := open(dir); err != nil {
-		i.handle.Index.Close()
+		i.index.Close()
 		return nil, err
 	}
 	return i, nil
@@ -119,7 +115,7 @@ func (i *Image) openPlain(dir vfs.Dir) error {
 // openLogged gives the image the content of its layer.
 func (i *Image) openLogged(dir vfs.Dir) error {
 	d := i.disk
-	if err := i.handle.Index.ReadRecords(i.Size()); err != nil {
+	if err := i.index.ReadRecords(i.Size()); err != nil {
 		return err
 	}
 	i.handle.LoadDescription(dir)

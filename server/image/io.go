@@ -2,28 +2,20 @@ package image
 
 import "github.com/gabion-storage/gabion/internal/block"
 
-// Execute executes a read or a mutation; see block.Transfer. It returns the errors of ReadAt and
-// Write. Apart from WaitForAll, it accepts only reads, and writes of data to dirty regions.
-// WaitForMemory needs a buffered disk. WaitForNothing needs a direct disk and whole blocks, and for a
-// write also aligned memory.
+// Execute executes a read or a mutation; see block.Transfer. Apart from WaitForAll, it accepts only
+// reads, and writes of data to dirty regions. WaitForMemory needs a buffered disk. WaitForNothing
+// needs a direct disk and whole blocks, and for a write also aligned memory.
+//
+// A read returns the errors of ReadAt. A mutation first makes its dirty bits durable, and always
+// releases its credit. ErrPrecondition: an extent is not present. ErrCorrupt: the mutation covers part
+// of a bad 4 KiB block. After ErrCorrupt or ErrNoSpace, each readable block is either old or new, and
+// the instance continues.
 func (i *Image) Execute(t block.Transfer) (accepted bool, err error) { return i.content.Execute(t) }
 
 // ReadAt fills p from off, and may block. ErrCorrupt: an extent is not present, or a block cannot be
 // verified. On a direct disk, a p that is not aligned to 4 KiB in memory, offset and length goes
 // through a bounded pool of aligned buffers.
 func (i *Image) ReadAt(p []byte, off int64) error { return i.handle.ReadWith(p, off, i.content.Read) }
-
-// Write executes an OpWrite, OpTrim or OpZero after making its dirty bits durable, and always
-// releases the credit. ErrPrecondition: an extent is not present. ErrCorrupt: the write covers part
-// of a bad 4 KiB block. After ErrCorrupt or ErrNoSpace, each readable block is either old
-// or new, and the instance continues.
-func (i *Image) Write(w *block.IO) error {
-	if !w.Op.Mutates() { // Execute would accept a read
-		return i.handle.CheckWrite(w)
-	}
-	_, err := i.Execute(block.Transfer{IO: w})
-	return err
-}
 
 // Sync makes every write completed before the call durable. Concurrent calls
 // share syncs, but a call is covered only by a sync that started after it. A

@@ -2,6 +2,7 @@ package image
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"testing"
 	"time"
@@ -89,6 +90,11 @@ func (d *Disk) checkInvariants() error {
 }
 
 // These name the wait modes of Execute.
+
+func (i *Image) Write(w *block.IO) error {
+	_, err := i.Execute(block.Transfer{IO: w})
+	return err
+}
 
 func (i *Image) readCached(p []byte, off int64) (bool, error) {
 	return i.cached(&block.IO{Op: block.OpRead, Offset: off, Length: int64(len(p)), Data: p})
@@ -186,3 +192,8 @@ func (i *Image) stale() []block.ExtentMarks { return i.handle.DirtyBits.Stale() 
 
 // ballast returns the part of the reserve that the disk counts as held by its ballast.
 func (d *Disk) ballast() int64 { return d.device.Space.Free() - d.device.Free() }
+
+// FinishCut completes the latest attempt to clone the image into a volume.
+func (i *Image) FinishCut(ctx context.Context, volume block.VolumeID) error {
+	return i.Finish(volume)(ctx)
+}

@@ -80,7 +80,8 @@ func (d *OfflineDisk) Image(id block.VolumeID) (*OfflineImage, error) {
 
 // newImage returns an image whose blocks can be read once its files are open.
 func (d *OfflineDisk) newImage() *OfflineImage {
-	i := newOfflineImage(d.Geometry)
+	i := &OfflineImage{index: index.NewReader(d.Geometry), layout: index.NewPageLayout(d.Geometry), pageNumber: -1}
+	i.content = offlineFiles{i}
 	i.witnesses = sync.OnceValue(func() index.Witnesses {
 		c, err := d.openChain(i.index.Header().Link.Chain)
 		if err != nil || i.index.CheckPairing(c.Progress(), c.BaseRevision()) != nil {
@@ -88,12 +89,6 @@ func (d *OfflineDisk) newImage() *OfflineImage {
 		}
 		return snapshot.FindWitnesses(c.Chain, i.index.Header(), d.imageDir)
 	})
-	return i
-}
-
-func newOfflineImage(g block.Geometry) *OfflineImage {
-	i := &OfflineImage{index: index.NewReader(g), layout: index.NewPageLayout(g), pageNumber: -1}
-	i.content, i.witnesses = offlineFiles{i}, func() index.Witnesses { return nil }
 	return i
 }
 

@@ -1,11 +1,9 @@
 package image
 
 import (
-	"errors"
-	"io"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
@@ -56,8 +54,8 @@ func (i *OfflineImage) IsHole(off, length int64) bool {
 }
 
 func (i *OfflineImage) lacksData(off, length int64) bool {
-	at, err := i.img.SeekData(off)
-	return errors.Is(err, io.EOF) || err == nil && at >= off+length
+	hole, _ := datafile.IsHole(i.img, off, length) // after an error, the read decides
+	return hole
 }
 
 func (i *OfflineImage) expectsZeros(off, length int64) bool {
@@ -83,8 +81,7 @@ func (i *OfflineImage) entry(off int64) sums.Entry {
 func (i *OfflineImage) loadPage(number int64) {
 	l := i.layout
 	s := i.index.Record(l.ExtentOf(number))
-	switch {
-	case s.Paged&l.Bit(number) != 0:
+	if s.Paged&l.Bit(number) != 0 {
 		if i.sum == nil || device.ReadUpTo(i.sum, i.page[:], number*index.PageSize) != nil {
 			clear(i.page[:])
 		}
@@ -93,10 +90,8 @@ func (i *OfflineImage) loadPage(number int64) {
 			lost = sums.Interrupted
 		}
 		i.page.Salvage(number, lost)
-	case s.Legacy():
-		i.page.Reset(sums.Absent)
-	default:
-		i.page.Reset(sums.Trusted)
+	} else {
+		i.page.Reset(sums.BlankState(s.Legacy()))
 	}
 	if regions := s.Stale & s.Behind; regions != 0 {
 		i.page.Distrust(l, number, regions, i.witnesses())

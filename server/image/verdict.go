@@ -35,7 +35,7 @@ func (i *Image) Fetch(q block.Inspection, found []block.Inspected, data []byte) 
 // Resolve carries out verdicts on blocks in ascending order, within block.MaxFill bytes. The caller
 // must have excluded writes to them since Fetch. Saved and condemned blocks are durable when it
 // returns. A crash may undo a Vouch, until a call without verdicts has returned. ErrPrecondition: a
-// block must be condemned, but checksums are off. Other errors are those of Write.
+// block must be condemned, but checksums are off. Other errors are those of Execute.
 func (i *Image) Resolve(verdicts []block.Verdict) error {
 	if err := i.handle.Enter(); err != nil {
 		return err
@@ -66,10 +66,10 @@ func (i *Image) HasLostBlocks(off, length int64) (lost bool, err error) {
 			return err
 		}
 		whole := grid.WholeBlocks(off, length)
-		if absent := i.handle.Index.AbsentIn(whole); len(absent) > 0 {
+		if absent := i.index.AbsentIn(whole); len(absent) > 0 {
 			return fmt.Errorf("%w: the extent at offset %d is missing", block.ErrCorrupt, absent[0].Off)
 		}
-		for r := range whole.Split(min(snapshot.LoggedStep, i.handle.Index.Geometry.ExtentSize)) {
+		for r := range whole.Split(min(snapshot.LoggedStep, i.index.Geometry.ExtentSize)) {
 			if lost, err = i.content.HasLost(r); lost || err != nil {
 				break
 			}
@@ -82,7 +82,7 @@ func (i *Image) HasLostBlocks(off, length int64) (lost bool, err error) {
 // Damaged lists, in order, the regions in which the disk has found bad blocks that no primary has
 // inspected since.
 func (i *Image) Damaged() []block.ExtentMarks {
-	return i.handle.Index.RegionsOf(i.handle.Entry.Losses.Get().Ranges)
+	return i.index.RegionsOf(i.handle.Entry.Losses.Get().Ranges)
 }
 
 // MarkDamaged turns the Damaged regions into dirty bits, which a new primary reconciles. Call it
@@ -94,7 +94,7 @@ func (i *Image) MarkDamaged() error {
 	}
 	return i.handle.Operation("mark the bad blocks of volume "+i.handle.Name, func() (err error) {
 		if i.content.CanReconcile(damage) {
-			err = i.handle.Index.MarkBehind(damage.Ranges, damage.Mismatch)
+			err = i.index.MarkBehind(damage.Ranges, damage.Mismatch)
 		}
 		if err == nil {
 			i.handle.Entry.Losses.Remove(damage.Ranges)

@@ -252,7 +252,7 @@ func (c *Copy) Cut(ctx context.Context, g block.Generation, cut block.Cut) error
 	return err
 }
 
-// FinishCut returns when the clone is complete and durable; see image.Image.FinishCut. A seal
+// FinishCut returns when the clone is complete and durable; see image.Image.Finish. A seal
 // aborts the clone instead of waiting for it.
 func (c *Copy) FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error {
 	img, err := c.enter(g)

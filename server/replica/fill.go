@@ -1,39 +1,36 @@
 package replica
 
-import "github.com/gabion-storage/gabion/internal/block"
+import (
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image"
+)
 
 // Fill gives a range of a replica that is not in sync its content, sharing blocks with the volume's
 // relatives on this disk; see image.Image.Fill.
 func (c *Copy) Fill(f *block.Fill) (written block.BlockSet, err error) {
-	img, err := c.enter(f.Generation)
-	if err != nil {
-		return written, err
-	}
-	defer c.seat.exit()
-	written, err = img.Fill(f, c.relatives())
-	return written, c.noteSpace(err)
+	err = c.use(f.Generation, func(img *image.Image) error {
+		written, err = img.Fill(f, c.relatives())
+		return c.noteSpace(err)
+	})
+	return written, err
 }
 
 // Offer is a Fill by checksums alone; see image.Image.Offer.
 func (c *Copy) Offer(f *block.Fill, seed uint64, sums []uint64) (missing block.BlockSet, err error) {
-	img, err := c.enter(f.Generation)
-	if err != nil {
-		return missing, err
-	}
-	defer c.seat.exit()
-	missing, err = img.Offer(f, seed, sums, c.relatives())
-	return missing, c.noteSpace(err)
+	err = c.use(f.Generation, func(img *image.Image) error {
+		missing, err = img.Offer(f, seed, sums, c.relatives())
+		return c.noteSpace(err)
+	})
+	return missing, err
 }
 
 // IsHole reports whether a range has no allocated data. It returns the same errors as Read.
-func (c *Copy) IsHole(g block.Generation, off, length int64) (bool, error) {
-	img, err := c.enter(g)
-	if err != nil {
-		return false, err
-	}
-	defer c.seat.exit()
-	hole, err := img.IsHole(off, length)
-	return hole, c.rangeError(err)
+func (c *Copy) IsHole(g block.Generation, off, length int64) (hole bool, err error) {
+	err = c.use(g, func(img *image.Image) error {
+		hole, err = img.IsHole(off, length)
+		return c.rangeError(err)
+	})
+	return hole, err
 }
 
 // SuggestRelatives supplies the relatives that a remote primary knows of. A server that has just

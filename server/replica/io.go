@@ -45,7 +45,7 @@ func (c *Copy) TryReserve(io *block.IO) bool {
 func (c *Copy) Release(io *block.IO) { c.ticket.Load().img.Release(io) }
 
 // Execute passes a transfer through the fence to the image; see block.Transfer. A read returns the
-// errors of Read, and a mutation those of image.Image.Write.
+// errors of Read, and a mutation those of image.Image.Execute.
 func (c *Copy) Execute(t block.Transfer) (accepted bool, err error) {
 	if t.Wait == block.WaitForNothing {
 		return c.post(t), nil
@@ -75,18 +75,13 @@ func (c *Copy) endTransfer(read bool, err error) error {
 	return c.noteSpace(err)
 }
 
-// Write executes io and always releases its credit; see image.Image.Write.
+// Write executes a mutation and always releases its credit.
 func (c *Copy) Write(io *block.IO) error {
-	img, err := c.enter(io.Generation)
-	if err != nil {
-		c.Release(io)
-		return err
+	if !io.Op.Mutates() { // Execute would accept a read
+		return fmt.Errorf("%w: a %s is not a mutation", block.ErrInvalid, io.Op)
 	}
-	began := c.slot.timing.beginWrite(io)
-	err = img.Write(io)
-	c.slot.timing.endWrite(began, err == nil)
-	c.seat.exit()
-	return c.noteSpace(err)
+	_, err := c.Execute(block.Transfer{IO: io})
+	return err
 }
 
 // Submit starts the operations that Execute has posted; see image.Image.Submit.

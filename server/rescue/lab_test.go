@@ -105,7 +105,9 @@ func (l *lab) write(names string, off int64, blocks int, fill byte) []byte {
 	for _, name := range names {
 		img := l.image(name)
 		w := &block.IO{Generation: img.Generation(), Sequence: 1, Op: block.OpWrite, Offset: off, Length: int64(len(data)), Data: data}
-		testkit.Check(l.t, errors.Join(img.Reserve(w), img.Write(w), img.Sync()))
+		testkit.Check(l.t, img.Reserve(w))
+		_, failure := img.Execute(block.Transfer{IO: w})
+		testkit.Check(l.t, errors.Join(failure, img.Sync()))
 	}
 	return data
 }

@@ -21,7 +21,7 @@ func newSnapshotLab(t *testing.T) *lab {
 	for n, id := range []block.VolumeID{labSnapshot, {UUID: block.UUID{0xc}}} {
 		for _, name := range "abc" {
 			c := block.Cut{Volume: id, Name: "snap", Size: labSize, Generation: 1, Runs: l.layout.RunsOn(l.id(name)), Snapshot: true}
-			testkit.Check(t, errors.Join(l.image(name).Cut(c), l.image(name).FinishCut(t.Context(), id)))
+			testkit.Check(t, errors.Join(l.image(name).Cut(c), l.image(name).Finish(id)(t.Context())))
 		}
 		l.write("ab", int64(n)*blockSize, 1, 'n')
 		l.write("bc", group+int64(n)*blockSize, 1, 'n')

@@ -88,12 +88,12 @@ func (cp *Copier) StartClone(spec block.Cut) error {
 		c.entry = cp.Images.EntryFor(c.Volume)
 	}
 	cp.content.plan(c, earlier)
-	err := c.create(cp.Disk.Volumes, cp.Index.Geometry)
+	err := c.create()
 	if err == nil {
 		err = cp.takeMoment(c)
 	}
 	if err != nil {
-		c.remove(cp.Disk)
+		c.remove()
 	}
 	return err
 }
@@ -112,7 +112,8 @@ func (cp *Copier) checkClone(c block.Cut) error {
 }
 
 // create makes the directory and head.img, without a sync.
-func (c *clone) create(volumes vfs.Dir, g block.Geometry) error {
+func (c *clone) create() error {
+	volumes, g := c.disk.Volumes, c.disk.Geometry
 	if err := volumes.Mkdir(c.dir); err != nil || c.Snapshot {
 		return err
 	}
@@ -211,7 +212,7 @@ func (cp *Copier) RemoveClones() {
 	}
 	cp.clonesMu.Unlock()
 	for _, c := range over {
-		c.remove(cp.Disk)
+		c.remove()
 	}
 	cp.clonesMu.Lock()
 	defer cp.clonesMu.Unlock()
@@ -219,9 +220,9 @@ func (cp *Copier) RemoveClones() {
 }
 
 // remove deletes an incomplete clone. If that fails, the next open of the disk deletes it.
-func (c *clone) remove(d *device.Device) {
-	if c.leave() && d.Err() == nil {
-		_ = device.RemoveDir(d.Volumes, c.dir) // without c.turn, which a writer may still be waiting for
+func (c *clone) remove() {
+	if c.leave() && c.disk.Err() == nil {
+		_ = device.RemoveDir(c.disk.Volumes, c.dir) // without c.turn, which a writer may still be waiting for
 		if c.layer != nil {
 			_ = c.layer.Delete()
 			c.history.MayReclaim.Store(true) // the base may have kept extents for it

@@ -18,7 +18,7 @@ func (cp *Copier) complete(c *clone) error {
 	if c.Outcome() != nil {
 		return nil
 	}
-	if err := c.fill(cp.Disk); err != nil {
+	if err := c.fill(); err != nil {
 		return err
 	}
 	if !c.Snapshot {
@@ -33,23 +33,23 @@ func (cp *Copier) complete(c *clone) error {
 }
 
 // fill writes the new volume's other files, and syncs all files and the directory.
-func (c *clone) fill(d *device.Device) error {
-	return d.InDir(c.dir, func(dir vfs.Dir) error {
-		hasLayout, err := c.describe(d, dir)
+func (c *clone) fill() error {
+	return c.disk.InDir(c.dir, func(dir vfs.Dir) error {
+		hasLayout, err := c.describe(dir)
 		if err != nil {
 			return err
 		}
 		return errors.Join(
 			c.syncFiles(),
-			device.WriteNew(dir, index.FileName, func(f vfs.File) error { return c.writeIndex(f, d.Geometry, hasLayout) }),
+			device.WriteNew(dir, index.FileName, func(f vfs.File) error { return c.writeIndex(f, hasLayout) }),
 			dir.Sync(),
 		)
 	})
 }
 
 // describe creates and syncs volume.json, and head.lay if the clone has a layout record.
-func (c *clone) describe(d *device.Device, dir vfs.Dir) (hasLayout bool, err error) {
-	record, whole, err := c.firstLayout(d.ID, d.Geometry)
+func (c *clone) describe(dir vfs.Dir) (hasLayout bool, err error) {
+	record, whole, err := c.firstLayout()
 	if err != nil {
 		return false, err
 	}
@@ -63,7 +63,8 @@ func (c *clone) describe(d *device.Device, dir vfs.Dir) (hasLayout bool, err err
 	return record != nil, device.WriteNew(dir, volume.DescriptionFile, func(f vfs.File) error { return device.WriteAll(f, text) })
 }
 
-func (c *clone) header(g block.Geometry, hasLayout bool) index.Header {
+func (c *clone) header(hasLayout bool) index.Header {
+	g := c.disk.Geometry
 	return index.Header{
 		ExtentSize: g.ExtentSize, Volume: c.Volume, Generation: c.Generation, Content: c.Generation, Size: c.Size,
 		MayHaveSums: c.mayHaveSums, LayoutCurrent: hasLayout, Link: c.link(),
@@ -71,14 +72,14 @@ func (c *clone) header(g block.Geometry, hasLayout bool) index.Header {
 }
 
 // writeIndex writes both pages of each record. The clone has no unflushed bits.
-func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
-	if err := index.WriteNewHeader(f, c.header(g, hasLayout)); err != nil {
+func (c *clone) writeIndex(f vfs.File, hasLayout bool) error {
+	if err := index.WriteNewHeader(f, c.header(hasLayout)); err != nil {
 		return err
 	}
 	data := datafile.Finder{File: c.img}
 	return index.WriteNewRecords(f, func(yield func(index.Slot, error) bool) {
 		for e := range c.Extents {
-			if c.has(e) && !yield(c.newRecord(e, g, &data)) {
+			if c.has(e) && !yield(c.newRecord(e, &data)) {
 				return
 			}
 		}
@@ -86,7 +87,8 @@ func (c *clone) writeIndex(f vfs.File, g block.Geometry, hasLayout bool) error {
 }
 
 // newRecord returns the first record of an extent in the new image.
-func (c *clone) newRecord(e block.ExtentIndex, g block.Geometry, data *datafile.Finder) (s index.Slot, err error) {
+func (c *clone) newRecord(e block.ExtentIndex, data *datafile.Finder) (s index.Slot, err error) {
+	g := c.disk.Geometry
 	behind, wasSuspect := c.Marks(e)
 	s = index.Slot{Extent: e, Flags: index.Present, AllocatedAt: c.Generation, Behind: behind}
 	var at int64 // any extent of a logged snapshot may have data
@@ -139,15 +141,15 @@ func (c *clone) replacing(may func() error, install func(*volume.Entry) error) e
 
 // firstLayout returns the clone's encoded layout record, and whether the clone is whole. A clone
 // has no record if its source had no current one at the point in time.
-func (c *clone) firstLayout(disk block.DiskID, g block.Geometry) (record []byte, whole bool, err error) {
+func (c *clone) firstLayout() (record []byte, whole bool, err error) {
 	if c.layout == nil {
 		return nil, false, nil
 	}
-	l := c.layout.ForCut(c.Cut)
+	l, g := c.layout.ForCut(c.Cut), c.disk.Geometry
 	if record, err = l.Encode(); errors.Is(err, block.ErrTooLarge) {
 		return nil, false, nil
 	}
-	return record, volume.IsWhole(l, disk, c.Generation, func(runs []block.RunIndex) (lost []block.ExtentIndex) {
+	return record, volume.IsWhole(l, c.disk.ID, c.Generation, func(runs []block.RunIndex) (lost []block.ExtentIndex) {
 		for _, r := range runs {
 			for e := r.First(); e < r.First()+block.ExtentsPerRun && int64(e) < g.Extents(c.Size); e++ {
 				if !c.has(e) {

@@ -60,7 +60,6 @@ type copyContent interface {
 	// executeFill executes a checked fill, and returns the blocks that it has written or that are
 	// missing.
 	executeFill(f fillRequest, relatives []block.VolumeID) (block.BlockSet, error)
-	Adopt(from snapshot.Peer, m *block.ChangeMap, seq block.Sequence) error
 }
 
 // ForSource returns the copier of a plain image.
@@ -71,9 +70,4 @@ func (s *Shared) ForSource(i *snapshot.SourceImage) *Copier {
 // ForLogged returns the copier of a logged snapshot.
 func (s *Shared) ForLogged(l *snapshot.Logged) *Copier {
 	return &Copier{Handle: l.Handle, shared: s, content: loggedCopies{l}}
-}
-
-// Adopt takes the blocks that are unchanged in m from another snapshot; see Image.Adopt.
-func (cp *Copier) Adopt(from snapshot.Peer, m *block.ChangeMap, seq block.Sequence) error {
-	return cp.content.Adopt(from, m, seq)
 }

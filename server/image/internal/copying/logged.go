@@ -80,7 +80,7 @@ func (l loggedCopies) composeSums(c *clone, e block.ExtentIndex) error {
 				return err
 			}
 		}
-		if from != nil && p.disk.Reflink && *p.stored != 0 {
+		if from != nil && c.disk.Reflink && *p.stored != 0 {
 			if err := device.OnlyIO(c.reflinkSums(from.Sums, e)); err != nil {
 				return err
 			}
@@ -111,7 +111,7 @@ func (l loggedCopies) commitGiven(*clone) error {
 
 func (l loggedCopies) noteShared() {
 	l.Entry.Reflinks.Add(1)
-	l.History.NoteReflink()
+	l.Images.EntryFor(l.History.ID.Source).Reflinks.Add(1) // it may share blocks of the base too
 }
 
 func (l loggedCopies) executeFill(f fillRequest, _ []block.VolumeID) (block.BlockSet, error) {

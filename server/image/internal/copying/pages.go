@@ -13,7 +13,6 @@ import (
 // clonePages edits the checksums of one extent of a clone, whose turn must be held.
 type clonePages struct {
 	clone  *clone
-	disk   *device.Device
 	layout index.PageLayout
 	extent block.ExtentIndex
 	blank  sums.State // of the pages that are not stored
@@ -24,7 +23,7 @@ type clonePages struct {
 // loadPages returns the checksums that the clone has so far.
 func (c *clone) loadPages(e block.ExtentIndex) (_ *clonePages, err error) {
 	r, l := c.extent(e), index.NewPageLayout(c.disk.Geometry)
-	p := &clonePages{clone: c, disk: c.disk, layout: l, extent: e, blank: sums.BlankState(r.legacy), stored: &r.stored}
+	p := &clonePages{clone: c, layout: l, extent: e, blank: sums.BlankState(r.legacy), stored: &r.stored}
 	if p.data, err = p.read(); err != nil {
 		return nil, err
 	}
@@ -87,7 +86,7 @@ func (p *clonePages) store() error {
 		if page.Seal(number); *p.stored&p.layout.Bit(number) == 0 || *page == *p.page(old, number) {
 			continue
 		}
-		if err = p.clone.createSums(p.disk); err == nil {
+		if err = p.clone.createSums(); err == nil {
 			_, err = p.clone.sums.WriteAt(page[:], number*index.PageSize)
 		}
 	}

@@ -57,7 +57,7 @@ func (r *revert) replaceFiles(dir vfs.Dir) error {
 			return err
 		}
 	}
-	hasLayout, err := r.describe(d, dir)
+	hasLayout, err := r.describe(dir)
 	if err != nil {
 		return err
 	}
@@ -81,7 +81,7 @@ func (r *revert) replaceFiles(dir vfs.Dir) error {
 // renewIndex writes an index that was never sealed, with the old one's knowledge of checksums.
 func (r *revert) renewIndex(f, old vfs.File, hasLayout bool) error {
 	x := r.base.Index
-	h, before := r.header(x.Geometry, hasLayout), r.base.Headers.Current()
+	h, before := r.header(hasLayout), r.base.Headers.Current()
 	h.MayHaveSums, h.Link = before.MayHaveSums, index.Link{Chain: r.history.ID}
 	h.Pairing = snapshot.PairedWith(before.Pairing, r.history.Chain)
 	if err := index.WriteNewHeader(f, h); err != nil {

@@ -6,7 +6,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
-	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -27,7 +26,7 @@ func (a *assembly) shareWithClones(set grid.Ranges) (grid.Ranges, error) {
 		missing.Add(off - span.Off)
 	}
 	var waited time.Duration
-	for _, r := range c.from.shared.relativesHere(c.from.Images, c.chooseDonors(d)) {
+	for _, r := range c.from.shared.relativesHere(c.from.Images, c.chooseDonors()) {
 		if missing.Empty() || waited >= relativesWait {
 			break
 		}
@@ -48,9 +47,9 @@ func (a *assembly) shareWithClones(set grid.Ranges) (grid.Ranges, error) {
 
 // chooseDonors returns the first of a clone's donors that are thin, plain images. A preallocated
 // one would have to copy the shared blocks back. Called with c.turn held.
-func (c *clone) chooseDonors(d *device.Device) []block.VolumeID {
+func (c *clone) chooseDonors() []block.VolumeID {
 	for ; len(c.donors) > 0 && len(c.chosen) < earlierClones; c.donors = c.donors[1:] {
-		_ = d.InDir(c.donors[0].String(), func(dir vfs.Dir) error {
+		_ = c.disk.InDir(c.donors[0].String(), func(dir vfs.Dir) error {
 			_, err := dir.Stat(datafile.FileName)
 			if desc, _ := volume.ReadDescription(dir); err == nil && !desc.Preallocated() {
 				c.chosen = append(c.chosen, c.donors[0])

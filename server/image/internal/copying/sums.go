@@ -2,7 +2,6 @@ package copying
 
 import (
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
@@ -16,9 +15,9 @@ func (c *clone) cover(e block.ExtentIndex, legacy bool, stored uint32) {
 }
 
 // createSums creates the clone's head.sum, unless it has one.
-func (c *clone) createSums(d *device.Device) (err error) {
+func (c *clone) createSums() (err error) {
 	if c.sums == nil {
-		c.sums, err = d.OpenFile(c.dir, sums.FileName, vfs.Create|vfs.Exclusive)
+		c.sums, err = c.disk.OpenFile(c.dir, sums.FileName, vfs.Create|vfs.Exclusive)
 	}
 	return err
 }
@@ -39,7 +38,7 @@ func (c *clone) reflinkSums(from *sums.Sums, e block.ExtentIndex) error {
 	if end <= off {
 		return nil
 	}
-	if err := c.createSums(c.disk); err != nil {
+	if err := c.createSums(); err != nil {
 		return err
 	}
 	return c.reflinkOrCopy(c.sums, source, off, end)

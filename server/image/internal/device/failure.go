@@ -46,10 +46,7 @@ func (d *Device) FailOnIOError(err error) error {
 func (d *Device) Fail(cause error) error {
 	d.failOnce.Do(func() {
 		d.abandonShadow()
-		if err := d.instance.end(); err != nil {
-			d.Log.Error("the instance file could not be removed; remove it before this server is restarted",
-				"disk_id", d.Name, "err", err)
-		}
+		d.endInstance()
 		// The cause is not wrapped: errors.Is must match ErrIO and not, for example, a sync's
 		// ErrNoSpace.
 		d.err = fmt.Errorf("disk %s: %w: it failed and must be reopened: %v", d.Name, block.ErrIO, cause)
@@ -66,6 +63,10 @@ func (d *Device) NoteReadError(cause error) {
 	if d.ReadErrors.Add(1) == 1 {
 		d.Log.Error("a read failed; after a restart this disk is treated as if the machine had rebooted", "disk_id", d.Name, "err", cause)
 	}
+	d.endInstance()
+}
+
+func (d *Device) endInstance() {
 	if err := d.instance.end(); err != nil {
 		d.Log.Error("the instance file could not be removed; remove it before this server is restarted",
 			"disk_id", d.Name, "err", err)

@@ -33,13 +33,12 @@ func (d *Device) InDir(image string, use func(vfs.Dir) error) error {
 }
 
 // OpenFile opens a file in an image's directory.
-func (d *Device) OpenFile(image, name string, flag vfs.Flag) (vfs.File, error) {
-	dir, err := d.Volumes.OpenDir(image)
-	if err != nil {
-		return nil, err
-	}
-	defer dir.Close()
-	return dir.Open(name, flag)
+func (d *Device) OpenFile(image, name string, flag vfs.Flag) (f vfs.File, err error) {
+	err = d.InDir(image, func(dir vfs.Dir) error {
+		f, err = dir.Open(name, flag)
+		return err
+	})
+	return f, err
 }
 
 // Inspect is InDir as an operation on the disk.

@@ -146,10 +146,7 @@ func (i *instance) remove() (err error) {
 		}
 		defer dir.Close()
 	}
-	if err = dir.Unlink(filepath.Base(i.path)); errors.Is(err, block.ErrNotFound) {
-		err = nil
-	}
-	return errors.Join(err, dir.Sync())
+	return errors.Join(UnlessMissing(dir.Unlink(filepath.Base(i.path))), dir.Sync())
 }
 
 // close releases the directory, after a removal that still uses it.

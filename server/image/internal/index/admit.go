@@ -157,7 +157,7 @@ func (x *Index) Admit(a *Access) error {
 			return x.ErrNoRecord(e)
 		case state == captured:
 			x.Captures.give(e, x.dataRegions(a, e))
-			x.file.disk.Advanced(began)
+			x.disk.Advanced(began)
 		case state == Unsaved:
 			err = x.Coverage.keeper.Save(a.Change())
 		case state == Excluded:
@@ -166,7 +166,7 @@ func (x *Index) Admit(a *Access) error {
 			err = x.uncover(e)
 		case state == unloaded:
 			if err = x.load(e); err != nil {
-				return x.file.disk.FailUnlessFull(err)
+				return x.disk.FailUnlessFull(err)
 			}
 		default:
 			x.DirtyBits.want(a)
@@ -177,5 +177,5 @@ func (x *Index) Admit(a *Access) error {
 
 // ErrNoRecord returns the error of a write to an extent that is not present.
 func (x *Index) ErrNoRecord(e block.ExtentIndex) error {
-	return fmt.Errorf("%w: extent %d has no record on disk %s; it must be allocated first", block.ErrPrecondition, e, x.file.disk.Name)
+	return fmt.Errorf("%w: extent %d has no record on disk %s; it must be allocated first", block.ErrPrecondition, e, x.disk.Name)
 }

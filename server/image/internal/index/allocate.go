@@ -48,15 +48,13 @@ func (x *Index) unallocated(g block.Generation, runs []block.RunIndex) ([]block.
 	}
 	var list []block.ExtentIndex
 	for _, e := range extents {
-		if err := x.loadInTurn(e); err != nil {
-			return nil, x.file.disk.FailUnlessFull(err)
+		r, err := x.loaded(e)
+		if err != nil {
+			return nil, err
 		}
-		x.mu.Lock()
-		r := *x.record(e)
-		x.mu.Unlock()
 		switch {
 		case r.Flags&Arriving != 0:
-			return nil, fmt.Errorf("%w: extent %d is migrating from or to disk %s; the migration must finish first", block.ErrPrecondition, e, x.file.disk.Name)
+			return nil, fmt.Errorf("%w: extent %d is migrating from or to disk %s; the migration must finish first", block.ErrPrecondition, e, x.disk.Name)
 		case r.damaged || r.Flags == Written:
 			return nil, fmt.Errorf("%w: extent %d is lost; it may have had data", block.ErrPrecondition, e)
 		case r.Flags&Present == 0:
@@ -79,14 +77,14 @@ func (x *Index) allocate(s Slot, extents []block.ExtentIndex, runs int) error {
 		return nil
 	}
 	if slices.ContainsFunc(extents, x.Kept) {
-		return fmt.Errorf("%w: snapshots still use an extent that has just left disk %s", block.ErrUnavailable, x.file.disk.Name)
+		return fmt.Errorf("%w: snapshots still use an extent that has just left disk %s", block.ErrUnavailable, x.disk.Name)
 	}
 	// The index grows by at most two pages per group. No allocation starts on a full disk.
 	space := int64(runs) * GroupSize
-	enough := x.file.disk.Space.Take(space)
-	defer x.file.disk.Space.Give(space, true)
+	enough := x.disk.Space.Take(space)
+	defer x.disk.Space.Give(space, true)
 	if !enough {
-		return fmt.Errorf("disk %s: %w", x.file.disk.Name, block.ErrNoSpace)
+		return fmt.Errorf("disk %s: %w", x.disk.Name, block.ErrNoSpace)
 	}
 	defer x.storage.ExtentsChanged(extents)
 	if err := x.deallocate(extents); err != nil {

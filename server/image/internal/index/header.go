@@ -6,10 +6,12 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 )
 
 // Headers reads and replaces the header of an open index.
 type Headers struct {
+	disk     *device.Device
 	file     *file
 	coverage *Coverage
 
@@ -20,7 +22,7 @@ type Headers struct {
 
 // load reads both slots, before the index is in use.
 func (hs *Headers) load(g block.Geometry, id block.VolumeID) (err error) {
-	hs.headerSlots, err = readHeaders(hs.file.raw, g, id, hs.file.disk.NoteReadError)
+	hs.headerSlots, err = readHeaders(hs.file.raw, g, id, hs.disk.NoteReadError)
 	hs.size.Store(hs.header.Size)
 	hs.generation.Store(uint64(hs.header.Generation))
 	return err
@@ -70,7 +72,7 @@ func (hs *Headers) SetLayoutCurrent(current bool) error {
 func (hs *Headers) sealedAt(g block.Generation) error {
 	switch sealed := hs.header.Generation; {
 	case g < sealed:
-		return fmt.Errorf("%w: disk %s has seen generation %d", block.ErrStale, hs.file.disk.Name, sealed)
+		return fmt.Errorf("%w: disk %s has seen generation %d", block.ErrStale, hs.disk.Name, sealed)
 	case g > sealed:
 		return fmt.Errorf("%w: sealed at generation %d only", block.ErrPrecondition, sealed)
 	}
@@ -89,7 +91,7 @@ func (hs *Headers) RaiseStamp(s block.Stamp, admitted block.Generation) error {
 	if h.Stamp = s; admitted > 0 {
 		h.Content = min(h.Content, admitted-1)
 	}
-	if err := hs.file.disk.SyncIndex(func() error { return hs.write(h) }); err != nil {
+	if err := hs.disk.SyncIndex(func() error { return hs.write(h) }); err != nil {
 		return fmt.Errorf("store the stamp of volume %s: %w", hs.file.name, err)
 	}
 	return nil
@@ -98,11 +100,11 @@ func (hs *Headers) RaiseStamp(s block.Stamp, admitted block.Generation) error {
 // write replaces the header, durably. Called with turn held.
 func (hs *Headers) write(h Header) error {
 	h.Counter, h.Pairing = hs.header.Counter+1, hs.coverage.keeper.PairingFor(h)
-	if err := hs.file.disk.Fault.Hit(faultpoint.DiskRecord, hs.file.name); err != nil {
-		return hs.file.disk.FailUnlessFull(err)
+	if err := hs.disk.Fault.Hit(faultpoint.DiskRecord, hs.file.name); err != nil {
+		return hs.disk.FailUnlessFull(err)
 	}
 	if _, err := hs.file.raw.WriteAt(h.Encode(), h.Offset()); err != nil {
-		return hs.file.disk.FailUnlessFull(err)
+		return hs.disk.FailUnlessFull(err)
 	}
 	if err := hs.file.sync(); err != nil {
 		return err

@@ -16,6 +16,7 @@ import (
 type Index struct {
 	table
 	Parts
+	disk    *device.Device
 	file    file
 	count   WriteCount
 	storage Storage // set by Register
@@ -31,7 +32,7 @@ type Index struct {
 
 	// The remaining fields are guarded by mu. running counts the writes in flight by the period in
 	// which they began. A checkpoint that clears aged regions starts the other period.
-	running  [2]int
+	running  [2]int32
 	period   uint8
 	excluded grid.Range  // no write starts here; see WithoutWrites
 	zeroed   grid.Ranges // zeroed in place, and not written since; see NoteZeroed
@@ -49,12 +50,13 @@ type Parts struct {
 
 // newIndex returns an index without a file, a header or records.
 func newIndex(d *device.Device, name string) *Index {
-	x := &Index{table: table{Geometry: d.Geometry}, file: file{disk: d, name: name, turn: device.NewTurn()}, moves: device.NewTurn()}
+	x := &Index{table: table{Geometry: d.Geometry}, disk: d, moves: device.NewTurn()}
+	x.file = file{disk: d, name: name, turn: device.NewTurn()}
 	t, f := &x.table, &x.file
 	x.idle.L, x.WriteCount = &t.mu, &x.count
 	x.WriteCount.NoteWrite()
 	x.Coverage = &Coverage{table: t, layout: NewPageLayout(d.Geometry), trace: d.NewTrace()}
-	x.Headers = &Headers{file: f, coverage: x.Coverage}
+	x.Headers = &Headers{disk: d, file: f, coverage: x.Coverage}
 	x.DirtyBits = &DirtyBits{table: t, file: f, coverage: x.Coverage, count: x.WriteCount, commits: device.NewRounds()}
 	x.Captures = &Captures{table: t, headers: x.Headers, coverage: x.Coverage}
 	return x
@@ -96,6 +98,16 @@ func (x *Index) load(e block.ExtentIndex) error {
 	return x.loadInTurn(e)
 }
 
+// loaded returns a copy of e's record, which it loads if necessary. Called with turn held.
+func (x *Index) loaded(e block.ExtentIndex) (record, error) {
+	if err := x.loadInTurn(e); err != nil {
+		return record{}, x.disk.FailUnlessFull(err)
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return *x.record(e), nil
+}
+
 func (x *Index) loadInTurn(e block.ExtentIndex) error {
 	x.mu.Lock()
 	loaded := x.record(e) != nil
@@ -131,7 +143,7 @@ func (x *Index) Seal(g, admitted block.Generation, accepted func()) error {
 	defer x.file.turn.Unlock()
 	h := x.Headers.header
 	if g < h.Generation {
-		return fmt.Errorf("seal volume %s at generation %d: %w: disk %s has seen %d", x.file.name, g, block.ErrStale, x.file.disk.Name, h.Generation)
+		return fmt.Errorf("seal volume %s at generation %d: %w: disk %s has seen %d", x.file.name, g, block.ErrStale, x.disk.Name, h.Generation)
 	}
 	accepted()
 	if g == h.Generation {

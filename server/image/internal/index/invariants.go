@@ -24,7 +24,7 @@ func (x *Index) CheckInvariants() error {
 
 // checkGroups also compares the records' counts of accesses with the totals.
 func (x *Index) checkGroups() error {
-	accesses := 0
+	var accesses int32
 	for first, g := range x.groups {
 		if both := g.present.Load() & g.kept.Load(); both != 0 {
 			return fmt.Errorf("extent %d is both present and kept", int(first)+bits.TrailingZeros64(both))
@@ -34,7 +34,7 @@ func (x *Index) checkGroups() error {
 			if broken := x.brokenRule(r, e); broken != "" {
 				return fmt.Errorf("extent %d %s: %+v", e, broken, *r)
 			}
-			accesses += int(r.busy + r.amending)
+			accesses += r.busy + r.amending
 		}
 	}
 	switch running := x.running[0] + x.running[1]; {
@@ -44,19 +44,6 @@ func (x *Index) checkGroups() error {
 		return errors.New("a sync covers writes that have not finished")
 	}
 	return nil
-}
-
-// groups yields the index groups that were ever allocated, with their first extents.
-func (t *table) groups(yield func(block.ExtentIndex, *group) bool) {
-	tree := *t.tree.Load()
-	for i := range tree {
-		n := tree[i].Load()
-		for k := 0; n != nil && k < len(n); k++ {
-			if !yield(block.ExtentIndex((i*groupsPerNode+k)*slotsPerPage), &n[k]) {
-				return
-			}
-		}
-	}
 }
 
 // brokenRule describes what is wrong with the record of e, or returns "".

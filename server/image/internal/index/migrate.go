@@ -99,14 +99,12 @@ func (x *Index) giveUp(g block.Generation, runs []block.RunIndex, force bool) (l
 		return nil, err
 	}
 	for _, e := range extents {
-		if err := x.loadInTurn(e); err != nil {
-			return nil, x.file.disk.FailUnlessFull(err)
+		r, err := x.loaded(e)
+		if err != nil {
+			return nil, err
 		}
-		x.mu.Lock()
-		r := *x.record(e)
-		x.mu.Unlock()
 		if !force && r.Flags&(Present|Written|Arriving) == Present|Written {
-			return nil, fmt.Errorf("%w: extent %d was written on disk %s and is not migrating", block.ErrPrecondition, e, x.file.disk.Name)
+			return nil, fmt.Errorf("%w: extent %d was written on disk %s and is not migrating", block.ErrPrecondition, e, x.disk.Name)
 		}
 		if r.Flags != 0 || r.damaged {
 			left = append(left, e)
@@ -156,7 +154,7 @@ func (x *Index) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 		}
 	})
 	if err != nil {
-		return nil, nil, fmt.Errorf("volume %s: %w", x.file.name, x.file.disk.FailUnlessFull(err))
+		return nil, nil, fmt.Errorf("volume %s: %w", x.file.name, x.disk.FailUnlessFull(err))
 	}
 	runs = append(runs, slices.DeleteFunc(slices.Compact(unwritten), x.storage.TakesNoSpace)...)
 	slices.Sort(runs)

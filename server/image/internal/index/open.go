@@ -42,7 +42,7 @@ func (x *Index) ReadRecords(dataSize int64) error {
 		return fmt.Errorf("%s: %w", FileName, err)
 	}
 	if damage > 0 {
-		x.file.disk.Log.Error("index records are damaged: extents are lost on this disk", "disk_id", x.file.disk.Name, "volume_id", x.file.name, "extents", damage)
+		x.disk.Log.Error("index records are damaged: extents are lost on this disk", "disk_id", x.disk.Name, "volume_id", x.file.name, "extents", damage)
 	}
 	return nil
 }

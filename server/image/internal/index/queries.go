@@ -11,7 +11,7 @@ func (x *Index) ExtentsWhere(extents []block.ExtentIndex, match func(Slot) bool)
 	defer x.file.turn.Unlock()
 	for _, e := range extents {
 		if err := x.loadInTurn(e); err != nil {
-			return nil, x.file.disk.FailUnlessFull(err)
+			return nil, x.disk.FailUnlessFull(err)
 		}
 		x.mu.Lock()
 		if match(x.record(e).Slot) {
@@ -40,7 +40,7 @@ func (x *Index) LastPresent(size int64) int64 {
 // head.img. If the groups were committed on this disk, it has lost these extents.
 func (x *Index) Lost(runs []block.RunIndex) []block.ExtentIndex {
 	var lost []block.ExtentIndex
-	extents := x.file.disk.Geometry.Extents(x.Headers.Size())
+	extents := x.Geometry.Extents(x.Headers.Size())
 	for _, r := range runs {
 		for e := r.First(); e < r.First()+block.ExtentsPerRun && int64(e) < extents; e++ {
 			if !x.Present(e) {

@@ -143,6 +143,19 @@ func (t *table) record(e block.ExtentIndex) *record {
 	return &g.live[e%slotsPerPage]
 }
 
+// groups yields the index groups that were ever allocated, with their first extents.
+func (t *table) groups(yield func(block.ExtentIndex, *group) bool) {
+	tree := *t.tree.Load()
+	for i := range tree {
+		n := tree[i].Load()
+		for k := 0; n != nil && k < len(n); k++ {
+			if !yield(block.ExtentIndex((i*groupsPerNode+k)*slotsPerPage), &n[k]) {
+				return
+			}
+		}
+	}
+}
+
 // each visits all records in memory, as eachGroup does.
 func (t *table) each(visit func(*record)) {
 	t.eachGroup(func(g *group) {
@@ -191,13 +204,9 @@ func (t *table) Kept(e block.ExtentIndex) bool {
 
 // KeptRuns lists the extent groups that have a kept extent, in order.
 func (t *table) KeptRuns() (runs []block.RunIndex) {
-	tree := *t.tree.Load()
-	for n := range tree {
-		groups := tree[n].Load()
-		for k := 0; groups != nil && k < groupsPerNode; k++ {
-			for set := groups[k].kept.Load(); set != 0; set &= set - 1 {
-				runs = append(runs, block.ExtentIndex((n*groupsPerNode+k)*slotsPerPage+bits.TrailingZeros64(set)).RunOf())
-			}
+	for first, g := range t.groups {
+		for set := g.kept.Load(); set != 0; set &= set - 1 {
+			runs = append(runs, (first + block.ExtentIndex(bits.TrailingZeros64(set))).RunOf())
 		}
 	}
 	return slices.Compact(runs)

@@ -59,7 +59,7 @@ func (x *Index) StartTrace() {
 	if x.Coverage.trace.Start(x.file.name, counter); stale {
 		x.Coverage.trace.Publish()
 	}
-	x.file.disk.DropRemains(func(image string) bool { return image == x.file.name })
+	x.disk.DropRemains(func(image string) bool { return image == x.file.name })
 }
 
 // EndTrace must precede the discarding of the dirty pages at a close. It leaves the trace to the next

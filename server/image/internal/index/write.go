@@ -9,12 +9,11 @@ func (x *Index) rewrite(extents []block.ExtentIndex, change func(*Slot)) error {
 	}
 	slots := make([]Slot, len(extents))
 	for n, e := range extents {
-		if err := x.loadInTurn(e); err != nil {
-			return x.file.disk.FailUnlessFull(err)
+		r, err := x.loaded(e)
+		if err != nil {
+			return err
 		}
-		x.mu.Lock()
-		slots[n] = x.record(e).Slot
-		x.mu.Unlock()
+		slots[n] = r.Slot
 		change(&slots[n])
 	}
 	if err := x.file.writeBoth(slots); err != nil {
@@ -29,14 +28,13 @@ func (x *Index) rewrite(extents []block.ExtentIndex, change func(*Slot)) error {
 func (x *Index) deallocate(extents []block.ExtentIndex) error {
 	var slots []Slot
 	for _, e := range extents {
-		if err := x.loadInTurn(e); err != nil {
-			return x.file.disk.FailUnlessFull(err)
+		r, err := x.loaded(e)
+		if err != nil {
+			return err
 		}
-		x.mu.Lock()
-		if r := x.record(e); r.Flags&(Present|Written) == Present {
+		if r.Flags&(Present|Written) == Present {
 			slots = append(slots, Slot{Extent: e, Counter: r.Counter | 1})
 		}
-		x.mu.Unlock()
 	}
 	if len(slots) == 0 {
 		return nil

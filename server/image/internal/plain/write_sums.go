@@ -145,17 +145,8 @@ func (op *writeOp) merged(off int64) (e sums.Entry, err error) {
 	} else {
 		clear(part)
 	}
-	switch found {
-	case block.Good:
-		return sums.Entry{Sum: sums.BlockSum(content)}, nil
-	case block.Plausible:
-		return sums.Entry{Sum: sums.BlockSum(content), State: sums.Uncertain}, nil
-	case block.Unchecked:
-		return sums.Entry{State: sums.Absent}, nil
-	case block.Suspect:
-		return sums.Entry{State: sums.Interrupted}, nil
-	case block.Uncovered:
-		return sums.Entry{State: sums.Destroyed}, nil
+	if found.Bad() {
+		return e, sums.BlockError(i.Disk, off, found)
 	}
-	return e, sums.BlockError(i.Disk, off, found)
+	return sums.EntryOf(block.Inspected{Condition: found, Sum: sums.BlockSum(content)}), nil
 }

@@ -21,9 +21,6 @@ type Base struct {
 // AsBase returns the view of the image that its chain uses.
 func (i *SourceImage) AsBase() Base { return Base{i, i.Data.Raw} }
 
-// NoteReflink records that another image may share blocks of the base.
-func (h *History) NoteReflink() { h.Images.EntryFor(h.ID.Source).Reflinks.Add(1) }
-
 func (b Base) Read(parts []chain.Blocks) error {
 	if len(parts) == 0 {
 		return nil

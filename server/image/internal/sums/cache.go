@@ -22,8 +22,8 @@ type Budget struct {
 	disks atomic.Int64
 }
 
-// SetLimit sets the budget's size in bytes, before its first use.
-func (b *Budget) SetLimit(bytes int64) { b.pages = bytes / CachedPageCost }
+// NewBudget returns a budget of so many bytes.
+func NewBudget(bytes int64) *Budget { return &Budget{pages: bytes / CachedPageCost} }
 
 // Cache holds the checksum pages of one disk's images.
 type Cache struct {
@@ -62,7 +62,7 @@ func (c *Cache) countCorrupt(what corruption) {
 		c.counted = map[corruption]bool{}
 	}
 	c.counted[what] = true
-	c.totals.Corrupt++
+	c.totals.CorruptBlocks++
 }
 
 // Page is a page of head.sum in memory.
@@ -243,7 +243,7 @@ func (c *Cache) pin(source PageSource, s *Sums, number int64) (*Page, error) {
 	for {
 		p := s.pages[number]
 		if p != nil && !p.loading {
-			c.totals.Hits++
+			c.totals.CacheHits++
 			c.setDirty(p, p.dirty)
 			p.pins++
 			c.pins++
@@ -283,10 +283,10 @@ func (c *Cache) load(p *Page, s *Sums, number int64, source PageSource) (*Page, 
 		c.unused.push(p)
 		return nil, err
 	}
-	c.totals.Misses++
+	c.totals.CacheMisses++
 	c.pins++
 	if found == pageDamaged {
-		c.totals.Damaged++
+		c.totals.DamagedPages++
 	}
 	c.setDirty(p, found == pageUncertain)
 	return p, nil
@@ -356,12 +356,26 @@ func (c *Cache) Trim() error {
 	return nil
 }
 
-// Totals is what a cache has counted.
+// Totals holds a disk's totals about checksums. Only CacheBytes can fall.
 type Totals struct {
-	Hits, Misses      uint64 // lookups of pages
-	Corrupt, Repaired uint64 // blocks
-	Damaged           uint64 // pages
-	Bytes             uint64 // the present size; only in the result of Totals
+	CorruptBlocks  uint64 // blocks that did not match their checksum
+	RepairedBlocks uint64 // bad blocks that were overwritten or found to be right
+	DamagedPages   uint64 // pages of checksum files that were damaged, other than by a crash
+	ReadErrors     uint64 // reads that the device failed; the disk counts these, not the cache
+	CacheHits      uint64 // lookups of checksum pages
+	CacheMisses    uint64
+	CacheBytes     uint64 // the present size of the disk's part of the cache
+}
+
+// Add returns the sum of the totals. CacheBytes is that of later.
+func (n Totals) Add(later Totals) Totals {
+	later.CorruptBlocks += n.CorruptBlocks
+	later.RepairedBlocks += n.RepairedBlocks
+	later.DamagedPages += n.DamagedPages
+	later.ReadErrors += n.ReadErrors
+	later.CacheHits += n.CacheHits
+	later.CacheMisses += n.CacheMisses
+	return later
 }
 
 // Totals returns the counts so far.
@@ -369,7 +383,7 @@ func (c *Cache) Totals() Totals {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	t := c.totals
-	t.Bytes = uint64(c.size()) * CachedPageCost
+	t.CacheBytes = uint64(c.size()) * CachedPageCost
 	return t
 }
 

@@ -59,7 +59,7 @@ func TestEvictedPagesStillVerify(t *testing.T) {
 			}
 		}
 	}
-	if n := s.cache.Totals().Corrupt; n != 2*MinCachedPages || s.cache.size() > MinCachedPages {
+	if n := s.cache.Totals().CorruptBlocks; n != 2*MinCachedPages || s.cache.size() > MinCachedPages {
 		t.Errorf("%d corrupt blocks, and %d cached pages", n, s.cache.size())
 	}
 }

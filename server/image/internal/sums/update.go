@@ -14,7 +14,7 @@ func (p *Page) put(off int64, e Entry) {
 	before := p.data.Get(n)
 	if e.State == Trusted && (before.Condemned() || p.isNoticed(n)) {
 		p.noticed[n/64] &^= 1 << (n % 64)
-		c.totals.Repaired++
+		c.totals.RepairedBlocks++
 	}
 	if e != before {
 		p.data.Set(n, e)

@@ -119,7 +119,9 @@ func (l *lab) set(n byte, off, length int64, write int) {
 			w.Op, w.Data = block.OpWrite, append(w.Data, slices.Repeat([]byte{byte(write), byte(write >> 8)}, page/2)...)
 		}
 	}
-	testkit.Check(l.t, errors.Join(img.Reserve(w), img.Write(w), img.Sync()))
+	testkit.Check(l.t, img.Reserve(w))
+	_, failure := img.Execute(block.Transfer{IO: w})
+	testkit.Check(l.t, errors.Join(failure, img.Sync()))
 }
 
 // churn writes and trims a few stripes, at the start of an extent group.
@@ -132,7 +134,7 @@ func (l *lab) churn(n byte, run int64, r *rand.Rand) {
 func (l *lab) cut(from, n byte, logged bool) {
 	img := l.image(from)
 	c := block.Cut{Volume: id(n), Size: labSize, Generation: 1, Runs: []block.RunIndex{0, 1, 2}, Snapshot: logged}
-	testkit.Check(l.t, errors.Join(img.Cut(c), img.FinishCut(l.t.Context(), c.Volume)))
+	testkit.Check(l.t, errors.Join(img.Cut(c), img.Finish(c.Volume)(l.t.Context())))
 	l.model[n] = maps.Clone(l.model[from])
 }
 
