@@ -16,7 +16,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
-	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -105,7 +104,7 @@ type missLab struct {
 func newMissLab(t *testing.T, pages int) *missLab {
 	c := labConfig()
 	_, c.Path = loopdisk.MountTemp(t, "xfs")
-	c.InstanceFile, c.Mode, c.Cache = t.TempDir()+"/disk.json", Direct, NewCacheBudget(missCached*sums.CachedPageCost)
+	c.InstanceFile, c.Mode, c.Cache = t.TempDir()+"/disk.json", Direct, NewCacheBudget(missCached*cachedPageCost)
 	c.Geometry.ExtentSize = 64 << 20
 	_, err := Init(vfs.OS{}, c.Path, c.Cluster, c.Geometry)
 	var st unix.Stat_t
@@ -206,7 +205,7 @@ func TestMissesStayAsynchronous(t *testing.T) {
 					t.Errorf("want %v and %v", c.read, c.written)
 				}
 			}
-			pages := l.disk.Integrity().CacheBytes / sums.CachedPageCost
+			pages := l.disk.Integrity().CacheBytes / cachedPageCost
 			if calls, pinned := l.data.calls.Load(), l.holdsPages(); calls != 0 || pinned || pages > missCached {
 				t.Errorf("%d blocking transfers, %d pages, some pinned: %t", calls, pages, pinned)
 			}
@@ -266,9 +265,9 @@ func TestWritesThatAwaitPagesShareThreadsAndStayStale(t *testing.T) {
 		for _, at := range l.places {
 			l.start(l.request(block.OpWrite, at), true) // each transfer is alone, and so synchronous
 		}
-		testkit.Eventually(t, time.Minute, "reads of pages", func() bool { return sums.calls.Load() >= plain.PageWaiters })
+		testkit.Eventually(t, time.Minute, "reads of pages", func() bool { return sums.calls.Load() >= pageWaiters })
 		testkit.Check(t, errors.Join(l.Checkpoint(), l.Checkpoint(), l.content.Checkpoint(index.IdleExtents)))
-		if blocked := sums.calls.Load(); blocked != plain.PageWaiters || len(l.done) > 0 || len(l.stale()) != 2 {
+		if blocked := sums.calls.Load(); blocked != pageWaiters || len(l.done) > 0 || len(l.stale()) != 2 {
 			t.Errorf("%d blocked threads, %d completed writes, stale: %x", blocked, len(l.done), l.stale())
 		}
 	}()
@@ -326,7 +325,7 @@ func TestMissesDoNotAllocate(t *testing.T) {
 
 func TestSmallRequestsNeedNoLargeBuffer(t *testing.T) {
 	i := realSummed(t, Direct)
-	for range device.BounceCount {
+	for range bounceCount {
 		defer i.disk.device.Buffers.Put(i.disk.device.Buffers.Get())
 	}
 	p := fill('a', device.MaxBounce+16)[16:]

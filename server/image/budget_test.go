@@ -102,11 +102,11 @@ func TestUniformWritesPayForTheirBits(t *testing.T) {
 		atMostRegions(t, "a failover compares", d.Behind(), 15*rate)
 		atMostRegions(t, "the patrol reads", d.RecentlyStale(), 30*rate)
 
-		d.run(index.MaxPaidPeriods/2, 1, d.below(grain))
+		d.run(maxPaidPeriods/2, 1, d.below(grain))
 		if again := d.run(1, rate, d.below(d.Size())); again > 0.01 {
 			t.Errorf("%.3f commits per write after a pause", again)
 		}
-		d.run(index.MaxPaidPeriods, 1, d.below(grain))
+		d.run(maxPaidPeriods, 1, d.below(grain))
 		atMostRegions(t, "5 minutes later, a crash leaves", d.afterCrash(), 1)
 	})
 }

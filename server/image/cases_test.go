@@ -23,7 +23,7 @@ func statusOf(t *testing.T, i *Image, off, length int64, limit int) []block.Stat
 	var sum int64
 	for n, s := range list {
 		sum += s.Length
-		if s.Length <= 0 || n > 0 && list[n-1].Hole == s.Hole || sum != length && (off+sum)%datafile.StatusGrain != 0 {
+		if s.Length <= 0 || n > 0 && list[n-1].Hole == s.Hole || sum != length && (off+sum)%statusGrain != 0 {
 			t.Fatalf("descriptor %d of %+v", n, list)
 		}
 	}

@@ -130,8 +130,8 @@ func (l *agedLab) scanReads(i *Image) int {
 		testkit.Check(l.t, err)
 		return n + merged
 	}
-	before, p := reads(), vfs.AlignedBuffer(upkeep.PieceSize)
-	for off := int64(0); off < i.Size(); off += upkeep.PieceSize {
+	before, p := reads(), vfs.AlignedBuffer(pieceSize)
+	for off := int64(0); off < i.Size(); off += pieceSize {
 		testkit.Check(l.t, i.ReadAt(p, off))
 	}
 	return reads() - before
@@ -140,7 +140,7 @@ func (l *agedLab) scanReads(i *Image) int {
 func TestDefragmentedImageReadsLikeANewOne(t *testing.T) {
 	t.Parallel()
 	for _, pieces := range []int{3, 30} {
-		l := newAgedLab(t, Direct, pieces*upkeep.PieceSize)
+		l := newAgedLab(t, Direct, pieces*pieceSize)
 		fresh := summedImage(t, l.disk, volB, l.image.Size())
 		testkit.Check(t, do(fresh, put(1, 0, l.content)))
 		aged, used, syncs := l.scanReads(l.image), spaceUsed(t, l.disk), l.disk.Counters().RecordSyncs
@@ -150,13 +150,13 @@ func TestDefragmentedImageReadsLikeANewOne(t *testing.T) {
 			if op.Kind != "deduplicate" {
 				return nil
 			}
-			if n := fragmentsIn(t, l.image, op.Offset, op.Offset+op.Length); n > datafile.StepFragments || !synced {
+			if n := fragmentsIn(t, l.image, op.Offset, op.Offset+op.Length); n > stepFragments || !synced {
 				t.Errorf("a step has %d fragments; its copy is synced: %v", n, synced)
 			}
 			if private, _ := l.image.source().Data.Raw.Mapped(0, op.Offset); !private {
 				t.Error("earlier steps are still shared")
 			}
-			if extra := spaceUsed(t, l.disk) - used; extra > 2*upkeep.PieceSize {
+			if extra := spaceUsed(t, l.disk) - used; extra > 2*pieceSize {
 				t.Errorf("the work takes %d bytes", extra)
 			}
 			return nil
@@ -179,7 +179,7 @@ func TestDefragmentedImageReadsLikeANewOne(t *testing.T) {
 
 func TestDefragmentingWaitsUntilNothingIsShared(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 4*upkeep.PieceSize)
+	l := newAgedLab(t, Direct, 4*pieceSize)
 	testkit.Check(t, errors.Join(l.image.Cut(into(l.image, volB, 1)), l.image.FinishCut(t.Context(), volB)))
 	if first, next := l.round(nil), l.round(nil); first["write"] > 0 || first["map"] != 2*4 || next["map"] != 2 {
 		t.Errorf("two shared images cost %v, and then %v", first, next)
@@ -192,20 +192,20 @@ func TestDefragmentingWaitsUntilNothingIsShared(t *testing.T) {
 
 func TestDefragmentingContinuesWhereACloneStoppedIt(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 4*upkeep.PieceSize)
+	l := newAgedLab(t, Direct, 4*pieceSize)
 	clone := l.file("clone")
 	defer clone.Close()
 	for _, pieces := range []uint64{3, 5} {
 		l.age()
 		l.disk.Defragment(func() bool {
-			if l.disk.Counters().Defragmented == pieces*upkeep.PieceSize {
+			if l.disk.Counters().Defragmented == pieces*pieceSize {
 				testkit.Check(t, clone.CloneRange(l.image.source().Data.Raw, 0, 0, l.image.Size()))
 			}
 			return true
 		})
 		testkit.Check(t, clone.Truncate(0))
 	}
-	if n := fragmentsIn(t, l.image, 3*upkeep.PieceSize, 4*upkeep.PieceSize); n > upkeep.FewFragments {
+	if n := fragmentsIn(t, l.image, 3*pieceSize, 4*pieceSize); n > fewFragments {
 		t.Errorf("the last piece still has %d fragments", n)
 	}
 	l.round(nil)
@@ -214,11 +214,11 @@ func TestDefragmentingContinuesWhereACloneStoppedIt(t *testing.T) {
 
 func TestDefragmentingResumesAfterARestart(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Buffered, 3*upkeep.PieceSize)
+	l := newAgedLab(t, Buffered, 3*pieceSize)
 	l.disk.Defragment(func() bool { return false })
 	testkit.Check(t, l.disk.Close())
 	l.start()
-	if l.round(nil); l.disk.Counters().Defragmented != 2*upkeep.PieceSize {
+	if l.round(nil); l.disk.Counters().Defragmented != 2*pieceSize {
 		t.Errorf("the counters are %+v", l.disk.Counters())
 	}
 	l.expect(3)
@@ -227,7 +227,7 @@ func TestDefragmentingResumesAfterARestart(t *testing.T) {
 func TestDefragmentingKeepsHoles(t *testing.T) {
 	t.Parallel()
 	const hole = 16 * grain
-	l := newAgedLab(t, Direct, upkeep.PieceSize)
+	l := newAgedLab(t, Direct, pieceSize)
 	free := func(op block.Op, off int64) {
 		clear(l.content[off:][:hole])
 		testkit.Check(t, do(l.image, erase(op, op == block.OpZero, off, hole)))
@@ -246,13 +246,13 @@ func TestDefragmentingKeepsHoles(t *testing.T) {
 			t.Errorf("the hole at %d ends at %d: %v", off, at, err)
 		}
 	}
-	l.expect(datafile.StepFragments + 4)
+	l.expect(stepFragments + 4)
 }
 
 func TestDefragmentingCopiesAChangedStepAgain(t *testing.T) {
 	t.Parallel()
 	for _, mode := range []Mode{Buffered, Direct} {
-		l := newAgedLab(t, mode, upkeep.PieceSize)
+		l := newAgedLab(t, mode, pieceSize)
 		seen := map[int64]bool{}
 		l.round(func(op vfstest.Op) error {
 			if op.Kind != "deduplicate" || seen[op.Offset] {
@@ -271,7 +271,7 @@ func TestDefragmentingABaseUnderWrites(t *testing.T) {
 	t.Parallel()
 	const pieces, writers = 8, 4
 	for _, mode := range []Mode{Buffered, Direct} {
-		l := newAgedLab(t, mode, pieces*upkeep.PieceSize)
+		l := newAgedLab(t, mode, pieces*pieceSize)
 		cut, snapshot := into(l.image, volB, 1), bytes.Clone(l.content)
 		cut.Snapshot = true
 		testkit.Check(t, errors.Join(l.image.Cut(cut), l.image.FinishCut(t.Context(), volB)))
@@ -280,7 +280,7 @@ func TestDefragmentingABaseUnderWrites(t *testing.T) {
 		for w := range int64(writers) {
 			wg.Go(func() {
 				for p := make([]byte, grain); !done.Load(); {
-					off := (rand.Int64N(pieces*upkeep.PieceSize/grain/writers)*writers + w) * grain
+					off := (rand.Int64N(pieces*pieceSize/grain/writers)*writers + w) * grain
 					err := l.image.ReadAt(p, off)
 					same := bytes.Equal(p, l.content[off:][:grain])
 					if err = errors.Join(err, l.change(off)); err != nil || !same {
@@ -297,14 +297,14 @@ func TestDefragmentingABaseUnderWrites(t *testing.T) {
 		t.Logf("%v: %d fragments remain", mode, fragmentsIn(t, l.image, 0, l.image.Size()))
 		l.disk.place(volA).scanned = upkeep.ScanResult{}
 		l.round(nil)
-		l.expect(pieces * upkeep.FewFragments)
+		l.expect(pieces * fewFragments)
 		hasContent(t, l.disk, volB, snapshot)
 	}
 }
 
 func TestDefragmentingBacksOff(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 2*upkeep.PieceSize)
+	l := newAgedLab(t, Direct, 2*pieceSize)
 	for _, c := range []struct {
 		kind string // of the operation that fails in the first piece
 		err  error  // nil: a client writes before it
@@ -316,7 +316,7 @@ func TestDefragmentingBacksOff(t *testing.T) {
 		var scans []int
 		for n := range 14 {
 			calls := l.round(func(op vfstest.Op) error {
-				if op.Kind != c.kind || op.Offset >= upkeep.PieceSize {
+				if op.Kind != c.kind || op.Offset >= pieceSize {
 					return nil
 				}
 				if c.err == nil {
@@ -340,17 +340,17 @@ func TestDefragmentingBacksOff(t *testing.T) {
 
 func TestDefragmentingWorksOnANearlyFullDisk(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 4*upkeep.PieceSize)
+	l := newAgedLab(t, Direct, 4*pieceSize)
 	stuffing, u := l.file("stuffing"), testkit.Must(l.disk.Usage())
 	defer stuffing.Close()
 	testkit.Check(t, stuffing.ZeroRange(0, u.Available-u.Capacity/25))
 	l.round(nil)
-	l.expect(4 * upkeep.FewFragments)
+	l.expect(4 * fewFragments)
 }
 
 func TestDefragmentingNeedsContiguousFreeSpace(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, upkeep.PieceSize)
+	l := newAgedLab(t, Direct, pieceSize)
 	stuffing := l.file("stuffing")
 	defer stuffing.Close()
 	u, err := l.disk.Usage()
@@ -371,7 +371,7 @@ func (l *agedLab) cutPower(keepLog bool) {
 
 func TestPowerCutWhileDefragmenting(t *testing.T) {
 	t.Parallel()
-	l := newAgedLab(t, Direct, 4*datafile.StepFragments*grain)
+	l := newAgedLab(t, Direct, 4*stepFragments*grain)
 	for _, keepLog := range []bool{true, false} {
 		for at, reached := 1, true; reached; at++ {
 			left := at
@@ -394,7 +394,7 @@ func TestPowerCutWhileDefragmenting(t *testing.T) {
 			l.start()
 			l.image = getImage(t, l.disk, volA)
 			l.round(nil)
-			l.expect(upkeep.FewFragments)
+			l.expect(fewFragments)
 			l.age()
 		}
 	}

@@ -11,7 +11,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
-	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 )
 
 func TestFreeingOnADiskThatAnotherProgramHasFilled(t *testing.T) {
@@ -75,9 +74,9 @@ func TestTrimOfAPreallocatedImageReleasesOnlyWhatOthersNeed(t *testing.T) {
 	const size, needed = 8 << 20, 2 << 20
 	eachThickLab(t, size, func(t *testing.T, l *thickLab) {
 		l.finish()
-		testkit.Check(t, do(l.image, put(1, 0, fill(1, needed+upkeep.PieceSize))))
+		testkit.Check(t, do(l.image, put(1, 0, fill(1, needed+pieceSize))))
 		snapshot := takeLogged(t, l.image, volB)
-		testkit.Check(t, do(l.image, put(1, needed, fill(2, upkeep.PieceSize))))
+		testkit.Check(t, do(l.image, put(1, needed, fill(2, pieceSize))))
 		neighbour := l.exhaust()
 		l.erase(block.OpTrim, false, 0, size)
 		for l.step() {
@@ -86,7 +85,7 @@ func TestTrimOfAPreallocatedImageReleasesOnlyWhatOthersNeed(t *testing.T) {
 		if reserved := l.disk.Preallocation(volA).Reserved; holes.Size() != needed || reserved != size-needed {
 			t.Errorf("the image has the holes %v, and reports %d reserved bytes", holes, reserved)
 		}
-		isAll(t, get(t, snapshot, 0, needed+upkeep.PieceSize), 1)
+		isAll(t, get(t, snapshot, 0, needed+pieceSize), 1)
 		testkit.Check(t, neighbour.Truncate(0))
 		l.finish()
 	})
@@ -99,7 +98,7 @@ func TestTrimsOfAPreallocatedImageCopyNothingThatACloneShares(t *testing.T) {
 	testkit.Check(t, do(l.image, put(1, 0, fill(1, size))))
 	snapshotOf(t, l.image)
 	l.written.Store(0)
-	for off := int64(0); off < size; off += upkeep.PieceSize {
+	for off := int64(0); off < size; off += pieceSize {
 		l.erase(block.OpTrim, false, off, grain)
 	}
 	if l.erase(block.OpTrim, false, 0, size); l.written.Load() > 0 {

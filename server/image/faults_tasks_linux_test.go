@@ -13,7 +13,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
-	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -221,12 +220,12 @@ func imageTasks() []backgroundTask {
 		name: "write-back of checksums", size: kinRun,
 		prepare: func(l *faultLab) {
 			l.withData()
-			for e := int64(1); e < sums.MinCachedPages; e++ {
+			for e := int64(1); e < minCachedPages; e++ {
 				testkit.Check(l.t, do(l.image(volA), put(1, e*extent, blocksOf("a"))))
 			}
 		},
 		run:  func(l *faultLab) error { l.disk.TrimChecksums(); return nil },
-		done: func(l *faultLab) bool { return l.image(volA).unstoredPages() <= sums.MinCachedPages/4 },
+		done: func(l *faultLab) bool { return l.image(volA).unstoredPages() <= minCachedPages/4 },
 	}, {
 		name: "clearing of dirty bits", prepare: (*faultLab).withData,
 		run: withImage(volA, func(_ *faultLab, i *Image) error {
@@ -401,7 +400,7 @@ func blockTasks() []backgroundTask {
 		name: "unsharing", prepare: cloned,
 		run: withImage(volA, func(_ *faultLab, i *Image) error {
 			pieces := upkeep.NewPieces(i.source().Image) // an image's own would try only once
-			for n := range int64(upkeep.WritesPerCopy) {
+			for n := range int64(writesPerCopy) {
 				pieces.Count(put(1, n*grain, blocksOf("a")))
 			}
 			pieces.BeforeTransfer(put(1, 0, blocksOf("a")))
@@ -435,6 +434,6 @@ func blockTasks() []backgroundTask {
 			l.disk.Defragment(func() bool { return true })
 			return nil
 		},
-		done: func(l *faultLab) bool { return fragmentsIn(l.t, l.image(volA), 0, faultSize) <= upkeep.FewFragments },
+		done: func(l *faultLab) bool { return fragmentsIn(l.t, l.image(volA), 0, faultSize) <= fewFragments },
 	}}
 }

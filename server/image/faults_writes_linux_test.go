@@ -6,7 +6,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -48,7 +47,7 @@ func TestConcurrentWritesSurviveAFaultAtEveryOperation(t *testing.T) {
 		"uncached checksums": func(l *faultLab) {
 			l.withData()
 			testkit.Check(l.t, l.image(volA).Checkpoint())
-			for e := range int64(sums.MinCachedPages) {
+			for e := range int64(minCachedPages) {
 				testkit.Check(l.t, do(l.image(volA), put(1, (1+e)*extent, blocksOf("a"))))
 			}
 			l.planWrites()

@@ -93,7 +93,7 @@ func TestFragmentsAreFreedInBoundedSteps(t *testing.T) {
 				return nil
 			})
 			testkit.Check(t, free(i))
-			if at, err := i.source().Data.SeekData(0, size); most != datafile.StepFragments || at != size {
+			if at, err := i.source().Data.SeekData(0, size); most != stepFragments || at != size {
 				t.Errorf("%s of %d blocks: up to %d fragments in a call; data at %d, %v", name, count, most, at, err)
 			}
 		}
@@ -106,7 +106,7 @@ func TestTrimOfAnUnfragmentedRangeTakesFewCalls(t *testing.T) {
 	for _, size := range []int64{400 << 20, 4000 << 20} {
 		i := newImage(t, d.Disk, block.VolumeID{UUID: block.NewUUID()}, size)
 		testkit.Check(t, i.Birth(1, allRuns(i)))
-		testkit.Check(t, do(i, erase(block.OpZero, true, size/2, 3*datafile.StepBytes)))
+		testkit.Check(t, do(i, erase(block.OpZero, true, size/2, 3*stepBytes)))
 		trim := func() { testkit.Check(t, do(i, erase(block.OpTrim, false, 0, size))) }
 		if full, empty := len(d.calls("punch", trim)), len(d.calls("punch", trim)); full != 3 || empty != 1 {
 			t.Errorf("%d bytes: %d calls with data and %d without, want 3 and 1", size, full, empty)

@@ -9,8 +9,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/image/internal/device"
-	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -39,7 +37,7 @@ func TestCloningIsProgressOnlyForARequest(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			excused := false
 			d, on := hookedDisk(t, "clone", func(d *Disk, _ vfstest.Op) {
-				time.Sleep(device.LongOperation)
+				time.Sleep(longOperation)
 				excused = d.Congested()
 			})
 			i := newImage(t, d, volA, extent)
@@ -69,7 +67,7 @@ func TestFillDoesNotWaitForAColdRelative(t *testing.T) {
 }
 
 func TestStatusOfAHoleLoadsFewChecksumPages(t *testing.T) {
-	const size = 2 * plain.MaxStatusSteps * extent
+	const size = 2 * maxStatusSteps * extent
 	fs := labFS(t)
 	d := openDisk(t, fs)
 	i := summedImage(t, d, volA, size)

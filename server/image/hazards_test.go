@@ -360,7 +360,7 @@ func badPage(fs vfs.FS, name string, at int64) (_ vfs.FS, bad *bool) {
 // H26 on a hard disk, where a torn sector is one that cannot be read: one of each page, as the
 // image is opened and later.
 func TestH26UnreadableSector(t *testing.T) {
-	for _, at := range []int64{0, index.PageSize, index.HeaderSize, index.HeaderSize + index.PageSize} {
+	for _, at := range []int64{0, index.PageSize, headerSize, headerSize + index.PageSize} {
 		fs, bad := badPage(labFS(t), index.FileName, at)
 		d := openDisk(t, fs)
 		i := newImage(t, d, volA, extent)
@@ -401,7 +401,7 @@ func TestPartOfAnUnreadableBlock(t *testing.T) {
 
 // otherSlot is the place of the same record's other slot.
 func otherSlot(off int64) int64 {
-	if (off-index.HeaderSize)%index.GroupSize < index.PageSize {
+	if (off-headerSize)%groupSize < index.PageSize {
 		return off + index.PageSize
 	}
 	return off - index.PageSize

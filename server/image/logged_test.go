@@ -361,7 +361,7 @@ func TestFamilyLeavesADiskWithoutAFreeBlock(t *testing.T) {
 func TestDigestOfASnapshotTakesNoBufferOfFills(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := threeVersions(t)
-		for range device.BounceCount {
+		for range bounceCount {
 			defer l.disk.device.Digests.Put(l.disk.device.Digests.Get())
 		}
 		testkit.Check(t, getImage(t, l.disk, volB).Digest(1, 0, grain, make([]uint64, 1)))

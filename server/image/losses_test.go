@@ -37,7 +37,7 @@ func TestCorruptSourceStaysForItsSnapshots(t *testing.T) {
 func TestLostExtentsOfABaseAreMarkedInItsSnapshots(t *testing.T) {
 	for _, file := range []string{index.FileName, datafile.FileName} {
 		l := threeVersions(t)
-		testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(file, 0)).Truncate(index.HeaderSize)))
+		testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(file, 0)).Truncate(headerSize)))
 		d := l.open()
 		if file == index.FileName { // only the primary knows that these extents existed
 			testkit.Check(t, getImage(t, d, volA).Restore(1, []block.RunIndex{0}))

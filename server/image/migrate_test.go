@@ -8,7 +8,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
-	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -46,7 +45,7 @@ func TestH50ArrivingUntilSettled(t *testing.T) {
 	unsettled(t, i, runs(0), 0, 1, 3)
 	reopen()
 	unsettled(t, i, runs(0), 0, 1, 3)
-	scribble(t, m, index.GroupOffset(0)+16*index.SlotSize) // extent 16, page A
+	scribble(t, m, headerSize+16*slotSize) // extent 16, page A
 	reopen()
 	unsettled(t, i, runs(0, 1), 0, 1, 3) // also if it was committed
 	testkit.Check(t, i.Seal(2, 0))
@@ -91,7 +90,7 @@ func TestH49RunComesBack(t *testing.T) {
 	}
 	want(t, i.Arrive(1, runs(0)), block.ErrPrecondition)
 	testkit.Check(t, i.Settle(1, nil, runs(0)))
-	if now, err := i.allAllocated(); err != nil || now > empty+index.GroupSize {
+	if now, err := i.allAllocated(); err != nil || now > empty+groupSize {
 		t.Errorf("%d bytes are allocated, %d before it was written, %v", now, empty, err)
 	}
 	want(t, i.ReadAt(make([]byte, 512), 5*extent), block.ErrCorrupt)

@@ -19,9 +19,9 @@ import (
 func asOldHeader(page []byte, version uint32) []byte {
 	const checksums, secondCRC = 96, 508
 	binary.LittleEndian.PutUint32(page[8:], version)
-	binary.LittleEndian.PutUint32(page[index.HeaderPayload:], crc32c.Checksum(page[:index.HeaderPayload]))
+	binary.LittleEndian.PutUint32(page[headerPayload:], crc32c.Checksum(page[:headerPayload]))
 	if clear(page[checksums:]); version == 2 {
-		binary.LittleEndian.PutUint32(page[secondCRC:], crc32c.Checksum(page[index.HeaderPayload+4:secondCRC]))
+		binary.LittleEndian.PutUint32(page[secondCRC:], crc32c.Checksum(page[headerPayload+4:secondCRC]))
 	}
 	return page
 }
@@ -33,7 +33,7 @@ func oldDisk(t *testing.T, version uint32) *vfstest.Mem {
 	i := newImage(t, openDisk(t, m), volA, 2*extent)
 	testkit.Check(t, errors.Join(i.SetChecksums(version == 2), do(i, put(1, 0, blocksOf("a"))), i.disk.Close()))
 	f := testkit.Must(dirOf(t, m, volA).Open(index.FileName, 0))
-	pages := make([]byte, index.HeaderSize)
+	pages := make([]byte, headerSize)
 	testkit.Must(f.ReadAt(pages, 0))
 	for page := range slices.Chunk(pages, index.PageSize) {
 		asOldHeader(page, version)
@@ -98,7 +98,7 @@ func TestOlderServerEndsCurrency(t *testing.T) {
 	h := i.handle.Headers.Current()
 	h.Counter, h.Generation = h.Counter+1, 3
 	page := asOldHeader(h.Encode(), 1)
-	clear(page[index.HeaderPayload+4:])
+	clear(page[headerPayload+4:])
 	_, err := i.indexFile(t).WriteAt(page, h.Offset())
 	if testkit.Check(t, err); currentSerial(t, m) != 0 {
 		t.Error("the record is still current")

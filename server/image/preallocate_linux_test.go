@@ -16,7 +16,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
-	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -97,7 +96,7 @@ func (l *thickLab) exhaust() vfs.File {
 	l.disk.device.Space.Reserve = 16 << 20
 	f := l.file("neighbour")
 	l.t.Cleanup(func() { _ = f.Close() })
-	testkit.Check(l.t, f.ZeroRange(0, testkit.Must(l.disk.Usage()).Available+upkeep.PieceSize))
+	testkit.Check(l.t, f.ZeroRange(0, testkit.Must(l.disk.Usage()).Available+pieceSize))
 	return f
 }
 
@@ -132,8 +131,8 @@ func TestPreallocationKeepsConcurrentWrites(t *testing.T) {
 }
 
 func TestZerosExcludeOnlyTheWritesToTheirPiece(t *testing.T) {
-	l := newThickLab(t, "xfs", Direct, 2*upkeep.PieceSize)
-	testkit.Check(t, errors.Join(l.change(0), l.change(upkeep.PieceSize)))
+	l := newThickLab(t, "xfs", Direct, 2*pieceSize)
+	testkit.Check(t, errors.Join(l.change(0), l.change(pieceSize)))
 	l.step()
 	x, running := l.image.handle.Index, index.Access{Off: grain, Length: grain}
 	testkit.Check(t, l.image.handle.Index.Admit(&running))
@@ -144,7 +143,7 @@ func TestZerosExcludeOnlyTheWritesToTheirPiece(t *testing.T) {
 	var states [2]index.Readiness
 	l.onImage(func(op vfstest.Op) {
 		for n := 0; op.Kind == "write" && n < len(states); n++ {
-			a := index.Access{Off: int64(n)*upkeep.PieceSize + grain, Length: grain}
+			a := index.Access{Off: int64(n)*pieceSize + grain, Length: grain}
 			if states[n], _ = x.Begin(&a); states[n] == index.Ready {
 				x.Finish(&a)
 			}
@@ -198,7 +197,7 @@ func TestPreallocatedImageWorksOnAFullDisk(t *testing.T) {
 		testkit.Check(t, l.change(0))
 		takeLogged(t, l.image, volB)
 		want(t, do(l.image, put(3, 0, fill(9, grain))), block.ErrNoSpace)
-		l.erase(block.OpTrim, false, 0, upkeep.PieceSize)
+		l.erase(block.OpTrim, false, 0, pieceSize)
 	})
 }
 
@@ -221,7 +220,7 @@ func TestPreallocationThatMayTakeNoSpaceStillMeasures(t *testing.T) {
 		}
 	}
 	measure()
-	if got := l.disk.Preallocation(volA).Reserved; got < grain || got > upkeep.PieceSize {
+	if got := l.disk.Preallocation(volA).Reserved; got < grain || got > pieceSize {
 		t.Errorf("%d bytes are reserved, want only those of one write", got)
 	}
 	before := l.disk.Preallocation(volA).Reserved
@@ -238,14 +237,14 @@ func TestZerosDoNotBloatSnapshots(t *testing.T) {
 		testkit.Check(t, l.change(0))
 		old := takeLogged(t, l.image, volB)
 		l.finish()
-		testkit.Check(t, errors.Join(l.change(upkeep.PieceSize), l.change(20<<20)))
+		testkit.Check(t, errors.Join(l.change(pieceSize), l.change(20<<20)))
 		l.erase(block.OpTrim, false, 2<<20, 10<<20)
 		l.finish()
 		now := takeLogged(t, l.image, volC)
 		if since, all := changedBlocks(t, old, now), changedBlocks(t, nil, now); since != 2 || all != 3 {
 			t.Errorf("%d blocks changed and %d have data, want 2 and 3", since, all)
 		}
-		if log := testkit.Must(old.dataAllocated()); log >= upkeep.PieceSize {
+		if log := testkit.Must(old.dataAllocated()); log >= pieceSize {
 			t.Errorf("the log takes %d bytes", log)
 		}
 		deleteImage(t, l.disk, volA)
@@ -253,7 +252,7 @@ func TestZerosDoNotBloatSnapshots(t *testing.T) {
 		hasContent(t, l.disk, volC, l.content)
 		base := testkit.Must(l.disk.device.OpenFile(now.snapshot().History.Retired.Dir, datafile.FileName, vfs.ReadOnly))
 		defer base.Close()
-		if kept := testkit.Must(base.Stat()).Allocated; kept > 2*index.PageSpan+upkeep.PieceSize {
+		if kept := testkit.Must(base.Stat()).Allocated; kept > 2*index.PageSpan+pieceSize {
 			t.Errorf("the snapshots keep %d bytes of the deleted volume", kept)
 		}
 	})
@@ -301,7 +300,7 @@ func TestPreallocationEndsSharingWithClones(t *testing.T) {
 		clone := snapshotOf(t, source)
 		l.finish()
 		hasContent(t, l.disk, clone.handle.ID, l.content)
-		if took := testkit.Must(clone.dataAllocated()); took > index.PageSpan+upkeep.PieceSize {
+		if took := testkit.Must(clone.dataAllocated()); took > index.PageSpan+pieceSize {
 			t.Errorf("the clone takes %d bytes", took)
 		}
 	}
@@ -392,7 +391,7 @@ func TestBlankRangesAreUnchangedOutsideAChain(t *testing.T) {
 	l.finish()
 	testkit.Check(t, l.change(0))
 	now := takeLogged(t, l.image, volB)
-	if n, first := changedBlocks(t, plain, now), changes(t, plain, now)[0]; n > sums.SumsPerPage || first != block.Changed {
+	if n, first := changedBlocks(t, plain, now), changes(t, plain, now)[0]; n > sumsPerPage || first != block.Changed {
 		t.Errorf("%d blocks changed, and the written one is %v", n, first)
 	}
 }
@@ -413,7 +412,7 @@ func TestFillOfARelativeQueuesOnlyItsRange(t *testing.T) {
 	l.finish()
 	takeLogged(t, l.image, volB)
 	for donor, id := range map[block.VolumeID]block.VolumeID{volA: volC, volB: volD} {
-		testkit.Must(summedImage(t, l.disk, id, upkeep.PieceSize).Fill(fillOf(0, l.content[:grain]), []block.VolumeID{donor}))
+		testkit.Must(summedImage(t, l.disk, id, pieceSize).Fill(fillOf(0, l.content[:grain]), []block.VolumeID{donor}))
 		l.onImage(func(op vfstest.Op) {
 			if op.Offset >= agedGeometry.ExtentSize {
 				t.Errorf("an extent that shares nothing is examined: %+v", op)
@@ -448,10 +447,10 @@ func TestPreallocatedImageSharesBlocksOnlyWhileTheyArrive(t *testing.T) {
 	l := newThickLab(t, "xfs", Direct, 8<<20)
 	l.finish()
 	copy(l.content, fill(7, 2*grain))
-	testkit.Check(t, do(summedImage(t, l.disk, volB, upkeep.PieceSize), put(1, 0, l.content[:2*grain])))
+	testkit.Check(t, do(summedImage(t, l.disk, volB, pieceSize), put(1, 0, l.content[:2*grain])))
 	sharedByAFill := func() int64 {
 		testkit.Must(l.image.Fill(fillOf(0, l.content[:2*grain]), []block.VolumeID{volB}))
-		return testkit.Must(l.image.source().Data.MapSpace(grid.Range{End: upkeep.PieceSize})).Shared.Size()
+		return testkit.Must(l.image.source().Data.MapSpace(grid.Range{End: pieceSize})).Shared.Size()
 	}
 	resync, runs := sharedByAFill(), allRuns(l.image)
 	testkit.Check(t, errors.Join(l.image.Settle(1, nil, runs), l.image.Arrive(1, runs)))

@@ -7,12 +7,11 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	fillmark "github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 )
 
 // cloneWith writes to each piece up to end, clones the volume, and sets its mark for unsharing.
 func (l *thickLab) cloneWith(end int64, mark float64) *Image {
-	for off := int64(0); off < end; off += upkeep.PieceSize {
+	for off := int64(0); off < end; off += pieceSize {
 		testkit.Check(l.t, l.change(off))
 	}
 	l.disk.unshareBelow = func(block.VolumeID) float64 { return mark }
@@ -27,7 +26,7 @@ func (l *thickLab) progress() Preallocation {
 }
 
 func TestUnsharingStopsAtItsMark(t *testing.T) {
-	for given, mark := range map[float64]float64{fillmark.LowWater: fillmark.LowWater, 1: upkeep.PreallocationMark} {
+	for given, mark := range map[float64]float64{fillmark.LowWater: fillmark.LowWater, 1: preallocationMark} {
 		l := newThickLab(t, "xfs", Direct, 32<<20)
 		l.finish()
 		l.cloneWith(32<<20, given)
@@ -37,7 +36,7 @@ func TestUnsharingStopsAtItsMark(t *testing.T) {
 		}
 		neighbour := l.file("neighbour")
 		testkit.Check(t, neighbour.ZeroRange(0, room()-8<<20))
-		if l.progress(); room() < -upkeep.PieceSize || room() > 2*upkeep.PieceSize {
+		if l.progress(); room() < -pieceSize || room() > 2*pieceSize {
 			t.Errorf("unsharing stops %d bytes below the mark %v", room(), mark)
 		}
 		testkit.Check(t, neighbour.Truncate(0))

@@ -83,9 +83,6 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 	}
 }
 
-// scatterCommits is the number of commits after which an image marks whole extents; see DIRTY.md.
-const scatterCommits = 16
-
 // scatter makes the image mark whole extents until its next checkpoint. It writes the block at off,
 // and leaves all extents clean.
 func scatter(t *testing.T, i *Image, off int64) {

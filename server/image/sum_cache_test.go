@@ -64,7 +64,7 @@ func TestLargeExtents(t *testing.T) {
 // TestCacheStaysWithinItsBudget races reads, writes, evictions, checkpoints and removals over a
 // working set that is ten times as large as the cache.
 func TestCacheStaysWithinItsBudget(t *testing.T) {
-	const pages, workers, budget = 16, 6, 16 * sums.CachedPageCost
+	const pages, workers, budget = 16, 6, 16 * cachedPageCost
 	m := labFS(t)
 	d := openDisk(t, m, func(c *Config) { c.Cache = NewCacheBudget(budget) })
 	images := []*Image{summedImage(t, d, volA, 6*pages*extent), summedImage(t, d, volB, 6*pages*extent)}

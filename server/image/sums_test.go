@@ -260,7 +260,7 @@ func TestSaveKeepsTheMinority(t *testing.T) {
 func TestRecordDamagedWhileOpenLeavesDataUnchecked(t *testing.T) {
 	i := newImage(t, openDisk(t, labFS(t)), volA, extent)
 	testkit.Check(t, i.ClearMarks(0, Behind|Unflushed)) // drops the records from memory
-	_, err := i.indexFile(t).WriteAt([]byte{0xff}, index.GroupOffset(0))
+	_, err := i.indexFile(t).WriteAt([]byte{0xff}, headerSize)
 	testkit.Check(t, err)
 	testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
 	testkit.Check(t, i.SetChecksums(true))

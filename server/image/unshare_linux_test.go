@@ -18,11 +18,10 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
-	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-const xfsVolume = 16 * upkeep.PieceSize
+const xfsVolume = 16 * pieceSize
 
 // snapshottedOnXFS returns a full volume that shares all its blocks with volB.
 func snapshottedOnXFS(t *testing.T, mode Mode) (*mounted, *Image) {
@@ -90,7 +89,7 @@ func TestDenseWritesOnXFSLeaveFewFragments(t *testing.T) {
 					testkit.Unavailable(t, err.Error())
 				}
 				// The kernel keeps a page that another thread still refers to, as one may on a busy machine.
-				if got, err := strconv.Atoi(strings.TrimSpace(string(cached))); err != nil || got > upkeep.PieceSize {
+				if got, err := strconv.Atoi(strings.TrimSpace(string(cached))); err != nil || got > pieceSize {
 					t.Errorf("%d bytes remain in the page cache: %v", got, err)
 				}
 			}
@@ -107,13 +106,13 @@ func TestAgedPieceOnXFSIsNotCopied(t *testing.T) {
 			testkit.Check(t, writeFastest(i, put(2, (first+4*n)*grain, buf)))
 		}
 	}
-	for n := range int64(upkeep.MaxFragments) { // uncounted, as if the writes were slow
+	for n := range int64(maxFragments) { // uncounted, as if the writes were slow
 		testkit.Check(t, i.source().Data.WriteData(buf, 4*n*grain))
 	}
 	testkit.Check(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
-	scatter(2, 2*upkeep.WritesPerCopy)
-	set, err := chain.SharedIn(i.source().Data.Raw, grid.Range{End: upkeep.PieceSize})
-	if shared := set.Size() / grain; err != nil || shared != upkeep.PieceSize/grain-2*upkeep.WritesPerCopy {
+	scatter(2, 2*writesPerCopy)
+	set, err := chain.SharedIn(i.source().Data.Raw, grid.Range{End: pieceSize})
+	if shared := set.Size() / grain; err != nil || shared != pieceSize/grain-2*writesPerCopy {
 		t.Errorf("%d blocks are still shared: %v", shared, err)
 	}
 }
@@ -148,14 +147,14 @@ func TestTrackedWritesDoNotAllocate(t *testing.T) {
 func TestWriteBackFailsDuringAnUnshare(t *testing.T) {
 	m, stuffing := mountOverTmpfs(t)
 	d := m.open(m.config(Buffered))
-	i := newImage(t, d, volA, upkeep.PieceSize)
-	testkit.Check(t, do(i, put(1, 0, fill(1, upkeep.PieceSize))))
+	i := newImage(t, d, volA, pieceSize)
+	testkit.Check(t, do(i, put(1, 0, fill(1, pieceSize))))
 	testkit.Check(t, i.Cut(into(i, volB, 1)))
 	testkit.Check(t, i.FinishCut(t.Context(), volB))
 	testkit.Check(t, do(i, put(2, 0, fill(2, grain))))
 
 	_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none")
-	err := i.source().Data.Raw.Unshare(0, upkeep.PieceSize)
+	err := i.source().Data.Raw.Unshare(0, pieceSize)
 	testkit.Check(t, os.Remove(stuffing))
 	if errors.Is(err, block.ErrUnsupported) {
 		testkit.Unavailable(t, errors.Join(err, d.Close()).Error())
@@ -165,5 +164,5 @@ func TestWriteBackFailsDuringAnUnshare(t *testing.T) {
 
 	d = m.open(m.config(Buffered))
 	defer d.Close()
-	isAll(t, get(t, getImage(t, d, volA), grain, upkeep.PieceSize-grain), 1)
+	isAll(t, get(t, getImage(t, d, volA), grain, pieceSize-grain), 1)
 }

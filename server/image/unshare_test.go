@@ -12,7 +12,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
-	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
@@ -31,7 +30,7 @@ type unshareLab struct {
 }
 
 func newUnshareLab(t *testing.T) *unshareLab {
-	l := &unshareLab{t: t, mem: labFS(t), calls: map[string]int{}, content: fill(1, 2*upkeep.PieceSize)}
+	l := &unshareLab{t: t, mem: labFS(t), calls: map[string]int{}, content: fill(1, 2*pieceSize)}
 	l.fs = vfstest.Inject(l.mem, func(op vfstest.Op) error {
 		if op.Name == datafile.FileName {
 			l.calls[op.Kind]++
@@ -42,7 +41,7 @@ func newUnshareLab(t *testing.T) *unshareLab {
 		return l.rules.Hook(op)
 	})
 	l.disk = openDisk(t, l.fs)
-	l.image = newImage(t, l.disk, volA, 2*upkeep.PieceSize)
+	l.image = newImage(t, l.disk, volA, 2*pieceSize)
 	testkit.Check(t, do(l.image, put(1, 0, l.content)))
 	return l
 }
@@ -71,7 +70,7 @@ func (l *unshareLab) write(count, length, stride int) {
 }
 
 // scatter writes just enough to have the first piece unshared.
-func (l *unshareLab) scatter() { l.write(upkeep.WritesPerCopy, 1, 10) }
+func (l *unshareLab) scatter() { l.write(writesPerCopy, 1, 10) }
 
 // expect checks the number of unshare calls since the last check, and the volume's content.
 func (l *unshareLab) expect(unshares int) {
@@ -105,9 +104,9 @@ func writeFastest(i *Image, w *block.IO) error {
 
 func TestOnlyBusyPiecesAreUnshared(t *testing.T) {
 	for name, c := range map[string]struct{ count, length, stride, unshares, blocks, surveys int }{
-		"scattered": {upkeep.WritesPerCopy, 1, 10, 1, upkeep.PieceSize / grain, 1},
-		"many":      {120, 1, 2, 1, upkeep.PieceSize / grain, 1},
-		"few":       {upkeep.WritesPerCopy - 1, 1, 10, 0, upkeep.WritesPerCopy - 1, 0},
+		"scattered": {writesPerCopy, 1, 10, 1, pieceSize / grain, 1},
+		"many":      {120, 1, 2, 1, pieceSize / grain, 1},
+		"few":       {writesPerCopy - 1, 1, 10, 0, writesPerCopy - 1, 0},
 		"rewrites":  {50, 1, 0, 0, 1, 0},
 		"large":     {12, 16, 20, 0, 16 * 12, 0},
 	} {
@@ -120,7 +119,7 @@ func TestOnlyBusyPiecesAreUnshared(t *testing.T) {
 				t.Errorf("%d new blocks and %d surveys, want %d and %d", got, l.calls["map"], c.blocks, c.surveys)
 			}
 			l.expect(c.unshares)
-			isAll(t, get(t, getImage(t, l.disk, volB), 0, 2*upkeep.PieceSize), 1)
+			isAll(t, get(t, getImage(t, l.disk, volB), 0, 2*pieceSize), 1)
 		})
 	}
 }
@@ -130,8 +129,8 @@ func TestSlowWriterDoesNotUnshare(t *testing.T) {
 		l := newUnshareLab(t)
 		l.snapshot(volB)
 		for range 5 {
-			time.Sleep(upkeep.CountPeriod)
-			l.write(upkeep.WritesPerCopy-1, 1, 10)
+			time.Sleep(countPeriod)
+			l.write(writesPerCopy-1, 1, 10)
 		}
 		l.expect(0)
 		l.scatter()
@@ -155,8 +154,8 @@ func TestUnsharedDataIsSurveyedAtMostOnce(t *testing.T) {
 
 func TestEveryKindOfSharingIsNoticed(t *testing.T) {
 	fillRelative := func(l *unshareLab) *Image {
-		relative := newImage(l.t, l.disk, volC, 2*upkeep.PieceSize)
-		_, err := relative.Fill(fillOf(0, l.content[:upkeep.PieceSize]), []block.VolumeID{volA})
+		relative := newImage(l.t, l.disk, volC, 2*pieceSize)
+		_, err := relative.Fill(fillOf(0, l.content[:pieceSize]), []block.VolumeID{volA})
 		testkit.Check(l.t, err)
 		return relative
 	}
@@ -165,7 +164,7 @@ func TestEveryKindOfSharingIsNoticed(t *testing.T) {
 		"restart":          func(l *unshareLab) { l.snapshot(volC); l.restart() },
 		"clone":            func(l *unshareLab) { l.snapshot(volC); l.image = getImage(l.t, l.disk, volC) },
 		"source of a fill": func(l *unshareLab) { fillRelative(l) },
-		"target of a fill": func(l *unshareLab) { l.image, l.content = fillRelative(l), l.content[:upkeep.PieceSize] },
+		"target of a fill": func(l *unshareLab) { l.image, l.content = fillRelative(l), l.content[:pieceSize] },
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newUnshareLab(t)
@@ -183,13 +182,13 @@ func TestFillSharesAnUnsharedPieceAgain(t *testing.T) {
 	l := newUnshareLab(t)
 	l.snapshot(volB)
 	l.scatter()
-	written, err := newImage(t, l.disk, volC, upkeep.PieceSize).Fill(fillOf(0, l.content[:upkeep.PieceSize]), []block.VolumeID{volB})
+	written, err := newImage(t, l.disk, volC, pieceSize).Fill(fillOf(0, l.content[:pieceSize]), []block.VolumeID{volB})
 	testkit.Check(t, err)
 	var bytes int64
 	for start, end := range written.Ranges() {
 		bytes += end - start
 	}
-	if bytes != upkeep.WritesPerCopy*grain {
+	if bytes != writesPerCopy*grain {
 		t.Errorf("the fill wrote %d bytes", bytes)
 	}
 }
@@ -201,7 +200,7 @@ func TestUnsharePreservesAPendingClone(t *testing.T) {
 	l.scatter()
 	l.expect(1)
 	testkit.Check(t, l.image.FinishCut(t.Context(), volC))
-	isAll(t, get(t, getImage(t, l.disk, volC), 0, 2*upkeep.PieceSize), 1)
+	isAll(t, get(t, getImage(t, l.disk, volC), 0, 2*pieceSize), 1)
 }
 
 func TestUnshareKeepsHoles(t *testing.T) {
@@ -213,7 +212,7 @@ func TestUnshareKeepsHoles(t *testing.T) {
 	used := spaceUsed(t, l.disk)
 	l.scatter()
 	l.expect(2)
-	if got := spaceUsed(t, l.disk) - used; got != upkeep.PieceSize-length {
+	if got := spaceUsed(t, l.disk) - used; got != pieceSize-length {
 		t.Errorf("%d new bytes", got)
 	}
 }
@@ -222,7 +221,7 @@ func TestUnshareLeavesAFifthOfTheDiskFree(t *testing.T) {
 	for percent, unshares := range map[int64]int{79: 1, 81: 0} {
 		l := newUnshareLab(t)
 		l.snapshot(volB)
-		l.mem.SetCapacity((spaceUsed(t, l.disk) + upkeep.PieceSize) * 100 / percent)
+		l.mem.SetCapacity((spaceUsed(t, l.disk) + pieceSize) * 100 / percent)
 		l.scatter()
 		l.expect(unshares)
 	}
@@ -261,13 +260,13 @@ func TestPowerCutDuringAnUnshare(t *testing.T) {
 	l.expect(1)
 	for n, fs := range crashes {
 		d := openDisk(t, fs)
-		after := get(t, getImage(t, d, volA), 0, upkeep.PieceSize)
-		for at := 0; at < upkeep.PieceSize; at += sectorSize {
+		after := get(t, getImage(t, d, volA), 0, pieceSize)
+		for at := 0; at < pieceSize; at += sectorSize {
 			if b := after[at]; b != 1 && b != l.content[at] || bytes.Count(after[at:at+sectorSize], []byte{b}) != sectorSize {
 				t.Fatalf("crash %d: the sector at %d is neither old nor new", n, at)
 			}
 		}
-		isAll(t, get(t, getImage(t, d, volB), 0, upkeep.PieceSize), 1)
+		isAll(t, get(t, getImage(t, d, volB), 0, pieceSize), 1)
 	}
 	l.image = getImage(t, openDisk(t, l.mem.Crash(0)), volA)
 	l.expect(0)

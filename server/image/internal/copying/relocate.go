@@ -12,8 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// ErrNoRoomToRelocate means that a clone can neither share nor copy some blocks.
-var ErrNoRoomToRelocate = fmt.Errorf("%w: the file system refuses to share blocks, as XFS with rmapbt=1 does in a full "+
+// errNoRoomToRelocate means that a clone can neither share nor copy some blocks.
+var errNoRoomToRelocate = fmt.Errorf("%w: the file system refuses to share blocks, as XFS with rmapbt=1 does in a full "+
 	"allocation group, and the disk is too full to copy them; delete snapshots or add a disk", block.ErrNoSpace)
 
 // reflinkOrRelocate completes a reflink of whole file system blocks that has failed for lack of
@@ -87,7 +87,7 @@ func reflinkFragments(dst, src vfs.File, off, end int64) (refused []vfs.Fragment
 func copyFragment(d *device.Device, dst, src vfs.File, f vfs.Fragment) error {
 	length := f.End - f.Offset
 	if !d.Space.TakeBelow(length, fillmark.Limit) {
-		return ErrNoRoomToRelocate
+		return errNoRoomToRelocate
 	}
 	defer d.Space.Give(length, true)
 	p := vfs.AlignedBuffer(int(length)) // not a bounce buffer: the writer that waits may hold one

@@ -92,8 +92,8 @@ func TestLongTrimCountsAsProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const steps = 3
 		d, excused := devicetest.New(t), 0
-		f := newFile(t, d, steps*StepBytes)
-		writeEvery(t, f, StepBytes, steps*StepBytes)
+		f := newFile(t, d, steps*stepBytes)
+		writeEvery(t, f, stepBytes, steps*stepBytes)
 		d.Before = func(op vfstest.Op) {
 			if op.Kind == "punch" {
 				if time.Sleep(time.Second / 2); d.Congested() {
@@ -101,7 +101,7 @@ func TestLongTrimCountsAsProgress(t *testing.T) {
 				}
 			}
 		}
-		if testkit.Check(t, f.Trim(0, steps*StepBytes)); excused != steps-1 {
+		if testkit.Check(t, f.Trim(0, steps*stepBytes)); excused != steps-1 {
 			t.Errorf("%d steps were excused, want all but the first", excused)
 		}
 	})
@@ -109,11 +109,11 @@ func TestLongTrimCountsAsProgress(t *testing.T) {
 
 func TestLongTrimsFinishOneByOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const size = (BatchSteps + 41) * StepBytes
-		lengths := []int64{BatchSteps + 20, 10, 10, 1} // in steps
+		const size = (batchSteps + 41) * stepBytes
+		lengths := []int64{batchSteps + 20, 10, 10, 1} // in steps
 		d := devicetest.New(t)
 		f := newFile(t, d, size)
-		writeEvery(t, f, StepBytes, size)
+		writeEvery(t, f, stepBytes, size)
 		d.Before = func(op vfstest.Op) {
 			if op.Kind == "punch" {
 				time.Sleep(time.Second)
@@ -124,13 +124,13 @@ func TestLongTrimsFinishOneByOne(t *testing.T) {
 		for n, steps := range lengths {
 			off := next
 			trims.Go(func() {
-				testkit.Check(t, f.Trim(off, steps*StepBytes))
+				testkit.Check(t, f.Trim(off, steps*stepBytes))
 				ends[n] = int(time.Since(began).Seconds())
 			})
 			synctest.Wait()
-			next += steps * StepBytes
+			next += steps * stepBytes
 		}
-		if trims.Wait(); !slices.Equal(ends, []int{BatchSteps + 41, BatchSteps + 13, BatchSteps + 22, 4}) {
+		if trims.Wait(); !slices.Equal(ends, []int{batchSteps + 41, batchSteps + 13, batchSteps + 22, 4}) {
 			t.Errorf("the trims ended after %v steps", ends)
 		}
 	})

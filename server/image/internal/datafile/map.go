@@ -143,9 +143,9 @@ func SeekExtents(f vfs.File, dst []vfs.Extent, off int64) (n int, err error) {
 	return n, nil
 }
 
-// StatusGrain is the granularity of block status in bytes, equal to the smallest minimum block
+// statusGrain is the granularity of block status in bytes, equal to the smallest minimum block
 // size. A unit that is only partly a hole counts as data.
-const StatusGrain = 512
+const statusGrain = 512
 
 // NextPiece returns the end of the hole at off, or of a part of the data there.
 func (f *File) NextPiece(off, end int64) (next int64, hole bool, err error) {
@@ -156,7 +156,7 @@ func (f *File) NextPiece(off, end int64) (next int64, hole bool, err error) {
 	if err != nil {
 		return 0, false, err
 	}
-	if data = data / StatusGrain * StatusGrain; data > off {
+	if data = data / statusGrain * statusGrain; data > off {
 		return min(data, end), true, nil
 	}
 	at, err := f.dataEnd(off, end)
@@ -168,7 +168,7 @@ func (f *File) NextPiece(off, end int64) (next int64, hole bool, err error) {
 	}
 	// Make progress even if a concurrent writer has just punched a hole here.
 	at = max(at, off+1)
-	return min((at+StatusGrain-1)/StatusGrain*StatusGrain, end), false, nil
+	return min((at+statusGrain-1)/statusGrain*statusGrain, end), false, nil
 }
 
 // OpenForInspection opens the data file in a directory for reading, whether its image is open or

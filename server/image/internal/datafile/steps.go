@@ -16,13 +16,13 @@ import (
 // The most that one call to the file system frees or lists; see FRAGMENTS.md.
 const (
 	listFragments = 64
-	StepFragments = 16
-	StepBytes     = 32 << 20 // of data; the kernel also has to drop its cached pages
+	stepFragments = 16
+	stepBytes     = 32 << 20 // of data; the kernel also has to drop its cached pages
 )
 
-// BatchSteps is how many steps a long trim takes before the next one's turn. It suffices for the
+// batchSteps is how many steps a long trim takes before the next one's turn. It suffices for the
 // largest discard of a kernel device.
-const BatchSteps = 512
+const batchSteps = 512
 
 // FirstFragments returns up to listFragments fragments of [off, end); see vfs.BlockMap.
 func FirstFragments(f vfs.File, off, end int64) ([]vfs.Fragment, error) {
@@ -58,7 +58,7 @@ func (f *File) InSteps(off, length int64, change func(off, length int64) error) 
 	err := run(1) // enough for an empty range
 	for err == nil && off < end {
 		f.batch.Lock()
-		err = run(BatchSteps)
+		err = run(batchSteps)
 		f.batch.Unlock()
 	}
 	return err
@@ -84,20 +84,20 @@ func (f *File) runStep(off, end int64, change func(off, length int64) error) (in
 
 // StepEnd returns the end of the first step of [off, end).
 func (f *File) StepEnd(off, end int64) (int64, error) {
-	if end-off <= StepFragments*grid.Grain {
+	if end-off <= stepFragments*grid.Grain {
 		return end, nil
 	}
-	fragments, err := FragmentsUpTo(StepFragments, f.Raw, off, end)
+	fragments, err := FragmentsUpTo(stepFragments, f.Raw, off, end)
 	if errors.Is(err, block.ErrUnsupported) {
 		data, err := f.SeekData(off, end)
-		return min(end, grid.Down(data)+StepBytes), err
+		return min(end, grid.Down(data)+stepBytes), err
 	}
-	left := int64(StepBytes)
+	left := int64(stepBytes)
 	for n, part := range fragments {
 		if part.End-part.Offset > left { // a file system frees no block that two steps divide
 			return (part.Offset + left) / device.MaxFileSystemBlock * device.MaxFileSystemBlock, err
 		}
-		if left -= part.End - part.Offset; n == StepFragments-1 {
+		if left -= part.End - part.Offset; n == stepFragments-1 {
 			return part.End, err
 		}
 	}

@@ -10,7 +10,7 @@ import (
 // The sizes of buffers.
 const (
 	BounceSize  = 1 << 20   // bytes of one aligned buffer
-	BounceCount = 8         // buffers per disk; further callers wait
+	bounceCount = 8         // buffers per disk; further callers wait
 	zerosSize   = 256 << 10 // bytes per write when zero-filling a range
 )
 
@@ -28,10 +28,10 @@ type Buffers struct {
 	Zeros func() []byte // never written
 }
 
-// NewBuffers returns an empty pool.
-func NewBuffers() *Buffers {
+// newBuffers returns an empty pool.
+func newBuffers() *Buffers {
 	return &Buffers{
-		slots: make(chan struct{}, BounceCount),
+		slots: make(chan struct{}, bounceCount),
 		pool:  sync.Pool{New: func() any { b := vfs.AlignedBuffer(BounceSize); return &b }},
 		Zeros: sync.OnceValue(func() []byte { return vfs.AlignedBuffer(zerosSize) }),
 	}

@@ -62,7 +62,7 @@ type Device struct {
 func New(log *slog.Logger, faults *fault.Set) *Device {
 	return &Device{
 		Log: log, Fault: faults, Spawn: func(task func()) { go task() }, failed: make(chan struct{}),
-		Buffers: NewBuffers(), Digests: NewBuffers(), LoggedDigests: NewBuffers(),
+		Buffers: newBuffers(), Digests: newBuffers(), LoggedDigests: newBuffers(),
 		syncQueue: newSyncQueue(), ballast: NewTurn(), loans: loans{turn: NewTurn()},
 	}
 }

@@ -16,8 +16,8 @@ const (
 	congestedAt = 8
 	// congestedFor is how long a completed sync proves that the disk works off its backlog.
 	congestedFor = time.Second
-	// LongOperation is the age from which the pieces of an operation prove the same.
-	LongOperation = 500 * time.Millisecond
+	// longOperation is the age from which the pieces of an operation prove the same.
+	longOperation = 500 * time.Millisecond
 )
 
 // syncQueue admits the syncs of one disk in order of arrival. Index files have slots of their own,
@@ -75,7 +75,7 @@ func (q *syncQueue) congest() { q.until.Store(int64(time.Since(q.epoch) + conges
 // Advanced records that an operation of many pieces, such as a trim, has completed one more. A
 // short operation proves nothing, because the journal's buffers accept it while the device hangs.
 func (q *syncQueue) Advanced(began time.Time) {
-	if time.Since(began) >= LongOperation {
+	if time.Since(began) >= longOperation {
 		q.congest()
 	}
 }

@@ -52,7 +52,7 @@ func TestOnlyPiecesOfALongOperationAreProgress(t *testing.T) {
 		if d.Advanced(began); d.Congested() {
 			t.Error("congested by a short operation")
 		}
-		time.Sleep(LongOperation)
+		time.Sleep(longOperation)
 		if d.Advanced(began); !d.Congested() {
 			t.Error("not congested by a long operation")
 		}

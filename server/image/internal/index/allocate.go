@@ -80,7 +80,7 @@ func (x *Index) allocate(s Slot, extents []block.ExtentIndex, runs int) error {
 		return fmt.Errorf("%w: snapshots still use an extent that has just left disk %s", block.ErrUnavailable, x.disk.Name)
 	}
 	// The index grows by at most two pages per group. No allocation starts on a full disk.
-	space := int64(runs) * GroupSize
+	space := int64(runs) * groupSize
 	enough := x.disk.Space.Take(space)
 	defer x.disk.Space.Give(space, true)
 	if !enough {

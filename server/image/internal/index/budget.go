@@ -17,8 +17,8 @@ const (
 	unpaidWrites = 150
 	// regionsPerWrite is the number of regions that each further one keeps marked for a period.
 	regionsPerWrite = 1024
-	// MaxPaidPeriods bounds how long bits outlast the writes that paid for them.
-	MaxPaidPeriods = 10
+	// maxPaidPeriods bounds how long bits outlast the writes that paid for them.
+	maxPaidPeriods = 10
 )
 
 // activity describes the recent writes to an extent, as bitmaps of regions.
@@ -44,7 +44,7 @@ func (d *DirtyBits) account(r *record, regions uint64, length int64) {
 	if length <= maxIsolatedWrite && d.isIsolated(r, regions) {
 		if d.isolated++; d.isolated > unpaidWrites {
 			g := d.group(r.Extent)
-			g.budget = min(g.budget+regionsPerWrite, MaxPaidPeriods*slotsPerPage*block.MarksPerExtent)
+			g.budget = min(g.budget+regionsPerWrite, maxPaidPeriods*slotsPerPage*block.MarksPerExtent)
 		}
 	}
 	r.activity.now |= regions
@@ -92,7 +92,7 @@ func (g *group) pay() {
 		cost += int32(bits.OnesCount64(g.live[n].Behind))
 	}
 	g.paid = cost > 0 && g.budget >= cost
-	g.budget = max(0, min(g.budget, MaxPaidPeriods*cost)-cost)
+	g.budget = max(0, min(g.budget, maxPaidPeriods*cost)-cost)
 }
 
 // EndPeriod chooses the bits that a checkpoint keeps.

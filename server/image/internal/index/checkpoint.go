@@ -1,7 +1,7 @@
 package index
 
-// MaxUncertainPages bounds the pages that one checkpoint rewrites after a crash.
-const MaxUncertainPages = 2048
+// maxUncertainPages bounds the pages that one checkpoint rewrites after a crash.
+const maxUncertainPages = 2048
 
 // Selection says which stale bits a checkpoint clears.
 type Selection uint8
@@ -39,7 +39,7 @@ func (x *Index) Checkpoint(which Selection, files CheckpointFiles) error {
 	plan := x.selectStale(which)
 	var uncertain []int64
 	if which != NoRegions {
-		uncertain = x.Coverage.SomeUncertainPages(MaxUncertainPages)
+		uncertain = x.Coverage.someUncertainPages(maxUncertainPages)
 	}
 	if err := files.WritePages(uncertain); err != nil {
 		return err

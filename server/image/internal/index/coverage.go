@@ -193,8 +193,8 @@ func (c *Coverage) uncertainPages(e block.ExtentIndex) (pages []int64) {
 	return pages
 }
 
-// SomeUncertainPages lists the uncertain pages, in order, until it has at least limit.
-func (c *Coverage) SomeUncertainPages(limit int) (pages []int64) {
+// someUncertainPages lists the uncertain pages, in order, until it has at least limit.
+func (c *Coverage) someUncertainPages(limit int) (pages []int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range slices.Sorted(maps.Keys(c.uncertain)) {

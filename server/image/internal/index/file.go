@@ -40,7 +40,7 @@ func (f *file) read(p []byte, off int64) error {
 func (f *file) heal(live *records, page []byte, off int64) error {
 	healed := false
 	for i := range live {
-		r, p := &live[i], page[i*SlotSize:][:SlotSize]
+		r, p := &live[i], page[i*slotSize:][:slotSize]
 		if _, state := decodeSlot(p, r.Extent, int(off/PageSize%2)); state != damaged || r.damaged {
 			continue
 		}
@@ -83,9 +83,9 @@ func (f *file) writeSlots(slots []Slot) error {
 	}
 	for len(slots) > 0 {
 		n := adjacent(slots)
-		f.encoded = slices.Grow(f.encoded[:0], n*SlotSize)[:n*SlotSize]
+		f.encoded = slices.Grow(f.encoded[:0], n*slotSize)[:n*slotSize]
 		for i := range n {
-			slots[i].encode(f.encoded[i*SlotSize:])
+			slots[i].encode(f.encoded[i*slotSize:])
 		}
 		if _, err := f.raw.WriteAt(f.encoded, slots[0].Offset()); err != nil {
 			return f.disk.FailUnlessFull(err)
@@ -98,7 +98,7 @@ func (f *file) writeSlots(slots []Slot) error {
 // adjacent returns the number of leading slots that follow each other in one page.
 func adjacent(slots []Slot) int {
 	n := 1
-	for n < len(slots) && slots[n].Offset() == slots[n-1].Offset()+SlotSize && slots[n].Offset()%PageSize != 0 {
+	for n < len(slots) && slots[n].Offset() == slots[n-1].Offset()+slotSize && slots[n].Offset()%PageSize != 0 {
 		n++
 	}
 	return n

@@ -12,11 +12,11 @@ import (
 const (
 	idxVersion    = 3 // format_old.go reads the earlier ones
 	PageSize      = 4096
-	SlotSize      = 64
-	slotsPerPage  = PageSize / SlotSize // extents per index group
-	GroupSize     = 2 * PageSize
-	HeaderSize    = 2 * PageSize
-	HeaderPayload = 68  // bytes before the CRC
+	slotSize      = 64
+	slotsPerPage  = PageSize / slotSize // extents per index group
+	groupSize     = 2 * PageSize
+	headerSize    = 2 * PageSize
+	headerPayload = 68  // bytes before the CRC
 	headerSector  = 508 // bytes before the second CRC
 	headerLayout  = 72  // in the extension area: repeats the counter while the layout record is current
 	headerStamp   = 80  // in the extension area: the stamp and its CRC, or zeros
@@ -64,7 +64,7 @@ func (h *Header) Encode() []byte {
 	le.PutUint64(p[44:], uint64(h.Size))
 	le.PutUint64(p[52:], h.Counter)
 	le.PutUint64(p[60:], uint64(h.Generation-h.Content))
-	le.PutUint32(p[HeaderPayload:], crc32c.Checksum(p[:HeaderPayload]))
+	le.PutUint32(p[headerPayload:], crc32c.Checksum(p[:headerPayload]))
 	if h.LayoutCurrent {
 		le.PutUint64(p[headerLayout:], h.Counter)
 	}
@@ -86,7 +86,7 @@ func (h *Header) Encode() []byte {
 }
 
 // extensionCRC returns the CRC of the extension area of a header's page.
-func extensionCRC(p []byte) uint32 { return crc32c.Checksum(p[HeaderPayload+4 : headerSector]) }
+func extensionCRC(p []byte) uint32 { return crc32c.Checksum(p[headerPayload+4 : headerSector]) }
 
 var errNoHeader = fmt.Errorf("%w: no valid header", block.ErrCorrupt)
 
@@ -95,7 +95,7 @@ const newCounter = 2
 
 // pages is both header slots of a new file.
 func (h Header) pages() []byte {
-	pages := make([]byte, HeaderSize)
+	pages := make([]byte, headerSize)
 	for h.Counter = 1; h.Counter <= newCounter; h.Counter++ {
 		copy(pages[h.Offset():], h.Encode())
 	}
@@ -106,7 +106,7 @@ func (h Header) pages() []byte {
 // intact.
 func decodeHeader(p []byte) (Header, error) {
 	if len(p) < PageSize || [8]byte(p[:8]) != idxMagic ||
-		le.Uint32(p[HeaderPayload:]) != crc32c.Checksum(p[:HeaderPayload]) {
+		le.Uint32(p[headerPayload:]) != crc32c.Checksum(p[:headerPayload]) {
 		return Header{}, errNoHeader
 	}
 	v := le.Uint32(p[8:])
@@ -208,18 +208,18 @@ type Slot struct {
 // Offset is where the slot belongs in head.idx.
 func (s Slot) Offset() int64 {
 	page := int64((s.Counter + 1) % 2)
-	return GroupOffset(int64(s.Extent)/slotsPerPage) + page*PageSize + int64(s.Extent)%slotsPerPage*SlotSize
+	return groupOffset(int64(s.Extent)/slotsPerPage) + page*PageSize + int64(s.Extent)%slotsPerPage*slotSize
 }
 
 // toPageA numbers the slot for its next write. Page B is left alone, so that one write never
 // damages both.
 func (s *Slot) toPageA() { s.Counter = (s.Counter + 1) | 1 }
 
-// GroupOffset returns the place of the k-th page pair in head.idx.
-func GroupOffset(k int64) int64 { return HeaderSize + k*GroupSize }
+// groupOffset returns the place of the k-th page pair in head.idx.
+func groupOffset(k int64) int64 { return headerSize + k*groupSize }
 
 func (s *Slot) encode(p []byte) {
-	clear(p[:SlotSize])
+	clear(p[:slotSize])
 	le.PutUint64(p, s.Counter)
 	le.PutUint32(p[8:], uint32(s.Extent))
 	le.PutUint32(p[12:], uint32(s.Flags))
@@ -239,11 +239,11 @@ const (
 	damaged
 )
 
-var blankSlot [SlotSize]byte
+var blankSlot [slotSize]byte
 
 // decodeSlot reads the slot of extent e in page 0 (A) or 1 (B) of its group.
 func decodeSlot(p []byte, e block.ExtentIndex, page int) (Slot, slotState) {
-	if [SlotSize]byte(p[:SlotSize]) == blankSlot {
+	if [slotSize]byte(p[:slotSize]) == blankSlot {
 		return Slot{}, blank
 	}
 	s := Slot{

@@ -12,7 +12,7 @@ import (
 func inVersion(version uint32, h Header) []byte {
 	p := h.Encode()
 	le.PutUint32(p[8:], version)
-	le.PutUint32(p[HeaderPayload:], crc32c.Checksum(p[:HeaderPayload]))
+	le.PutUint32(p[headerPayload:], crc32c.Checksum(p[:headerPayload]))
 	if clear(p[headerSums:]); h.Stamp != 0 {
 		le.PutUint32(p[headerStamp+8:], crc32c.Checksum(p[:headerStamp+8]))
 	}
@@ -58,7 +58,7 @@ func FuzzDecodeHeader(f *testing.F) {
 	f.Add(old, inVersion(2, h))
 	f.Add(old, h.Encode()[:headerSector])
 	f.Fuzz(func(t *testing.T, a, b []byte) {
-		pages := make([]byte, HeaderSize)
+		pages := make([]byte, headerSize)
 		copy(pages[:PageSize], a)
 		copy(pages[PageSize:], b)
 		h, err := newestHeader(pages)
@@ -79,7 +79,7 @@ func FuzzDecodeHeader(f *testing.F) {
 }
 
 func FuzzDecodeRecord(f *testing.F) {
-	var p, q [SlotSize]byte
+	var p, q [slotSize]byte
 	s := Slot{Counter: 7, Extent: 5, Flags: Present | Written, AllocatedAt: 2, Behind: 1, Unflushed: 3}
 	s.encode(p[:])
 	s.Counter++
@@ -87,13 +87,13 @@ func FuzzDecodeRecord(f *testing.F) {
 	f.Add(p[:], q[:], uint32(5))
 	f.Add(p[:], []byte{1}, uint32(5))
 	f.Add([]byte{}, q[:], uint32(4))
-	var summedB [SlotSize]byte
+	var summedB [slotSize]byte
 	s.Flags, s.Stale, s.Paged = s.Flags|Summed|Suspect, 6, 1<<18
 	s.encode(summedB[:])
 	f.Add(p[:], summedB[:], uint32(5))
 	f.Add([]byte{1}, summedB[:], uint32(5))
 	f.Fuzz(func(t *testing.T, a, b []byte, e uint32) {
-		var pa, pb [SlotSize]byte
+		var pa, pb [slotSize]byte
 		copy(pa[:], a)
 		copy(pb[:], b)
 		s, state := decodeRecord(pa[:], pb[:], block.ExtentIndex(e))

@@ -116,8 +116,8 @@ func (x *Index) loadInTurn(e block.ExtentIndex) error {
 		return nil
 	}
 	k := int64(e / slotsPerPage)
-	pages := make([]byte, GroupSize)
-	if err := x.file.read(pages, GroupOffset(k)); err != nil {
+	pages := make([]byte, groupSize)
+	if err := x.file.read(pages, groupOffset(k)); err != nil {
 		return err
 	}
 	live, err := x.decodeGroup(pages, k)

@@ -63,11 +63,11 @@ func (x *Index) decodeGroup(pages []byte, k int64) (*records, error) {
 	live, last := new(records), lastWrite{tick: x.WriteCount.completed.Load()}
 	for i := range live {
 		e := block.ExtentIndex(k*slotsPerPage + int64(i))
-		s, state := decodeRecord(pages[i*SlotSize:], pages[PageSize+i*SlotSize:], e)
+		s, state := decodeRecord(pages[i*slotSize:], pages[PageSize+i*slotSize:], e)
 		live[i] = record{Slot: s, damaged: state == damaged, newest: last, older: last}
 	}
 	for page := range int64(2) {
-		if err := x.file.heal(live, pages[page*PageSize:][:PageSize], GroupOffset(k)+page*PageSize); err != nil {
+		if err := x.file.heal(live, pages[page*PageSize:][:PageSize], groupOffset(k)+page*PageSize); err != nil {
 			return nil, err
 		}
 	}
@@ -77,11 +77,11 @@ func (x *Index) decodeGroup(pages []byte, k int64) (*records, error) {
 // scan reads the non-sparse parts of the index when the image is opened. fileSize is the size of
 // head.img; an extent beyond it is not present.
 func (x *Index) scan(fileSize int64) (damage int, err error) {
-	const chunk = 32 * GroupSize
+	const chunk = 32 * groupSize
 	groups := int64(x.nodesFor(x.Headers.header.Size)) * groupsPerNode
 	var buf []byte
 	for k := int64(0); k < groups; {
-		at, err := x.file.raw.SeekData(GroupOffset(k))
+		at, err := x.file.raw.SeekData(groupOffset(k))
 		if errors.Is(err, io.EOF) {
 			break
 		}
@@ -91,16 +91,16 @@ func (x *Index) scan(fileSize int64) (damage int, err error) {
 		if buf == nil {
 			buf = make([]byte, chunk)
 		}
-		k = max(k, (at-HeaderSize)/GroupSize)
-		err = x.file.read(buf, GroupOffset(k))
+		k = max(k, (at-headerSize)/groupSize)
+		err = x.file.read(buf, groupOffset(k))
 		if errors.Is(err, block.ErrIO) { // the header was readable, so the damage is local
 			err = fmt.Errorf("%w: %v", block.ErrCorrupt, err)
 		}
 		if err != nil {
 			return damage, err
 		}
-		for i := 0; i < len(buf) && k < groups; i += GroupSize {
-			n, err := x.adopt(buf[i:i+GroupSize], k, fileSize)
+		for i := 0; i < len(buf) && k < groups; i += groupSize {
+			n, err := x.adopt(buf[i:i+groupSize], k, fileSize)
 			if err != nil {
 				return damage, err
 			}

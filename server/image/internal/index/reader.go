@@ -25,18 +25,18 @@ func readPages(f vfs.File, p []byte, off int64, noteReadError func(error)) error
 		err := device.ReadUpTo(f, p[:PageSize], off)
 		switch {
 		case err == nil:
-		case !errors.Is(err, block.ErrIO), unreadable == off/GroupSize:
+		case !errors.Is(err, block.ErrIO), unreadable == off/groupSize:
 			return err
 		default:
-			unreadable = off / GroupSize
-			copy(p, DamagedPage)
+			unreadable = off / groupSize
+			copy(p, damagedPage)
 		}
 	}
 	return nil
 }
 
-// DamagedPage stands for a page that cannot be read. It must not be changed.
-var DamagedPage = bytes.Repeat([]byte{0xff}, PageSize)
+// damagedPage stands for a page that cannot be read. It must not be changed.
+var damagedPage = bytes.Repeat([]byte{0xff}, PageSize)
 
 // headerSlots is what the two header slots say.
 type headerSlots struct {
@@ -47,7 +47,7 @@ type headerSlots struct {
 
 // readHeaders loads both header slots, and checks that the index belongs to the volume.
 func readHeaders(f vfs.File, g block.Geometry, id block.VolumeID, noteReadError func(error)) (headerSlots, error) {
-	pages := make([]byte, HeaderSize)
+	pages := make([]byte, headerSize)
 	if err := readPages(f, pages, 0, noteReadError); err != nil {
 		return headerSlots{}, err
 	}
@@ -72,7 +72,7 @@ func PeekHeader(d *device.Device, name string) (Header, error) {
 		return Header{}, device.MissingIsCorrupt(err)
 	}
 	defer f.Close()
-	pages := make([]byte, HeaderSize)
+	pages := make([]byte, headerSize)
 	if err := readPages(f, pages, 0, d.NoteReadError); err != nil {
 		return Header{}, err
 	}
@@ -86,7 +86,7 @@ func ReadNewestHeader(dir vfs.Dir) (Header, error) {
 		return Header{}, device.MissingIsCorrupt(err)
 	}
 	defer f.Close()
-	pages := make([]byte, HeaderSize)
+	pages := make([]byte, headerSize)
 	if err := device.ReadUpTo(f, pages, 0); err != nil {
 		return Header{}, err
 	}
@@ -104,7 +104,7 @@ type Reader struct {
 	geometry block.Geometry
 	stored   headerSlots
 	group    int64 // of pages; -1: none
-	pages    [GroupSize]byte
+	pages    [groupSize]byte
 }
 
 // NewReader returns a reader whose header is zero until Open has succeeded.
@@ -142,12 +142,12 @@ func (r *Reader) Record(e block.ExtentIndex) Slot {
 func (r *Reader) decode(e block.ExtentIndex) (Slot, slotState) {
 	if k := int64(e / slotsPerPage); k != r.group {
 		r.group = k
-		if err := readPages(r.file, r.pages[:], GroupOffset(k), func(error) {}); err != nil {
-			copy(r.pages[:], DamagedPage)
-			copy(r.pages[PageSize:], DamagedPage)
+		if err := readPages(r.file, r.pages[:], groupOffset(k), func(error) {}); err != nil {
+			copy(r.pages[:], damagedPage)
+			copy(r.pages[PageSize:], damagedPage)
 		}
 	}
-	at := e % slotsPerPage * SlotSize
+	at := e % slotsPerPage * slotSize
 	return decodeRecord(r.pages[at:], r.pages[PageSize+at:], e)
 }
 
@@ -157,14 +157,14 @@ func (r *Reader) Runs() (runs []block.RunIndex, err error) {
 	limit := r.geometry.Runs(r.stored.header.Size)
 	for run := int64(0); run < limit; run++ {
 		if run%runsPerGroup == 0 {
-			at, err := r.file.SeekData(GroupOffset(run / runsPerGroup))
+			at, err := r.file.SeekData(groupOffset(run / runsPerGroup))
 			if errors.Is(err, io.EOF) {
 				break
 			}
 			if err != nil {
 				return nil, err
 			}
-			run = (at - HeaderSize) / GroupSize * runsPerGroup
+			run = (at - headerSize) / groupSize * runsPerGroup
 		}
 		if run < limit && r.hasRun(block.RunIndex(run)) {
 			runs = append(runs, block.RunIndex(run))

@@ -23,7 +23,7 @@ type Image struct {
 	Preallocated atomic.Bool // the policy in its description
 
 	snapshots SnapshotHooks // set by Register, like upkeep
-	Upkeep    WriteUpkeep
+	upkeep    WriteUpkeep
 
 	mode device.Turn // held to turn checksums on or off, and while a snapshot vouches for blocks
 
@@ -108,7 +108,7 @@ func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 
 // Register sets the hooks, before the first operation.
 func (i *Image) Register(s SnapshotHooks, u WriteUpkeep) {
-	i.snapshots, i.Upkeep = s, u
+	i.snapshots, i.upkeep = s, u
 	i.Index.Register(i, s)
 	i.SetSpaceUser(i)
 }
@@ -173,7 +173,7 @@ func (i *Image) flush(sync func() error) error {
 }
 
 // NoteReserved implements volume.SpaceUser.
-func (i *Image) NoteReserved(w *block.IO) { i.Upkeep.Count(w) }
+func (i *Image) NoteReserved(w *block.IO) { i.upkeep.Count(w) }
 
 // OverwritesInPlace reports whether a write needs no space.
 func (i *Image) OverwritesInPlace(w *block.IO) bool {

@@ -11,9 +11,9 @@ import (
 // This file continues the asynchronous operations whose checksums are not cached. "Misses" in
 // CHECKSUMS.md has the steps.
 
-// PageWaiters is the number of goroutines per disk that wait for pages. It does not limit the reads
+// pageWaiters is the number of goroutines per disk that wait for pages. It does not limit the reads
 // in flight, which the lookups start.
-const PageWaiters = 4
+const pageWaiters = 4
 
 // miss is the state of an operation that was posted without its pages.
 type miss struct {
@@ -41,7 +41,7 @@ func (p *posted) join() {
 	default:
 		i := p.op.image
 		i.waiting.put(p, (*posted).conclude)
-		i.waiting.start(i.Disk, PageWaiters, false)
+		i.waiting.start(i.Disk, pageWaiters, false)
 	}
 }
 

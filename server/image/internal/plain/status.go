@@ -23,13 +23,13 @@ func (i *Image) IsHole(off, length int64) (bool, error) {
 	return false, nil
 }
 
-// MaxStatusSteps is how often one call of Status extends a descriptor by another step.
-const MaxStatusSteps = 256
+// maxStatusSteps is how often one call of Status extends a descriptor by another step.
+const maxStatusSteps = 256
 
 // Status appends descriptors of a checked range; see Image.Status.
 func (i *Image) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	begun, steps := len(dst), 0
-	for end := off + length; off < end && steps < MaxStatusSteps; {
+	for end := off + length; off < end && steps < maxStatusSteps; {
 		next, hole, err := i.Piece(off, end)
 		if hole { // if data has turned into a hole, the client must read it to get a good replica's
 			next, hole, err = i.Sums.HoleEnd(off, i.Sums.StepEnd(off, next), sums.MayBeHole)

@@ -96,16 +96,16 @@ func (i *Image) judge(others []block.Verdict, condemns bool) error {
 	if err := i.snapshots.PreserveJudged(others); err != nil {
 		return err
 	}
-	healed, err := i.Amend(others)
+	healed, err := i.amend(others)
 	if err == nil && (condemns || healed) {
-		err = i.Persist(others)
+		err = i.persist(others)
 	}
 	return err
 }
 
-// Amend changes the checksums of blocks but not their data. It reports whether it has vouched for a
+// amend changes the checksums of blocks but not their data. It reports whether it has vouched for a
 // condemned block.
-func (i *Image) Amend(verdicts []block.Verdict) (healed bool, err error) {
+func (i *Image) amend(verdicts []block.Verdict) (healed bool, err error) {
 	off, end := verdicts[0].Offset, verdicts[len(verdicts)-1].Offset+grid.Grain
 	a := index.Access{Off: off, Length: end - off, Amends: true}
 	if err := i.Index.Admit(&a); err != nil {
@@ -136,20 +136,20 @@ func (i *Image) persistHealed(blocks []int64) error {
 	for n, at := range blocks {
 		verdicts[n] = block.Verdict{Kind: block.Vouch, Offset: at}
 	}
-	err := i.Persist(verdicts)
+	err := i.persist(verdicts)
 	if !errors.Is(err, block.ErrNoSpace) {
 		return err
 	}
 	for n := range verdicts {
 		verdicts[n].Kind = block.CondemnBlind
 	}
-	_, undone := i.Amend(verdicts)
+	_, undone := i.amend(verdicts)
 	return errors.Join(err, undone)
 }
 
-// Persist makes it durable whether blocks are condemned, as the verdicts have left them. It looks
+// persist makes it durable whether blocks are condemned, as the verdicts have left them. It looks
 // at them afterwards, because on a full disk the cache may have dropped the change.
-func (i *Image) Persist(verdicts []block.Verdict) error {
+func (i *Image) persist(verdicts []block.Verdict) error {
 	err := i.Checkpoint(index.NoRegions)
 	for n := 0; err == nil && n < len(verdicts); n++ {
 		v := verdicts[n]
@@ -174,7 +174,7 @@ func (i *Image) Vouch(verdicts []block.Verdict) (bool, error) {
 	if err := i.Index.KeepSums(); err != nil {
 		return false, err
 	}
-	_, err := i.Amend(verdicts)
+	_, err := i.amend(verdicts)
 	if errors.Is(err, block.ErrPrecondition) { // the extent is only kept
 		return false, nil
 	}

@@ -99,7 +99,7 @@ func (op *writeOp) admit() error {
 // it returns Ready, it had no effect.
 func (op *writeOp) begin() index.Readiness {
 	i, w := op.image, op.io
-	if !volume.HasData(w) || i.FaultArmed(faultpoint.DiskWrite) || i.CheckWrite(w) != nil || i.Upkeep.Due(w) {
+	if !volume.HasData(w) || i.FaultArmed(faultpoint.DiskWrite) || i.CheckWrite(w) != nil || i.upkeep.Due(w) {
 		return index.Unsuited
 	}
 	state, _ := i.Index.Begin(&op.access)
@@ -128,7 +128,7 @@ func (op *writeOp) transfer() error {
 	if op.wait == block.WaitForMemory {
 		return op.classify(i.Data.WriteData(w.Data, w.Offset))
 	}
-	i.Upkeep.BeforeTransfer(w)
+	i.upkeep.BeforeTransfer(w)
 	if w.Op == block.OpWrite && op.access.Summed {
 		i.Sums.Prefetch(w.Offset, w.Length)
 	}

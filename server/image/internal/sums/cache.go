@@ -12,8 +12,8 @@ import (
 
 // The sizes of the cache.
 const (
-	CachedPageCost = index.PageSize + 256 // bytes of memory, with the bookkeeping
-	MinCachedPages = 8                    // per disk
+	cachedPageCost = index.PageSize + 256 // bytes of memory, with the bookkeeping
+	minCachedPages = 8                    // per disk
 )
 
 // Budget is a limit on the memory for checksums, which its open disks share evenly.
@@ -23,7 +23,7 @@ type Budget struct {
 }
 
 // NewBudget returns a budget of so many bytes.
-func NewBudget(bytes int64) *Budget { return &Budget{pages: bytes / CachedPageCost} }
+func NewBudget(bytes int64) *Budget { return &Budget{pages: bytes / cachedPageCost} }
 
 // Cache holds the checksum pages of one disk's images.
 type Cache struct {
@@ -78,7 +78,7 @@ type Page struct {
 	loading bool
 	writing bool
 	// noticed has a bit for each block that was counted as corrupt.
-	noticed    [SumsPerPage / 64]uint64
+	noticed    [sumsPerPage / 64]uint64
 	prev, next *Page
 }
 
@@ -129,7 +129,7 @@ func NewCache(budget *Budget) *Cache {
 }
 
 func (c *Cache) capacity() int {
-	return int(max(MinCachedPages, c.budget.pages/max(1, c.budget.disks.Load())))
+	return int(max(minCachedPages, c.budget.pages/max(1, c.budget.disks.Load())))
 }
 
 func (c *Cache) size() int { return c.clean.length + c.dirty.length }
@@ -383,7 +383,7 @@ func (c *Cache) Totals() Totals {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	t := c.totals
-	t.CacheBytes = uint64(c.size()) * CachedPageCost
+	t.CacheBytes = uint64(c.size()) * cachedPageCost
 	return t
 }
 

@@ -244,8 +244,8 @@ func (s *Sums) create() (vfs.File, error) {
 	return f, err
 }
 
-// Flush writes those of the pages that are dirty, and waits for those that are being written.
-func (s *Sums) Flush(numbers []int64) error {
+// flush writes those of the pages that are dirty, and waits for those that are being written.
+func (s *Sums) flush(numbers []int64) error {
 	c := s.cache
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -263,7 +263,7 @@ func (s *Sums) Flush(numbers []int64) error {
 }
 
 // FlushAll writes all dirty pages, without a sync.
-func (s *Sums) FlushAll() error { return s.Flush(s.unwritten()) }
+func (s *Sums) FlushAll() error { return s.flush(s.unwritten()) }
 
 // unwritten lists the cached pages whose content the file may lack.
 func (s *Sums) unwritten() []int64 {
@@ -381,7 +381,7 @@ func (s *Sums) CreateForReserve() (vfs.File, error) {
 }
 
 // FlushExtent writes the dirty pages of an extent.
-func (s *Sums) FlushExtent(e block.ExtentIndex) error { return s.Flush(s.pagesOf(e)) }
+func (s *Sums) FlushExtent(e block.ExtentIndex) error { return s.flush(s.pagesOf(e)) }
 
 // DiscardAll removes the image's pages from the cache, dirty or not.
 func (s *Sums) DiscardAll() { s.discard(s.cached(func(*Page) bool { return true })) }

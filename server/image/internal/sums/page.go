@@ -16,8 +16,8 @@ const (
 	FileName       = "head.sum"
 	sumSector      = 512 // bytes that a device writes atomically
 	sectorsPerPage = index.PageSize / sumSector
-	SumsPerPage    = index.PageSpan / grid.Grain
-	sumsPerSector  = SumsPerPage / sectorsPerPage
+	sumsPerPage    = index.PageSpan / grid.Grain
+	sumsPerSector  = sumsPerPage / sectorsPerPage
 	sumsAt         = 8 // in a sector
 	statesAt       = sumsAt + 4*sumsPerSector
 )

@@ -10,7 +10,7 @@ import (
 // FuzzSumPage checks that any bytes give known states, and that damage stays within its sector.
 func FuzzSumPage(f *testing.F) {
 	var sample StoredPage
-	sample.Set(SumsPerPage-1, Entry{7, condemned})
+	sample.Set(sumsPerPage-1, Entry{7, condemned})
 	sample.Seal(3)
 	f.Add(sample[:], uint32(3), false, uint16(0))
 	f.Add(sample[:], uint32(4), false, uint16(4095))
@@ -24,7 +24,7 @@ func FuzzSumPage(f *testing.F) {
 		}
 		p.Salvage(number, Destroyed)
 		var again StoredPage
-		for n := range SumsPerPage {
+		for n := range sumsPerPage {
 			if p.Get(n).State >= sumStates {
 				t.Fatalf("entry %d is %+v", n, p.Get(n))
 			}
@@ -35,7 +35,7 @@ func FuzzSumPage(f *testing.F) {
 		if again.Salvage(number, Destroyed) {
 			t.Fatal("a flipped bit went unnoticed")
 		}
-		for n := range SumsPerPage {
+		for n := range sumsPerPage {
 			expected := p.Get(n)
 			if n/sumsPerSector == int(flip%index.PageSize/sumSector) {
 				expected = Entry{State: Destroyed}

@@ -45,13 +45,13 @@ type stepState struct {
 	version   block.Version
 	takeSpace bool    // the current step may do so
 	mark      float64 // of Hooks.UnshareBelow, as of markedAt
-	AskedAt   time.Time
+	askedAt   time.Time
 	markedAt  time.Time
 	reviewed  int64 // the offset up to which shared was measured again
 	counted   int64 // Disk.ImageWritten at countedAt, when the blank bytes were counted
 	countedAt time.Time
 
-	PostponedAt time.Time
+	postponedAt time.Time
 	remeasured  int64 // Disk.ImageWritten when mayBeWritten was last true
 }
 
@@ -96,7 +96,7 @@ const remeasurePause = 20 * time.Millisecond
 func (b *Backlog) mayBeWritten(written int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if written == b.remeasured || time.Since(b.PostponedAt) < time.Second+time.Duration(b.postponed.Size()/block.DefaultExtentSize)*remeasurePause {
+	if written == b.remeasured || time.Since(b.postponedAt) < time.Second+time.Duration(b.postponed.Size()/block.DefaultExtentSize)*remeasurePause {
 		return false
 	}
 	b.remeasured = written

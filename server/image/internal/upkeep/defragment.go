@@ -24,123 +24,123 @@ const (
 )
 
 var (
-	// ErrImmovable marks a failure that says nothing about other stretches.
-	ErrImmovable = errors.New("cannot move the data")
+	// errImmovable marks a failure that says nothing about other stretches.
+	errImmovable = errors.New("cannot move the data")
 
-	ErrNoRoomToMove = fmt.Errorf("%w: the disk has too little contiguous free space", block.ErrNoSpace)
+	errNoRoomToMove = fmt.Errorf("%w: the disk has too little contiguous free space", block.ErrNoSpace)
 )
 
-// Stretch is a range of written and unshared data.
-type Stretch struct {
-	Off, End  int64
-	Fragments int
+// stretch is a range of written and unshared data.
+type stretch struct {
+	off, end  int64
+	fragments int
 }
 
-func (r Stretch) length() int64 { return r.End - r.Off }
+func (r stretch) length() int64 { return r.end - r.off }
 
-func stretchesOf(list []vfs.Fragment) (all []Stretch) {
+func stretchesOf(list []vfs.Fragment) (all []stretch) {
 	for _, f := range list {
 		switch last := len(all) - 1; {
 		case f.Shared, f.Unwritten:
-		case last >= 0 && all[last].End == f.Offset:
-			all[last].End = f.End
-			all[last].Fragments++
+		case last >= 0 && all[last].end == f.Offset:
+			all[last].end = f.End
+			all[last].fragments++
 		default:
-			all = append(all, Stretch{Off: f.Offset, End: f.End, Fragments: 1})
+			all = append(all, stretch{off: f.Offset, end: f.End, fragments: 1})
 		}
 	}
 	return all
 }
 
-// StretchMove gives a stretch new blocks; see "Defragmenting" in FRAGMENTS.md.
-type StretchMove struct {
-	Image   *plain.Image
-	Cached  vfs.File // head.img through the page cache, in which the kernel compares
-	Scratch vfs.File
-	Pending []Stretch // the parts that need a new copy
+// stretchMove gives a stretch new blocks; see "Defragmenting" in FRAGMENTS.md.
+type stretchMove struct {
+	image   *plain.Image
+	cached  vfs.File // head.img through the page cache, in which the kernel compares
+	scratch vfs.File
+	pending []stretch // the parts that need a new copy
 	moved   int64     // bytes
 }
 
 // makeContiguous moves a stretch of at most one piece, and returns the bytes that it has moved.
-func makeContiguous(d *device.Device, withImage ImageAccess, r Stretch) (moved int64, err error) {
-	m := StretchMove{Pending: []Stretch{r}}
-	defer func() { device.CloseAll(m.Scratch, m.Cached) }()
-	if m.Scratch, err = d.OpenScratch(); err != nil {
+func makeContiguous(d *device.Device, withImage ImageAccess, r stretch) (moved int64, err error) {
+	m := stretchMove{pending: []stretch{r}}
+	defer func() { device.CloseAll(m.scratch, m.cached) }()
+	if m.scratch, err = d.OpenScratch(); err != nil {
 		return 0, err
 	}
-	err = withImage(fmt.Sprintf("%d bytes at %d", r.length(), r.Off), func(i *plain.Image) (err error) {
-		m.Image = i
-		if err := m.Allocate(r); err != nil {
+	err = withImage(fmt.Sprintf("%d bytes at %d", r.length(), r.off), func(i *plain.Image) (err error) {
+		m.image = i
+		if err := m.allocate(r); err != nil {
 			return err
 		}
-		if m.Cached, err = d.OpenFile(m.Image.Name, datafile.FileName, vfs.ReadOnly); err != nil {
+		if m.cached, err = d.OpenFile(m.image.Name, datafile.FileName, vfs.ReadOnly); err != nil {
 			return err
 		}
 		if d.Direct {
-			defer func() { _ = m.Cached.Evict() }() // the pages only take memory
+			defer func() { _ = m.cached.Evict() }() // the pages only take memory
 		}
-		return m.Run()
+		return m.run()
 	})
 	return m.moved, err
 }
 
-// Allocate finds the new blocks, so that a move without gain transfers no data.
-func (m *StretchMove) Allocate(r Stretch) error {
-	space := &m.Image.Disk.Space
+// allocate finds the new blocks, so that a move without gain transfers no data.
+func (m *stretchMove) allocate(r stretch) error {
+	space := &m.image.Disk.Space
 	if !space.TakeBelow(r.length(), fillmark.Limit) {
-		return ErrNoRoomToMove
+		return errNoRoomToMove
 	}
 	defer space.Give(r.length(), true)
-	if err := errors.Join(m.Scratch.Truncate(r.End), m.Scratch.ZeroRange(r.Off, r.length())); err != nil {
+	if err := errors.Join(m.scratch.Truncate(r.end), m.scratch.ZeroRange(r.off, r.length())); err != nil {
 		return err
 	}
-	list, err := datafile.FragmentsUpTo(r.Fragments, m.Scratch, r.Off, r.End)
-	if len(list)*minGain > r.Fragments {
-		return ErrNoRoomToMove
+	list, err := datafile.FragmentsUpTo(r.fragments, m.scratch, r.off, r.end)
+	if len(list)*minGain > r.fragments {
+		return errNoRoomToMove
 	}
 	return err
 }
 
-// Run copies the pending parts and gives the copies to the image, until none has changed meanwhile.
-func (m *StretchMove) Run() error {
+// run copies the pending parts and gives the copies to the image, until none has changed meanwhile.
+func (m *stretchMove) run() error {
 	for range moveAttempts {
-		parts := m.Pending
-		m.Pending = nil
+		parts := m.pending
+		m.pending = nil
 		if err := m.copyParts(parts); err != nil {
 			return err
 		}
 		for _, r := range parts {
-			if err := m.Image.Data.InSteps(r.Off, r.length(), m.adopt); err != nil {
+			if err := m.image.Data.InSteps(r.off, r.length(), m.adopt); err != nil {
 				return err
 			}
 		}
-		if len(m.Pending) == 0 {
+		if len(m.pending) == 0 {
 			return nil
 		}
 	}
-	return fmt.Errorf("%w: it keeps changing", ErrImmovable)
+	return fmt.Errorf("%w: it keeps changing", errImmovable)
 }
 
 // copyParts makes a durable copy. It reads that back, so the kernel compares what the device has.
 // The scratch file has no volume's data yet, so its errors do not end the instance.
-func (m *StretchMove) copyParts(parts []Stretch) error {
-	d := m.Image.Disk
+func (m *stretchMove) copyParts(parts []stretch) error {
+	d := m.image.Disk
 	buf := d.Digests.Get()
 	defer d.Digests.Put(buf)
 	for _, r := range parts {
 		p := (*buf)[:r.length()]
-		if err := readIntoCache(m.Cached, p, r.Off); err != nil {
-			return fmt.Errorf("%w: %w", ErrImmovable, m.noteError(r, err))
+		if err := readIntoCache(m.cached, p, r.off); err != nil {
+			return fmt.Errorf("%w: %w", errImmovable, m.noteError(r, err))
 		}
-		if _, err := m.Scratch.WriteAt(p, r.Off); err != nil {
+		if _, err := m.scratch.WriteAt(p, r.off); err != nil {
 			return err
 		}
 	}
-	if err := errors.Join(d.SyncData(m.Scratch.Datasync), m.Scratch.Evict()); err != nil {
+	if err := errors.Join(d.SyncData(m.scratch.Datasync), m.scratch.Evict()); err != nil {
 		return err
 	}
 	for _, r := range parts {
-		if err := readIntoCache(m.Scratch, (*buf)[:r.length()], r.Off); err != nil {
+		if err := readIntoCache(m.scratch, (*buf)[:r.length()], r.off); err != nil {
 			return err
 		}
 	}
@@ -157,28 +157,28 @@ func readIntoCache(f vfs.File, p []byte, off int64) error {
 }
 
 // adopt gives one step of the copy to the image. Called with steps held, which excludes trims.
-func (m *StretchMove) adopt(off, length int64) error {
-	img := m.Image.Data.Raw
+func (m *stretchMove) adopt(off, length int64) error {
+	img := m.image.Data.Raw
 	list, err := datafile.FirstFragments(img, off, off+length)
 	now := stretchesOf(list)
 	if err != nil || len(now) != 1 || now[0].length() != length {
 		return err // nil if the step was trimmed or reflinked meanwhile
 	}
-	if err := img.Deduplicate(m.Scratch, off, off, length); err != nil {
+	if err := img.Deduplicate(m.scratch, off, off, length); err != nil {
 		return m.noteError(now[0], err)
 	}
-	if differs, err := m.Scratch.Mapped(off, length); differs || err != nil {
-		m.Pending = append(m.Pending, now[0])
+	if differs, err := m.scratch.Mapped(off, length); differs || err != nil {
+		m.pending = append(m.pending, now[0])
 		return err
 	}
 	m.moved += length
-	return m.Scratch.PunchHole(off, length)
+	return m.scratch.PunchHole(off, length)
 }
 
 // noteError records a failed read of the image. The next sync reports a failed write-back.
-func (m *StretchMove) noteError(r Stretch, err error) error {
+func (m *stretchMove) noteError(r stretch, err error) error {
 	if errors.Is(err, block.ErrIO) {
-		m.Image.NoteUnreadable(r.Off, r.length(), err)
+		m.image.NoteUnreadable(r.off, r.length(), err)
 	}
 	return err
 }

@@ -15,8 +15,8 @@ import (
 
 // See "Scans" in FRAGMENTS.md.
 const (
-	// FewFragments is the most fragments of a stretch that are not worth a move.
-	FewFragments = 8
+	// fewFragments is the most fragments of a stretch that are not worth a move.
+	fewFragments = 8
 	// listingsPerRest bounds the work between two rests.
 	listingsPerRest = 64
 	// listingsPerRound bounds the average cost of an image that keeps changing.
@@ -50,7 +50,7 @@ type ScanResult struct {
 	file    vfs.Info     // head.img before the scan
 	shared  vfs.Fragment // the last one for which it skipped a piece; zero: none
 	resume  int64        // the piece at which the next scan starts
-	Delay   int          // rounds still to wait
+	delay   int          // rounds still to wait
 	backoff int          // the delay that a failure has set; 0 after a success
 }
 
@@ -70,7 +70,7 @@ type mapScan struct {
 
 // due counts a round, and reports whether the scan should run.
 func (s *mapScan) due(last *ScanResult) bool {
-	last.Delay = max(0, last.Delay-1)
+	last.delay = max(0, last.delay-1)
 	err := s.disk.Inspect(s.id.String(), func(dir vfs.Dir) (err error) {
 		s.file, err = dir.Stat(datafile.FileName)
 		return err
@@ -79,8 +79,8 @@ func (s *mapScan) due(last *ScanResult) bool {
 	case err != nil: // a logged snapshot has no such file
 		return false
 	case last.backoff > 0:
-		return last.Delay == 0
-	case last.Delay == 0 && s.file != last.file:
+		return last.delay == 0
+	case last.delay == 0 && s.file != last.file:
 		return true
 	}
 	return last.shared.Shared && s.released(last.shared)
@@ -105,7 +105,7 @@ func (s *mapScan) open() (vfs.File, error) { return datafile.OpenForInspection(s
 // run scans a range. It returns false if rest has.
 func (s *mapScan) run(off, end int64, rest func() bool) bool {
 	s.next, s.end = off, end
-	var found []Stretch
+	var found []stretch
 	for s.next < s.end || len(found) > 0 {
 		var err error
 		if len(found) == 0 {
@@ -118,7 +118,7 @@ func (s *mapScan) run(off, end int64, rest func() bool) bool {
 			return false
 		}
 		if err != nil {
-			if s.failure = err; !errors.Is(err, ErrImmovable) {
+			if s.failure = err; !errors.Is(err, errImmovable) {
 				break
 			}
 		}
@@ -127,7 +127,7 @@ func (s *mapScan) run(off, end int64, rest func() bool) bool {
 }
 
 // search advances until it has found stretches to move, or must rest.
-func (s *mapScan) search() (found []Stretch, err error) {
+func (s *mapScan) search() (found []stretch, err error) {
 	f, err := s.open()
 	if err != nil {
 		return nil, err
@@ -142,35 +142,35 @@ func (s *mapScan) search() (found []Stretch, err error) {
 }
 
 // examine advances by at least one piece. It skips long fragments and holes whole.
-func (s *mapScan) examine(f vfs.File) ([]Stretch, error) {
+func (s *mapScan) examine(f vfs.File) ([]stretch, error) {
 	s.listings++
-	list, err := datafile.FragmentsUpTo(2*FewFragments, f, s.next, s.end)
+	list, err := datafile.FragmentsUpTo(2*fewFragments, f, s.next, s.end)
 	if err != nil {
 		return nil, err
 	}
-	for n := FewFragments; n < len(list); n++ {
-		if start := pieceStart(list[n].Offset); list[n-FewFragments].End > start {
-			s.next = min(start+PieceSize, s.end)
-			if s.skips(list[n-FewFragments : n+1]) {
+	for n := fewFragments; n < len(list); n++ {
+		if start := pieceStart(list[n].Offset); list[n-fewFragments].End > start {
+			s.next = min(start+pieceSize, s.end)
+			if s.skips(list[n-fewFragments : n+1]) {
 				return nil, nil
 			}
 			return s.examinePiece(f, start, s.next)
 		}
 	}
-	if s.next = s.end; len(list) == 2*FewFragments {
+	if s.next = s.end; len(list) == 2*fewFragments {
 		s.next = pieceStart(list[len(list)-1].Offset)
 	}
 	return nil, nil
 }
 
-func pieceStart(off int64) int64 { return off / PieceSize * PieceSize }
+func pieceStart(off int64) int64 { return off / pieceSize * pieceSize }
 
-func (s *mapScan) examinePiece(f vfs.File, off, end int64) ([]Stretch, error) {
-	list, err := datafile.FragmentsUpTo(PieceSize/grid.Grain, f, off, end)
-	if s.listings += 1 + len(list)/(2*FewFragments); err != nil || s.skips(list) {
+func (s *mapScan) examinePiece(f vfs.File, off, end int64) ([]stretch, error) {
+	list, err := datafile.FragmentsUpTo(pieceSize/grid.Grain, f, off, end)
+	if s.listings += 1 + len(list)/(2*fewFragments); err != nil || s.skips(list) {
 		return nil, err
 	}
-	return slices.DeleteFunc(stretchesOf(list), func(r Stretch) bool { return r.Fragments <= FewFragments }), nil
+	return slices.DeleteFunc(stretchesOf(list), func(r stretch) bool { return r.fragments <= fewFragments }), nil
 }
 
 // skips reports whether one of the fragments is shared, and remembers it.
@@ -182,10 +182,10 @@ func (s *mapScan) skips(list []vfs.Fragment) bool {
 	return n >= 0
 }
 
-func (s *mapScan) move(r Stretch) error {
+func (s *mapScan) move(r stretch) error {
 	moved, err := makeContiguous(s.disk, s.withImage, r)
 	if s.moved += moved; moved > 0 {
-		s.resume = pieceStart(r.Off)
+		s.resume = pieceStart(r.off)
 	}
 	s.disk.Defragmented.Add(uint64(moved))
 	if time.Since(s.reported) >= scanLogEvery {
@@ -211,6 +211,6 @@ func (s *mapScan) finish(last *ScanResult) ScanResult {
 	if !s.shared.Shared {
 		s.resume = 0
 	}
-	s.Delay = max(s.backoff, min(1+s.listings/listingsPerRound, maxScanDelay))
+	s.delay = max(s.backoff, min(1+s.listings/listingsPerRound, maxScanDelay))
 	return s.ScanResult
 }

@@ -15,13 +15,13 @@ import (
 )
 
 // newMove returns the move of a piece of an empty image.
-func newMove(t *testing.T) (*StretchMove, *devicetest.Disk) {
+func newMove(t *testing.T) (*stretchMove, *devicetest.Disk) {
 	t.Helper()
 	images := volumetest.New(devicetest.New(t))
 	testkit.Check(t, images.Create(volumetest.A, index.Link{}))
 	v, dir := images.Open(volumetest.A)
 	i := testkit.Must(plain.Open(v, dir, new(plain.Shared)))
-	return &StretchMove{Image: i, Cached: i.Data.Raw, Scratch: testkit.Must(i.Disk.OpenScratch())}, images.Disk
+	return &stretchMove{image: i, cached: i.Data.Raw, scratch: testkit.Must(i.Disk.OpenScratch())}, images.Disk
 }
 
 // fragmentedFile gets its new blocks in a number of fragments.
@@ -36,10 +36,10 @@ func (f fragmentedFile) Fragments(dst []vfs.Fragment, _, _ int64) (int, error) {
 
 func TestMoveNeedsContiguousFreeSpace(t *testing.T) {
 	const before = 256
-	for after, want := range map[int]error{before / minGain: nil, before/minGain + 1: ErrNoRoomToMove} {
+	for after, want := range map[int]error{before / minGain: nil, before/minGain + 1: errNoRoomToMove} {
 		m, _ := newMove(t)
-		m.Scratch = fragmentedFile{m.Scratch, after}
-		if err := m.Allocate(Stretch{End: PieceSize, Fragments: before}); !errors.Is(err, want) {
+		m.scratch = fragmentedFile{m.scratch, after}
+		if err := m.allocate(stretch{end: pieceSize, fragments: before}); !errors.Is(err, want) {
 			t.Errorf("%d fragments: got %v, want %v", after, err, want)
 		}
 	}
@@ -48,11 +48,11 @@ func TestMoveNeedsContiguousFreeSpace(t *testing.T) {
 func TestMoveReportsAReadError(t *testing.T) {
 	m, d := newMove(t)
 	testkit.Check(t, d.Rules.Add("read head.img * eio"))
-	m.Pending = []Stretch{{Off: grid.Grain, End: 3 * grid.Grain}}
-	if err := m.Run(); !errors.Is(err, ErrImmovable) {
-		t.Fatalf("got %v, want %v", err, ErrImmovable)
+	m.pending = []stretch{{off: grid.Grain, end: 3 * grid.Grain}}
+	if err := m.run(); !errors.Is(err, errImmovable) {
+		t.Fatalf("got %v, want %v", err, errImmovable)
 	}
-	if lost := m.Image.Entry.Losses.Get().Ranges; !slices.Equal(lost, grid.Ranges{{Off: grid.Grain, End: 3 * grid.Grain}}) {
+	if lost := m.image.Entry.Losses.Get().Ranges; !slices.Equal(lost, grid.Ranges{{Off: grid.Grain, End: 3 * grid.Grain}}) {
 		t.Errorf("the losses are %v", lost)
 	}
 }

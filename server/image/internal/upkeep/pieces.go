@@ -13,18 +13,18 @@ import (
 )
 
 const (
-	// PieceSize is the unit of unsharing and defragmenting, in bytes. It equals a backup's chunk.
-	PieceSize = 1 << 20
+	// pieceSize is the unit of unsharing and defragmenting, in bytes. It equals a backup's chunk.
+	pieceSize = 1 << 20
 	// smallWrite is the longest write that counts towards unsharing its piece, in bytes.
 	smallWrite = 32 << 10
-	// A piece is unshared after small writes to WritesPerCopy of its 8 block classes within one
-	// CountPeriod, which takes about five random ones.
-	WritesPerCopy = 4
-	CountPeriod   = 20 * time.Second
-	// MaxSurveys bounds how long queued copies can block the file.
-	MaxSurveys = 8
-	// MaxCounters limits an image's counters to 128 KiB. Further pieces replace others.
-	MaxCounters = 16 << 10
+	// A piece is unshared after small writes to writesPerCopy of its 8 block classes within one
+	// countPeriod, which takes about five random ones.
+	writesPerCopy = 4
+	countPeriod   = 20 * time.Second
+	// maxSurveys bounds how long queued copies can block the file.
+	maxSurveys = 8
+	// maxCounters limits an image's counters to 128 KiB. Further pieces replace others.
+	maxCounters = 16 << 10
 )
 
 // Pieces counts the small writes to an image that may have shared blocks; see "Unsharing" in
@@ -64,11 +64,11 @@ func (t *Pieces) with(w *block.IO, use func(*pieceCounter)) {
 	if now := t.reflinks.Load(); t.since != now {
 		t.since, t.counters = now, t.counters[:0]
 	}
-	piece := uint32(w.Offset / PieceSize)
-	for len(t.counters) <= int(piece%MaxCounters) {
+	piece := uint32(w.Offset / pieceSize)
+	for len(t.counters) <= int(piece%maxCounters) {
 		t.counters = append(t.counters, pieceCounter{})
 	}
-	c := &t.counters[piece%MaxCounters]
+	c := &t.counters[piece%maxCounters]
 	if c.piece != piece {
 		*c = pieceCounter{piece: piece}
 	}
@@ -80,7 +80,7 @@ func (t *Pieces) with(w *block.IO, use func(*pieceCounter)) {
 // Count records a write that is about to be executed.
 func (t *Pieces) Count(w *block.IO) {
 	t.with(w, func(c *pieceCounter) {
-		if period := uint16(time.Since(t.opened) / CountPeriod); c.period != period {
+		if period := uint16(time.Since(t.opened) / countPeriod); c.period != period {
 			c.period, c.classes = period, 0
 		}
 		n := uint8(w.Offset / grid.Grain) // hashed, so that aligned pages of any size reach all classes
@@ -89,7 +89,7 @@ func (t *Pieces) Count(w *block.IO) {
 }
 
 func (t *Pieces) ripe(c *pieceCounter) bool {
-	return bits.OnesCount8(c.classes) >= WritesPerCopy && t.surveys < MaxSurveys
+	return bits.OnesCount8(c.classes) >= writesPerCopy && t.surveys < maxSurveys
 }
 
 // Due reports whether w must survey its piece, which the non-blocking paths cannot do.

@@ -19,8 +19,8 @@ func clonedPieces() *Pieces {
 
 // ripen counts just enough writes to have a piece unshared, and returns the last one.
 func ripen(p *Pieces, piece int64) (w *block.IO) {
-	for n := range int64(WritesPerCopy) {
-		w = &block.IO{Op: block.OpWrite, Offset: piece*PieceSize + n*grid.Grain, Length: 1, Data: []byte{1}}
+	for n := range int64(writesPerCopy) {
+		w = &block.IO{Op: block.OpWrite, Offset: piece*pieceSize + n*grid.Grain, Length: 1, Data: []byte{1}}
 		p.Count(w)
 	}
 	return w
@@ -28,12 +28,12 @@ func ripen(p *Pieces, piece int64) (w *block.IO) {
 
 func TestConcurrentCopiesAreBounded(t *testing.T) {
 	p := clonedPieces()
-	for piece := range int64(MaxSurveys) {
+	for piece := range int64(maxSurveys) {
 		if !p.claim(ripen(p, piece)) {
 			t.Fatalf("piece %d is not surveyed", piece)
 		}
 	}
-	w := ripen(p, MaxSurveys)
+	w := ripen(p, maxSurveys)
 	if p.Due(w) || p.claim(w) {
 		t.Fatal("one survey too many is running")
 	}
@@ -57,8 +57,8 @@ func TestAPieceIsSurveyedOnceForEachReflink(t *testing.T) {
 
 func TestDistantPiecesAreCountedApart(t *testing.T) {
 	p := clonedPieces()
-	for n := range int64(2 * WritesPerCopy) { // they share a counter, and differ in their block classes
-		w := &block.IO{Op: block.OpWrite, Offset: n*MaxCounters*PieceSize + n*grid.Grain, Length: 1, Data: []byte{1}}
+	for n := range int64(2 * writesPerCopy) { // they share a counter, and differ in their block classes
+		w := &block.IO{Op: block.OpWrite, Offset: n*maxCounters*pieceSize + n*grid.Grain, Length: 1, Data: []byte{1}}
 		if p.Count(w); p.Due(w) {
 			t.Fatalf("write %d is due", n)
 		}

@@ -20,8 +20,8 @@ import (
 
 // This file has the steps that give an image all its blocks; see PREALLOCATION.md.
 
-// PreallocationMark is above the high-water mark, so that the planner makes room if it can.
-const PreallocationMark = fillmark.HighWater + fillmark.Margin
+// preallocationMark is above the high-water mark, so that the planner makes room if it can.
+const preallocationMark = fillmark.HighWater + fillmark.Margin
 
 // PreallocationRequest is the arguments of one step; see Disk.Preallocate.
 type PreallocationRequest struct {
@@ -50,9 +50,9 @@ func (b *Backlog) Plan(d *device.Device, e *volume.Entry, r PreallocationRequest
 	}
 	b.takeSpace = r.TakeSpace
 	missing := max(0, cmp.Or(r.Size, math.MaxInt64)-b.Progress().Reserved)
-	room := min(d.Geometry.ExtentSize, missing) + PieceSize
+	room := min(d.Geometry.ExtentSize, missing) + pieceSize
 	b.resume(&b.postponed, func() bool {
-		return b.mayBeWritten(e.Written.Load()) || r.TakeSpace && d.Space.FitsBelow(room, PreallocationMark)
+		return b.mayBeWritten(e.Written.Load()) || r.TakeSpace && d.Space.FitsBelow(room, preallocationMark)
 	})
 	b.resume(&b.shared, func() bool { return b.mayUnshare(d, e.ID, room, r.UnshareBelow) })
 	step = Preallocator{backlog: b, unshareBelow: r.UnshareBelow, due: b.due(&e.Reflinks), recount: b.recountDue(e.Written.Load())}
@@ -94,7 +94,7 @@ func (pa *Preallocator) preallocateNext() (err error) {
 	}
 	if errors.Is(err, block.ErrNoSpace) && pa.Disk.Err() == nil {
 		b.postpone(extent)
-		b.PostponedAt = time.Now()
+		b.postponedAt = time.Now()
 		if _, refused := errors.AsType[*vfs.OpError](err); refused {
 			return err // statfs may still show room, as under a quota, so the next step would resume it
 		}
@@ -112,7 +112,7 @@ func (pa *Preallocator) reserveExtent(e block.ExtentIndex, extent grid.Range) er
 	if err == nil {
 		err = pa.reserveSums(extent)
 	}
-	if err != nil || ProgressOf(pa.withoutPostponed(m, extent)).Ready == extent.Len() {
+	if err != nil || progressOf(pa.withoutPostponed(m, extent)).Ready == extent.Len() {
 		return err
 	}
 	pa.backlog.schedule(extent)
@@ -164,7 +164,7 @@ func (pa *Preallocator) releaseExtent(e block.ExtentIndex, extent grid.Range) er
 func (pa *Preallocator) measureExtent(e block.ExtentIndex, extent grid.Range) (datafile.SpaceMap, error) {
 	m, err := pa.Data.MapSpace(extent)
 	if err == nil {
-		p := ProgressOf(m)
+		p := progressOf(m)
 		p.Blank = pa.BlankIn(extent).Without(m.Holes).Without(m.Shared).Size()
 		pa.backlog.record(e, p)
 	}
@@ -173,7 +173,7 @@ func (pa *Preallocator) measureExtent(e block.ExtentIndex, extent grid.Range) (d
 
 // usingSpace calls use, which takes n bytes of the disk, if the step may take that much.
 func (pa *Preallocator) usingSpace(n int64, use func() error) error {
-	if n > 0 && (!pa.backlog.takeSpace || !pa.Disk.Space.TakeBelow(n, PreallocationMark)) {
+	if n > 0 && (!pa.backlog.takeSpace || !pa.Disk.Space.TakeBelow(n, preallocationMark)) {
 		return fmt.Errorf("disk %s: %w", pa.Disk.Name, block.ErrNoSpace)
 	}
 	defer pa.Disk.Space.Give(n, true)
@@ -181,16 +181,16 @@ func (pa *Preallocator) usingSpace(n int64, use func() error) error {
 	return use()
 }
 
-// writeNextPiece prepares the blocks from off on: at most one piece, and StepFragments fragments.
+// writeNextPiece prepares the blocks from off on: at most one piece, and one step's fragments.
 func (pa *Preallocator) writeNextPiece(e block.ExtentIndex, extent grid.Range, off int64) error {
-	end, err := pa.Data.StepEnd(off, min(pieceStart(off)+PieceSize, extent.End))
+	end, err := pa.Data.StepEnd(off, min(pieceStart(off)+pieceSize, extent.End))
 	if err != nil {
 		return err
 	}
 	m, err := pa.Data.MapSpace(grid.Range{Off: off, End: grid.Up(end)})
 	m = pa.withoutPostponed(m, extent)
-	if err == nil && ProgressOf(m).Ready < m.Len() {
-		err = pa.usingSpace(m.Len()-ProgressOf(m).Reserved, func() error { return pa.writePiece(m) })
+	if err == nil && progressOf(m).Ready < m.Len() {
+		err = pa.usingSpace(m.Len()-progressOf(m).Reserved, func() error { return pa.writePiece(m) })
 	}
 	if errors.Is(err, index.ErrBusy) {
 		return nil // the next step tries again
@@ -270,8 +270,8 @@ func zerosIn(p []byte, off int64) (zeros grid.Ranges) {
 	return zeros
 }
 
-// ProgressOf measures a range by its map.
-func ProgressOf(m datafile.SpaceMap) Progress {
+// progressOf measures a range by its map.
+func progressOf(m datafile.SpaceMap) Progress {
 	reserved := m.Len() - m.Holes.Size() - m.Shared.Size()
 	return Progress{Reserved: reserved, Ready: reserved - m.Unwritten.Size()}
 }

@@ -25,19 +25,19 @@ const (
 
 // mayUnshare reports whether the current step of a volume's preallocation may copy n shared bytes.
 func (b *Backlog) mayUnshare(d *device.Device, id block.VolumeID, n int64, unshareBelow func(block.VolumeID) float64) bool {
-	if now := time.Now(); now.Sub(b.AskedAt) >= askEvery {
-		b.AskedAt = now
+	if now := time.Now(); now.Sub(b.askedAt) >= askEvery {
+		b.askedAt = now
 		if mark := unshareBelow(id); mark <= b.mark || now.Sub(b.markedAt) >= markDelay {
 			b.mark, b.markedAt = mark, now
 		}
 	}
-	return b.takeSpace && d.Space.FitsBelow(n, min(b.mark, PreallocationMark))
+	return b.takeSpace && d.Space.FitsBelow(n, min(b.mark, preallocationMark))
 }
 
 // withoutPostponed takes the shared blocks out of a map of a part of an extent, if their copy must
 // wait.
 func (pa *Preallocator) withoutPostponed(m datafile.SpaceMap, extent grid.Range) datafile.SpaceMap {
-	if len(m.Shared) > 0 && !pa.backlog.mayUnshare(pa.Disk, pa.ID, min(m.Shared.Size(), PieceSize), pa.unshareBelow) {
+	if len(m.Shared) > 0 && !pa.backlog.mayUnshare(pa.Disk, pa.ID, min(m.Shared.Size(), pieceSize), pa.unshareBelow) {
 		pa.backlog.postponeUnsharing(extent)
 		m.Shared = nil
 	}

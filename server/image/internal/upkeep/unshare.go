@@ -12,17 +12,17 @@ import (
 )
 
 const (
-	// MaxFragments is the most fragments of shared data that are worth copying. The kernel reads
+	// maxFragments is the most fragments of shared data that are worth copying. The kernel reads
 	// and remaps each on its own, while all I/O on the file waits.
-	MaxFragments = 48
+	maxFragments = 48
 	// minUnshare is the shortest range between holes that is worth a call, in blocks.
 	minUnshare = 8
 )
 
-// PieceMap has the state of each block of a piece.
-type PieceMap [PieceSize / grid.Grain]vfs.BlockState
+// pieceMap has the state of each block of a piece.
+type pieceMap [pieceSize / grid.Grain]vfs.BlockState
 
-var pieceMaps = sync.Pool{New: func() any { return new(PieceMap) }}
+var pieceMaps = sync.Pool{New: func() any { return new(pieceMap) }}
 
 // BeforeTransfer copies the shared blocks of a prepared write's piece, if that is due. Later
 // writes to the piece then need no copy-on-write. A failure costs only speed.
@@ -31,22 +31,22 @@ func (t *Pieces) BeforeTransfer(w *block.IO) {
 		return
 	}
 	defer t.release()
-	if err := t.UnsharePiece(pieceStart(w.Offset)); errors.Is(err, block.ErrIO) {
-		t.image.NoteUnreadable(pieceStart(w.Offset), PieceSize, err) // a read failed, or a write-back, which the next sync reports
+	if err := t.unsharePiece(pieceStart(w.Offset)); errors.Is(err, block.ErrIO) {
+		t.image.NoteUnreadable(pieceStart(w.Offset), pieceSize, err) // a read failed, or a write-back, which the next sync reports
 	}
 }
 
-// UnsharePiece surveys the piece at start, and unshares it if that pays and the disk has room.
-func (t *Pieces) UnsharePiece(start int64) error {
+// unsharePiece surveys the piece at start, and unshares it if that pays and the disk has room.
+func (t *Pieces) unsharePiece(start int64) error {
 	i, file := t.image, t.image.Data.Raw
-	m := pieceMaps.Get().(*PieceMap)
+	m := pieceMaps.Get().(*pieceMap)
 	defer pieceMaps.Put(m)
 	fragments, err := file.BlockStates(m[:], start)
 	if err != nil {
 		return err
 	}
-	shared := m.Shared()
-	if shared == 0 || fragments > MaxFragments || !i.Disk.Space.TakeBelow(shared*grid.Grain, fillmark.LowWater) {
+	shared := m.shared()
+	if shared == 0 || fragments > maxFragments || !i.Disk.Space.TakeBelow(shared*grid.Grain, fillmark.LowWater) {
 		return nil
 	}
 	defer i.Disk.Space.Give(shared*grid.Grain, true)
@@ -62,8 +62,8 @@ func (t *Pieces) UnsharePiece(start int64) error {
 	return err
 }
 
-// Shared counts the shared blocks.
-func (m *PieceMap) Shared() (blocks int64) {
+// shared counts the shared blocks.
+func (m *pieceMap) shared() (blocks int64) {
 	for _, state := range m {
 		if state == vfs.Shared {
 			blocks++
@@ -73,7 +73,7 @@ func (m *PieceMap) Shared() (blocks int64) {
 }
 
 // data yields the ranges of blocks between holes. Unsharing a hole would allocate it.
-func (m *PieceMap) data(yield func(from, to int) bool) {
+func (m *pieceMap) data(yield func(from, to int) bool) {
 	for from := 0; from < len(m); from++ {
 		to := from
 		for to < len(m) && m[to] != vfs.Empty {

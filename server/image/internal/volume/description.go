@@ -46,8 +46,8 @@ func (d Description) Encode() ([]byte, error) {
 	return p, nil
 }
 
-// DecodeDescription is the inverse of encode.
-func DecodeDescription(p []byte) (Description, error) {
+// decodeDescription is the inverse of encode.
+func decodeDescription(p []byte) (Description, error) {
 	var j volumeJSON
 	if err := device.DecodeJSON(p, volumeType, &j); err != nil {
 		return Description{}, err
@@ -61,7 +61,7 @@ func ReadDescription(dir vfs.Dir) (Description, error) {
 	if err != nil {
 		return Description{}, err
 	}
-	return DecodeDescription(p)
+	return decodeDescription(p)
 }
 
 // Preallocated reports whether the policy asks for preallocation.

@@ -13,7 +13,7 @@ func FuzzDecodeDescription(f *testing.F) {
 	f.Add(testkit.Must(Description{ID: id, Name: "n\n\"", Size: 4096, Policy: map[string]string{"a": "b"}}.Encode()))
 	f.Add([]byte(`{"type":"gabion-volume","format":9}`))
 	f.Fuzz(func(t *testing.T, p []byte) {
-		d, err := DecodeDescription(p)
+		d, err := decodeDescription(p)
 		if err != nil {
 			return
 		}
@@ -22,7 +22,7 @@ func FuzzDecodeDescription(f *testing.F) {
 			return
 		}
 		testkit.Check(t, err)
-		if again, err := DecodeDescription(text); err != nil || again.Name != d.Name || again.ID != d.ID {
+		if again, err := decodeDescription(text); err != nil || again.Name != d.Name || again.ID != d.ID {
 			t.Fatalf("%+v became %+v, %v", d, again, err)
 		}
 	})

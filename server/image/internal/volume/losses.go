@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// MaxLosses is the number of ranges beyond which a volume's losses are rounded outwards.
-const MaxLosses = 256
+// maxLosses is the number of ranges beyond which a volume's losses are rounded outwards.
+const maxLosses = 256
 
 // Losses is the bad blocks of a volume that its primary has not seen; see "Bad blocks" in
 // SNAPSHOTS.md.
@@ -23,7 +23,7 @@ func (s *Losses) Add(more chain.Damage) (first bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	first, all := len(s.damage.Ranges) == 0, s.damage.Union(more.Ranges)
-	for unit := int64(block.MaxFill); len(all) > MaxLosses; unit *= 2 {
+	for unit := int64(block.MaxFill); len(all) > maxLosses; unit *= 2 {
 		all, more.Mismatch = roundOut(all, unit), true // the added blocks may be readable and wrong
 	}
 	s.damage = chain.Damage{Ranges: all, Mismatch: more.Mismatch || s.damage.Mismatch && !first}

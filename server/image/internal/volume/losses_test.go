@@ -11,12 +11,12 @@ import (
 func TestManyLossesAreRoundedOutwards(t *testing.T) {
 	var s Losses
 	var all grid.Ranges
-	for n := range int64(4 * MaxLosses) {
+	for n := range int64(4 * maxLosses) {
 		r := grid.WholeBlocks(n*n*block.MaxFill+grid.Grain, grid.Grain)
 		all.Add(r)
 		s.Add(chain.Damage{Ranges: grid.Ranges{r}})
 	}
-	if kept := s.Get().Ranges; len(kept) > MaxLosses || len(all.Without(kept)) > 0 {
+	if kept := s.Get().Ranges; len(kept) > maxLosses || len(all.Without(kept)) > 0 {
 		t.Fatalf("%d ranges, which lack %v", len(kept), all.Without(kept))
 	}
 	if !s.Get().Mismatch {
