@@ -88,8 +88,7 @@ func (f *failures) note(s *server, err error) {
 
 // expiredThere reports whether a server gave up at the call's deadline.
 func expiredThere(err error) bool {
-	e, ok := errors.AsType[*metapb.Error](err)
-	return errors.Is(err, block.ErrUnavailable) && ok && e.Detail(detail.Deadline) != ""
+	return errors.Is(err, block.ErrUnavailable) && metapb.DetailOf(err, detail.Deadline) != ""
 }
 
 // cause explains why a call ran out of time or of servers; last is its last attempt's error. The

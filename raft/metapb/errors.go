@@ -163,6 +163,24 @@ func (e *Error) Answered() bool { return e.answered }
 // Detail returns a machine-readable detail, such as the volume id under "tombstone", or "".
 func (e *Error) Detail(key string) string { return e.details[key] }
 
+// DetailOf returns the first value of a detail in err's tree, or "". Unlike errors.As, it looks past an
+// Error that lacks the detail.
+func DetailOf(err error, key string) string {
+	switch e := err.(type) { //nolint:errorlint // this function walks the tree itself
+	case *Error:
+		return e.Detail(key)
+	case interface{ Unwrap() error }:
+		return DetailOf(e.Unwrap(), key)
+	case interface{ Unwrap() []error }:
+		for _, branch := range e.Unwrap() {
+			if value := DetailOf(branch, key); value != "" {
+				return value
+			}
+		}
+	}
+	return ""
+}
+
 // Details of errors.
 const (
 	// DetailCluster is the id of the cluster that answers.

@@ -116,8 +116,8 @@ func (w *swap) checkSuccessor(ctx context.Context) (vacancy string, err error) {
 	_, err = w.peers.askToChangeDisk(ctx, w.node, &metapb.ChangeDiskRequest{
 		Change: &metapb.ChangeDiskRequest_CheckPath{CheckPath: w.in.GetPath()}, Overwrite: w.in.GetOverwrite(), OldDisk: w.old.GetId(),
 	})
-	if e, ok := errors.AsType[*metapb.Error](err); ok && e.Detail(detail.Vacant) != "" {
-		return e.Detail(detail.Vacant), nil
+	if vacant := metapb.DetailOf(err, detail.Vacant); vacant != "" {
+		return vacant, nil
 	}
 	if w.old.GetRemoved() && (errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrShutdown)) {
 		return "node " + w.node.GetName() + " or the device is not responding", nil

@@ -24,8 +24,7 @@ const retiredCheckTimeout = 500 * time.Millisecond
 
 // isRetired reports whether the cluster refused this server because its data directory is retired.
 func isRetired(err error) bool {
-	e, ok := errors.AsType[*metapb.Error](err)
-	return ok && e.Detail(detail.Retired) != ""
+	return metapb.DetailOf(err, detail.Retired) != ""
 }
 
 // checkNotRetired keeps a retired directory from answering Raft's calls to its successor, which may

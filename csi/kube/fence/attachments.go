@@ -42,7 +42,7 @@ func Attachments(ctx context.Context, api metapb.MetadataClient, node string) (l
 func detach(ctx context.Context, api metapb.MetadataClient, a *metapb.Attachment) error {
 	volume := &metapb.VolumeRef{Id: a.GetVolumeId()}
 	_, err := api.Detach(ctx, &metapb.DetachRequest{Volume: volume, AttachmentId: a.GetId()})
-	if says := (*metapb.Error)(nil); !errors.As(err, &says) || says.Detail(metapb.DetailStranded) == "" {
+	if metapb.DetailOf(err, metapb.DetailStranded) == "" {
 		return err
 	}
 	// The primary may be cut off and still serving. A pod that moved to another of its consumers

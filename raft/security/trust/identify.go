@@ -3,7 +3,6 @@ package trust
 import (
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -79,8 +78,7 @@ func (v *view) registered(leaf *x509.Certificate, id *metapb.Identity) bool {
 
 // SaysRemoved reports whether err is another server's refusal of a node that was removed.
 func SaysRemoved(err error, node string) bool {
-	e, ok := errors.AsType[*metapb.Error](err)
-	return ok && e.Detail(detail.Removed) == "server:"+node
+	return metapb.DetailOf(err, detail.Removed) == "server:"+node
 }
 
 func (v *view) revoked(id *metapb.Identity) bool {

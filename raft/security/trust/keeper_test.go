@@ -227,7 +227,11 @@ func TestRemovalIsRecognisedWithoutItsText(t *testing.T) {
 	_, refusal := k.Identify(signed(k, "server:n2", testkit.Must(pki.NewKey())))
 	reworded := status.Convert(metapb.ToStatus(refusal)).Proto()
 	reworded.Message = "other words"
-	if err := metapb.FromStatus(status.ErrorProto(reworded)); !SaysRemoved(err, "n2") || SaysRemoved(err, "n3") {
-		t.Errorf("%v must name n2 alone", err)
+	removed := metapb.FromStatus(status.ErrorProto(reworded))
+	other := metapb.FromStatus(metapb.ToStatus(block.ErrPermission)) // of a failed rejoin, before the enrollment
+	for _, err := range []error{removed, errors.Join(other, removed), fmt.Errorf("join: %w", errors.Join(removed, other))} {
+		if !SaysRemoved(err, "n2") || SaysRemoved(err, "n3") {
+			t.Errorf("%v must name n2 alone", err)
+		}
 	}
 }

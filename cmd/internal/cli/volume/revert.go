@@ -117,7 +117,7 @@ func awaitRevert(ctx context.Context, a *app.App, c *client.Client, in *metapb.R
 		if err == nil || ctx.Err() == nil && !apiclient.Transient(err) {
 			return v, err
 		}
-		if e, ok := errors.AsType[*metapb.Error](err); ok && e.Detail(detail.Checking) != "" && ctx.Err() == nil {
+		if metapb.DetailOf(err, detail.Checking) != "" && ctx.Err() == nil {
 			began = time.Now()
 			checking()
 			bar.Update("checking the snapshot", "checking the snapshot")
