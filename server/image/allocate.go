@@ -25,9 +25,9 @@ func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
 // resync compares all of them, and any remains of their data are discarded. Present extents are
 // unchanged.
 //
-// If the disk was rolled back, runs must list every group committed here. All are then fully marked
+// If the disk was rolled back, groups must list every group committed here. All are then fully marked
 // behind, and Content becomes g. g must be the sealed generation. Restore is idempotent and returns
-// the errors of Birth.
+// the errors of Allocate.
 func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
 	what := fmt.Sprintf("restore extent groups of volume %s at generation %d", i.handle.Name, g)
 	return i.handle.Operation(what, func() error {
@@ -42,7 +42,7 @@ func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
 // the sealed generation. They can be read and written, but do not belong to this disk until Settle;
 // after a crash Unsettled reports them. Arrive discards the data of any earlier call, including one
 // of the same attempt. ErrPrecondition: an extent was written here and is not migrating, so Settle
-// must run first. Other errors are those of Birth.
+// must run first. Other errors are those of Allocate.
 func (i *Image) Arrive(g block.Generation, runs []block.RunIndex) error {
 	what := fmt.Sprintf("receive extent groups of volume %s at generation %d", i.handle.Name, g)
 	return i.handle.Operation(what, func() error { return i.arrive(g, runs) })
@@ -85,11 +85,11 @@ func (i *Image) settleRuns(g block.Generation, here, gone []block.RunIndex) erro
 }
 
 // Unsettled compares the image with the extent groups committed on this disk. Both results are
-// sorted. runs are the groups for Settle to decide: their migration was interrupted, or they were
+// sorted. groups lists those for Settle to decide: their migration was interrupted, or they were
 // written here in a generation up to moved and then migrated away. strangers are all other written
 // extents outside the committed groups. A group is committed before it is written, so strangers
-// prove that the caller's metadata is older than this disk. If the volume has left the disk, runs
-// also has the groups with only preallocated blocks, which likewise follow the commit.
+// prove that the caller's metadata is older than this disk. If the volume has left the disk, groups
+// also lists those with only preallocated blocks, which likewise follow the commit.
 func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (runs []block.RunIndex, strangers []block.ExtentIndex, err error) {
 	if err := i.handle.Enter(); err != nil {
 		return nil, nil, err

@@ -5,5 +5,5 @@
 //
 // A Disk is one open instance of a disk, and an Image is one volume on it. Neither knows about
 // grants: the layers above admit and order writes, with a fence and a range lock of 4 KiB
-// granularity. Package block explains the names Birth, Cut, Marks and Run.
+// granularity.
 package image

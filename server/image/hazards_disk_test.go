@@ -109,7 +109,7 @@ func TestH65BornAndNeverWritten(t *testing.T) {
 
 func TestH66BirthNotCommitted(t *testing.T) {
 	m := labFS(t)
-	i := newImage(t, openDisk(t, m), volA, 48*extent) // run 0 is committed
+	i := newImage(t, openDisk(t, m), volA, 48*extent) // extent group 0 is committed
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 	testkit.Check(t, i.Birth(1, []block.RunIndex{1})) // never committed
 	// An older allocation that was never written is simply allocated again.

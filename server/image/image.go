@@ -12,8 +12,8 @@ import (
 )
 
 // Image is a volume's replica on one disk. It is safe for concurrent use, but the caller must order
-// operations on the same 4 KiB block: no write or Birth may overlap another operation on a block of
-// its range.
+// operations on the same 4 KiB block: no write or Allocate may overlap another operation on a block
+// of its range.
 //
 // ErrIO from a mutating operation or Sync means that the disk instance has failed. After
 // Quarantine, CloseIfIdle or Disk.Close, all operations return ErrShutdown.

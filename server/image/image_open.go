@@ -49,7 +49,7 @@ func (d *Disk) fill(dir vfs.Dir, desc Description, place index.Link) error {
 		err = device.WriteNew(dir, datafile.FileName, func(f vfs.File) error {
 			err := f.Truncate(desc.Size)
 			if errors.Is(err, block.ErrTooLarge) {
-				return nil // beyond the file system's limit; Birth extends the file as needed
+				return nil // beyond the file system's limit; Allocate extends the file as needed
 			}
 			return err
 		})

@@ -87,7 +87,7 @@ func erase(op block.Op, noHole bool, off, length int64) *block.IO {
 	return &block.IO{Generation: 1, Op: op, NoHole: noHole, Offset: off, Length: length}
 }
 
-// do reserves and writes, as a member does.
+// do reserves and writes, as a replica does.
 func do(i *Image, w *block.IO) error {
 	if err := i.Reserve(w); err != nil {
 		return err

@@ -160,8 +160,8 @@ func (d *Disk) unusedLayers(id block.VolumeID, list []snapshot.PlacedLayer, p pr
 }
 
 // PurgeAttempts deletes the layers that unfinished attempts to take a snapshot have left. The
-// caller must have proof that the disk is no member of that snapshot. It has no effect if the
-// snapshot has a quarantined image.
+// caller must have proof that the disk holds no replica of that snapshot. It has no effect if
+// the snapshot has a quarantined image.
 func (d *Disk) PurgeAttempts(id block.VolumeID) error {
 	if err := d.device.Enter(); err != nil {
 		return err

@@ -12,7 +12,7 @@ func snapshot(c *Copy, id byte, g block.Generation) block.Cut {
 	return block.Cut{Volume: block.VolumeID{UUID: block.UUID{0xcc, id}}, Name: "snap", Size: c.desc.Size, Generation: g, Runs: []block.RunIndex{0}}
 }
 
-// Only the most recently sealed Copy can start and finish a clone, and a new seal aborts it.
+// Only the most recently sealed Replica can start and finish a clone, and a new seal aborts it.
 func TestCut(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -60,8 +60,8 @@ func TestCut(t *testing.T) {
 	n.must(s.Close())
 }
 
-// An earlier attempt may have left a clone on a disk that is not a member. That indicates a lost
-// map only if the clone was used.
+// An earlier attempt may have left a clone on a disk that has no replica record. That indicates a
+// lost map only if the clone was used.
 func TestCutOfAnEarlierAttempt(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -100,7 +100,7 @@ func TestLateFinishCut(t *testing.T) {
 
 	third, _ := n.copyOf(s, first, 6, 0)
 	n.must(write(third, 6, 1, 'b'))
-	// This disk takes no part in the next attempt, so the new volume has it as a member that is
+	// This disk takes no part in the next attempt, so the new volume records its replica as
 	// out, admitted in 2.
 	left := n.copy(s, image.Description{ID: snapshot(first, 1, 2).Volume, Name: "snap", Size: first.desc.Size}, 0)
 	sealed, err := left.Seal(ctx, block.Seal{Generation: 3, Admitted: 2, Size: first.desc.Size, Born: []block.RunIndex{0}})

@@ -24,8 +24,8 @@ const (
 // belongs to another cluster.
 type Registry interface {
 	Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (Fate, error)
-	// Standing returns a live volume's latest granted generation, and whether the disk is one of
-	// its members, in or out.
+	// Standing returns a live volume's latest granted generation, and whether the disk holds one of
+	// its replicas, in or out.
 	Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error)
 	// RevertedIn returns the generation of a volume's latest revert, or 0 if there was none. Images of
 	// lower generations hold discarded data; see raft/metadata/REVERTS.md.
@@ -127,7 +127,7 @@ func (s *Store) removeReplaced(d *image.Disk, id block.VolumeID) error {
 	return d.Purge(id)
 }
 
-// removeAttempts deletes what a crash has left of a snapshot on a disk that is not one of its members.
+// removeAttempts deletes what a crash has left of a snapshot on a disk that holds none of its replicas.
 func (s *Store) removeAttempts(ctx context.Context, d *image.Disk, id block.VolumeID) error {
 	if _, member, err := s.cfg.Registry.Standing(ctx, id, d.ID()); err != nil || member {
 		return err
@@ -135,7 +135,7 @@ func (s *Store) removeAttempts(ctx context.Context, d *image.Disk, id block.Volu
 	return d.PurgeAttempts(id)
 }
 
-// removeStranded deletes extent groups that were migrating to a disk which never became a member,
+// removeStranded deletes extent groups that were migrating to a disk which never got a replica record,
 // once their primary is superseded and can no longer commit the migration. A concurrent seal is
 // safe: the image then has another generation and rejects the removal.
 func (s *Store) removeStranded(ctx context.Context, d *image.Disk, id block.VolumeID) error {

@@ -50,7 +50,7 @@ func (c *Copy) Digest(_ context.Context, g block.Generation, seed uint64, off, l
 
 // Restore prepares a replica that is marked out for a resync. It durably allocates the missing
 // extents of the committed groups, zero-filled and marked behind, and discards any remains of their
-// data; see image.Image.Restore. For a disk that was rolled back, runs must list every group
+// data; see image.Image.Restore. For a disk that was rolled back, groups must list every group
 // committed here; their existing extents are kept and also marked behind.
 func (c *Copy) Restore(_ context.Context, g block.Generation, runs []block.RunIndex) error {
 	return c.use(g, func(img *image.Image) error { return c.noteSpace(img.Restore(g, runs)) })

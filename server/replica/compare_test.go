@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// copyOf returns another Copy of v, sealed at g with runs.
+// copyOf returns another handle to c's replica, sealed at g with the extent groups.
 func (n *node) copyOf(s *Store, c *Copy, g block.Generation, runs ...block.RunIndex) (*Copy, block.Sealed) {
 	n.t.Helper()
 	return n.admitted(s, c, g, 0, runs...)
@@ -79,8 +79,8 @@ func TestH29OnlyTheLastSealCounts(t *testing.T) {
 	n.must(s.Close())
 }
 
-// H29: an abandoned seal that arrives after its retry does not disturb the serving Copy. A newer
-// generation may seal through any Copy.
+// H29: an abandoned seal that arrives after its retry does not disturb the serving Replica. A newer
+// generation may seal through any Replica.
 func TestH29LateSealOfAnEarlierAttempt(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -147,7 +147,7 @@ func TestH29SealDrainsItsOwnGeneration(t *testing.T) {
 	})
 }
 
-// Once a seal has returned, no write through another Copy takes effect, however seals and writes
+// Once a seal has returned, no write through another Replica takes effect, however seals and writes
 // race.
 func TestSealsRaceWithWrites(t *testing.T) {
 	n := newNode(t, "/a")

@@ -20,14 +20,14 @@ type seat struct {
 	lease   lease
 	sealing chan struct{} // capacity 1: serializes seals, held across their I/O
 	equal   atomic.Bool   // all replicas were in sync since the last seal: quarantined data can go
-	copies  uint64        // number of Copy values created; guarded by the store's mu
+	copies  uint64        // number of Replica values created; guarded by the store's mu
 }
 
 // Copy is a handle to a replica: one volume on one open instance of one disk. After that instance
-// fails, reads return ErrUnavailable and other operations ErrIO, and the caller must get a new Copy
+// fails, reads return ErrUnavailable and other operations ErrIO, and the caller must get a new handle
 // from the Store. It is safe for concurrent use.
 //
-// Only the most recently sealed Copy of a replica accepts operations. An older one returns ErrStale
+// Only the most recently sealed handle to a replica accepts operations. An older one returns ErrStale
 // if its generation differs from that of the last seal, and ErrUnavailable otherwise.
 type Copy struct {
 	store *Store
@@ -62,8 +62,8 @@ func (c *Copy) Standstill() time.Duration { return time.Duration(c.slot.standsti
 // Sealed.Generation below by.Admitted means that the disk was rolled back; every seal reports this
 // until Restore has set the dirty bits.
 //
-// Operations already issued on this Copy may run under either seal. A caller that cannot rule out
-// such operations must seal a new Copy.
+// Operations already issued on this handle may run under either seal. A caller that cannot rule out
+// such operations must seal a new handle.
 //
 // Errors:
 //
@@ -71,7 +71,7 @@ func (c *Copy) Standstill() time.Duration { return time.Duration(c.slot.standsti
 //   - ErrPrecondition: the replica has data outside its committed extent groups that no migration
 //     explains.
 //   - ErrUnavailable: ctx ended before older operations, a lease or the image's preload did, and the
-//     fence stays closed; or the primary has since sealed a newer Copy, which remains usable.
+//     fence stays closed; or the primary has since sealed a newer handle, which remains usable.
 //   - ErrIO: the disk instance has failed.
 func (c *Copy) Seal(ctx context.Context, by block.Seal) (_ block.Sealed, err error) {
 	defer func() {
@@ -197,8 +197,8 @@ func (c *Copy) open(size int64, renew bool) (*image.Image, error) {
 	return img, err
 }
 
-// enter admits an operation of generation g, if this Copy was the last to be sealed. The fence is
-// shared by all instances, so an old instance's Copy may pass it: its image then fails with ErrIO.
+// enter admits an operation of generation g, if this handle was the last to be sealed. The fence is
+// shared by all instances, so an old instance's handle may pass it: its image then fails with ErrIO.
 func (c *Copy) enter(g block.Generation) (*image.Image, error) {
 	t := c.ticket.Load()
 	if err := c.seat.enter(t, g); err != nil {
@@ -217,7 +217,7 @@ func (c *Copy) use(g block.Generation, operation func(*image.Image) error) error
 	return operation(img)
 }
 
-// Birth durably allocates the extent groups, zero-filled; see image.Image.Birth.
+// Birth durably allocates the extent groups, zero-filled; see image.Image.Allocate.
 func (c *Copy) Birth(_ context.Context, g block.Generation, runs []block.RunIndex) error {
 	return c.use(g, func(img *image.Image) error { return c.noteSpace(img.Birth(g, runs)) })
 }
@@ -235,7 +235,7 @@ func (c *Copy) Settle(_ context.Context, g block.Generation, here, gone []block.
 }
 
 // Cut starts a snapshot or clone of the extent groups' current contents on this disk; see
-// image.Image.Cut.
+// image.Image.StartClone.
 func (c *Copy) Cut(ctx context.Context, g block.Generation, cut block.Cut) error {
 	img, err := c.enter(g)
 	if err != nil {

@@ -9,8 +9,8 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 )
 
-// ticket is the right of a sealed Copy to use the replica until the next seal. Tickets are compared
-// by pointer.
+// ticket is the right of a sealed handle (a Replica) to use the replica until the next seal. Tickets
+// are compared by pointer.
 type ticket struct {
 	generation block.Generation
 	img        *image.Image
@@ -27,7 +27,7 @@ type fence struct {
 	// asked is the highest generation that a seal requested. It selects the error for a rejected
 	// operation.
 	asked atomic.Uint64
-	by    uint64 // the number of the Copy that last requested that generation
+	by    uint64 // the number of the handle that last requested that generation
 }
 
 // enter increments inFlight before it checks the ticket. shut closes the fence before it reads
@@ -56,12 +56,12 @@ func (f *fence) exit() {
 	}
 }
 
-// shut closes the fence for a seal at generation g by the Copy with the given number, and waits for
+// shut closes the fence for a seal at generation g by the handle with the given number, and waits for
 // operations in flight.
 //
 // A late seal leaves the fence unchanged. It gets ErrStale if the fence is open at a higher
 // generation, so that a superseded primary cannot fence its successor, and ErrUnavailable if a
-// newer Copy was sealed at the same generation, because the primary has abandoned this attempt.
+// newer handle was sealed at the same generation, because the primary has abandoned this attempt.
 // After any other error the fence stays closed and operations may still be running.
 func (f *fence) shut(ctx context.Context, g block.Generation, number uint64) error {
 	if t := f.admits.Load(); t != nil && g < t.generation {

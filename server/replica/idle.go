@@ -11,8 +11,8 @@ import (
 // closeIdleEvery is how often each disk closes the images that no primary uses.
 const closeIdleEvery = 5 * time.Second
 
-// Close says that the primary will not use this Copy again, so its image may be closed. It has
-// no effect on a Copy that was sealed later. It does not block.
+// Close says that the primary will not use this handle again, so its image may be closed. It has
+// no effect on a handle that was sealed later. It does not block.
 func (c *Copy) Close() {
 	if t := c.ticket.Load(); t != nil {
 		t.abandoned.Store(true)

@@ -16,7 +16,7 @@ type bubble struct{ machine }
 
 func (bubble) Now() time.Duration { return time.Duration(time.Now().UnixNano()) }
 
-// seal seals another Copy, and says how long that took.
+// seal seals another Replica, and says how long that took.
 func (n *node) seal(s *Store, v image.Description, by block.Seal) time.Duration {
 	n.t.Helper()
 	c, err := s.Copy(v, s.Reports()[0].ID)

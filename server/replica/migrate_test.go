@@ -73,8 +73,8 @@ func TestH53MovedRunsFromThePast(t *testing.T) {
 	n.must(s.Close())
 }
 
-// Data that an interrupted migration left on a non-member disk does not cause the volume to be
-// refused.
+// Data that an interrupted migration left on a disk without a replica record does not cause the
+// volume to be refused.
 func TestUnwrittenBesideAMove(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
@@ -92,9 +92,9 @@ func TestUnwrittenBesideAMove(t *testing.T) {
 	n.must(s.Close())
 }
 
-// H71: migration leftovers on a non-member disk are collected only once the volume has another
-// primary. They stay if the extent group was committed there, or if that primary migrates it there
-// again.
+// H71: migration leftovers on a disk without a replica record are collected only once the volume has
+// another primary. They stay if the extent group was committed there, or if that primary migrates it
+// there again.
 func TestH71StrandedMove(t *testing.T) {
 	n := newNode(t, "/a")
 	v := volume()

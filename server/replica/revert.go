@@ -19,7 +19,7 @@ func (s *Store) HasLostBlocks(disk block.DiskID, snapshot InSyncImage, off, leng
 }
 
 // discardBeforeSeal deletes the replica's image if a revert has discarded it, so that a seal never
-// gives old data a new generation. Every member is admitted at or after the revert, so an image
+// gives old data a new generation. Every replica is admitted at or after the revert, so an image
 // that has reached its admission needs no lookup. Called with seat.sealing held.
 func (c *Copy) discardBeforeSeal(ctx context.Context, by block.Seal) error {
 	img, err := c.disk.Image(c.desc.ID)

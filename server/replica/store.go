@@ -150,7 +150,7 @@ type slot struct {
 	neighbours neighbours
 	timing     timing
 	congested  atomic.Bool  // the prober sees the device work off a backlog
-	standstill atomic.Int64 // a time.Duration; see Copy.Standstill
+	standstill atomic.Int64 // a time.Duration; see Replica.Standstill
 
 	// Guarded by Store.mu.
 	stop       func() // ends the tasks
@@ -264,7 +264,7 @@ func (s *Store) findSeat(d *image.Disk, id block.VolumeID) *seat {
 }
 
 // CheckUnwritten returns ErrPrecondition if the volume has written data on a local disk that is not
-// among the given members, which means that the metadata was restored from an old backup. Leftovers
+// among the given disks, which means that the metadata was restored from an old backup. Leftovers
 // of an interrupted migration do not count. It returns ErrCorrupt for an unreadable image. It skips
 // failed disks, but waits for a hanging disk, whose contents are unknown.
 func (s *Store) CheckUnwritten(id block.VolumeID, members []block.DiskID) error {

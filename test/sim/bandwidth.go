@@ -11,7 +11,7 @@ type pipe struct {
 const (
 	// overhead is what a message or a disk operation costs besides its data, in bytes.
 	overhead = 256
-	// backlogged is the length of a queue from which a member reports congestion.
+	// backlogged is the length of a queue from which a replica reports congestion.
 	backlogged = 200 * time.Millisecond
 )
 

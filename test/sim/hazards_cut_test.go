@@ -180,7 +180,7 @@ func TestCloneWhileItsSourceLeaves(t *testing.T) {
 	for seed := range uint64(6) {
 		s := start(t, seed, setup{nodes: 2, size: runSize, mixed: true})
 		s.do(s.device("n1"), write(0, 4*blockSize), flush())
-		s.run(time.Second) // taken cannot see a cut at time zero
+		s.run(time.Second) // taken cannot see a clone at time zero
 		from, clone := s.holders(0)[0], s.cut("clone", false)
 		clone.taken()
 		s.drain(from)

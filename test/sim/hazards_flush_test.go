@@ -246,7 +246,7 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 	s.verify(n1)
 }
 
-// TestH31MemberBlinks: the only member's disk comes back as another instance while its primary
+// TestH31MemberBlinks: the only replica's disk comes back as another instance while its primary
 // serves.
 func TestH31MemberBlinks(t *testing.T) {
 	s := start(t, 1, setup{})

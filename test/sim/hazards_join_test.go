@@ -142,7 +142,7 @@ func TestH47JoinAbandoned(t *testing.T) {
 			s.away(n1, s.on(2), 100)
 			s.on(2).host.server.start()
 			s.catchesUp(s.on(2))
-			w := write(runSize-blockSize, blockSize) // mirrored to the joiner
+			w := write(runSize-blockSize, blockSize) // mirrored to the resyncing replica
 			s.do(n1, w)
 			c.what(s)
 			s.shows(n1, w)

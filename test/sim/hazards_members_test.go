@@ -228,7 +228,7 @@ func TestH31MemberOfThreeBlinks(t *testing.T) {
 	s.same()
 }
 
-// TestH42OutBeforeAcknowledged is B112 as well, where one write takes one member too long.
+// TestH42OutBeforeAcknowledged is B112 as well, where one write takes one replica too long.
 func TestH42OutBeforeAcknowledged(t *testing.T) {
 	for f := range fates {
 		for _, how := range []string{"cut off", "late once"} {

@@ -164,7 +164,7 @@ func (c *cell) reportFull(id block.VolumeID, a core.ReportFull, done func(core.R
 	}, func(err error) { done(core.RemedyNone, err) })
 }
 
-// checkLeave is the leader's part of a Leave. It sets how many replicas must stay in sync, from the
+// checkLeave is the leader's part of a MarkOut. It sets how many replicas must stay in sync, from the
 // heartbeats that it receives, and asks the planner again about a replica that is only full.
 func (c *cell) checkLeave(v *metadata.View, id block.VolumeID, l *metapb.Leave) error {
 	switch {

@@ -83,7 +83,7 @@ func TestSameSeedSameRun(t *testing.T) {
 	}
 }
 
-// randomRun executes the run of a seed. If copies is 0, the seed chooses the replica count.
+// randomRun executes the run of a seed. If replicas is 0, the seed chooses the replica count.
 func randomRun(t *testing.T, seed uint64, copies int) *sim {
 	t.Helper()
 	return randomRunWith(t, seed, copies, func(*owner, time.Duration) {})

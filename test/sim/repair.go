@@ -41,7 +41,7 @@ func (v *volume) readMarks(a core.ReadMarks, left []*core.Copy, all []block.Exte
 // callKinds maps the calls of a repair to the disk operations that a scenario can stall.
 var callKinds = [...]kind{repair.Inspects: looks, repair.Resolves: repairs, repair.Reads: reads, repair.Writes: repairs}
 
-// equalise carries out an Equalise, in steps of either size that production uses.
+// equalise carries out a RepairRange, in steps of either size that production uses.
 func (v *volume) equalise(a core.Equalise) {
 	v.runSteps(a, repair.Split(a, oneOf[int64](v.rand, repair.ContendedStep, repair.MaxStep)), 0)
 }

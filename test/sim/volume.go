@@ -98,7 +98,7 @@ func (v *volume) tick() {
 	})
 }
 
-// current returns the member that a replica's calls use, or nil.
+// current returns the handle that a replica's calls use, or nil.
 func (v *volume) current(cp *core.Copy) *handle {
 	if m := v.sealing[cp]; m != nil || cp.Member == nil {
 		return m
@@ -320,7 +320,7 @@ func (v *volume) tell(a core.Action) {
 	}
 }
 
-// diskOf is the number of a member's disk, for the trace.
+// diskOf is the number of a replica's disk, for the trace.
 func diskOf(m member.Replica) int { return handleOf(m).disk.n }
 
 func (v *volume) send(a core.Send) {

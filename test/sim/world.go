@@ -87,7 +87,7 @@ func (w *world) run(d time.Duration) {
 	w.now = end
 }
 
-// patience is the timeout of until.
+// patience bounds the wait of until.
 const patience = 3 * time.Minute
 
 // until lets time pass until the condition holds, and fails the run if it never does.

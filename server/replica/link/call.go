@@ -126,8 +126,8 @@ func (c *Client) move(ctx context.Context, r request, runs []block.RunIndex) err
 	return c.closeIfLate(ctx, c.run(ctx, r, putRuns(runs)))
 }
 
-// Cut starts a snapshot or clone of the current contents of cut.Runs. If ctx ends first the
-// connection is closed, because a late Cut would capture the wrong point in time.
+// Cut starts a snapshot or clone of the current contents of clone.ExtentGroups. If ctx ends
+// first, the connection is closed, because a late StartClone would capture the wrong point in time.
 func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) error {
 	if len(cut.Name) > maxName {
 		return fmt.Errorf("%w: a name of %d bytes", block.ErrTooLarge, len(cut.Name))
@@ -144,7 +144,7 @@ func (c *Client) FinishCut(ctx context.Context, g block.Generation, volume block
 	return c.run(ctx, request{op: opFinishCut, generation: g, payload: volumeSize}, volume.UUID[:])
 }
 
-// EndCut aborts the clone that Cut started. It does not block.
+// EndCut aborts the clone that StartClone started. It does not block.
 func (c *Client) EndCut(g block.Generation, volume block.VolumeID) {
 	c.post(request{op: opEndCut, generation: g, payload: volumeSize}, volume.UUID[:], c.dialer.waiter())
 }

@@ -125,7 +125,7 @@ func newClient(d *Dialer, conn, stream net.Conn, h Hello, p *peer) *Client {
 // Disk returns the disk that holds the replica.
 func (c *Client) Disk() block.DiskID { return c.hello.Disk }
 
-// Remote implements member.Connection.
+// Remote implements replicaio.Connection.
 func (c *Client) Remote() bool { return true }
 
 // Close closes the connection and waits until all outstanding requests have completed with

@@ -29,7 +29,7 @@ type conn struct {
 	volume string // for faults and the log
 	disk   string
 	copy   member.Local
-	memory *budget.Conn // set with copy
+	memory *budget.Conn // set with replica
 	name   linkName     // guarded by the Server's mu
 
 	// Owned by the reader goroutine.

@@ -104,10 +104,10 @@ type request struct {
 	generation block.Generation
 	// number is the sequence for mutations and ClearMarks, the limit for status, the seed
 	// for digest, Seal.Admitted for seal, the count of extent groups to keep for settle, the
-	// new volume's generation for Cut, the stamp to store, and the channel to bind.
+	// new volume's generation for StartClone, the stamp to store, and the channel to bind.
 	number uint64
-	offset int64 // of the range; seal: Seal.Moved; Cut: length of the name
-	length int64 // of the range; seal and grow: the volume's size; Cut: the clone's size
+	offset int64 // of the range; seal: Seal.Moved; StartClone: length of the name
+	length int64 // of the range; seal and grow: the volume's size; StartClone: the clone's size
 }
 
 // reply is a reply's header.
@@ -168,7 +168,7 @@ func decodeRequest(p []byte) (r request, sum uint32, err error) {
 
 // check rejects malformed requests. It bounds every value for which a server allocates memory.
 func (r *request) check() error {
-	// A seal's offset is a generation, and that of a Cut is checked below.
+	// A seal's offset is a generation, and that of a StartClone is checked below.
 	if r.offset < 0 || r.length < 0 || r.length > block.MaxVolumeSize || r.op != opSeal && r.op != opCut && r.offset > block.MaxVolumeSize-r.length {
 		return fmt.Errorf("%w: %d bytes at %d are beyond any volume", block.ErrInvalid, r.length, r.offset)
 	}

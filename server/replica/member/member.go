@@ -34,31 +34,31 @@ type Replica interface {
 	// EndPromise releases the read lease of generation g, whose primary will never read again. It
 	// does not block. If the message is lost, the lease expires.
 	EndPromise(g block.Generation)
-	// Birth durably allocates the runs, filled with zeros. It may be repeated until the first
-	// write. After ErrNoSpace, none of the runs is allocated.
+	// Birth durably allocates the extent groups, filled with zeros. It may be repeated until the
+	// first write. After ErrNoSpace, none of the groups is allocated.
 	Birth(ctx context.Context, g block.Generation, runs []block.RunIndex) error
-	// Restore durably recreates every extent of the runs that has no valid record, as zeros with
-	// all "behind" bits set. Other extents are unchanged, except on a rolled-back disk, where their
-	// "behind" bits are set too; runs must then list all runs of the disk.
+	// Restore durably recreates every extent of the extent groups that has no valid record, as zeros
+	// with all "behind" bits set. Other extents are unchanged, except on a rolled-back disk, where
+	// their "behind" bits are set too; groups must then list all groups of the disk.
 	Restore(ctx context.Context, g block.Generation, runs []block.RunIndex) error
-	// Arrive allocates runs that are migrating to this disk, and discards the remains of earlier
-	// attempts. Until Settle confirms the runs, their content is not valid and may or may not
-	// survive a crash.
+	// Arrive allocates extent groups that are migrating to this disk, and discards the remains of
+	// earlier attempts. Until Settle confirms the groups, their content is not valid and may or may
+	// not survive a crash.
 	Arrive(ctx context.Context, g block.Generation, runs []block.RunIndex) error
-	// Settle durably ends migrations. The runs in here become ordinary runs of this disk. The runs
-	// in gone are deleted and their space is freed. It is idempotent.
+	// Settle durably ends migrations. The extent groups in here become ordinary groups of this disk.
+	// The groups in gone are deleted and their space is freed. It is idempotent.
 	Settle(ctx context.Context, g block.Generation, here, gone []block.RunIndex) error
-	// Cut starts a snapshot or clone: a replica of a new volume on the same disk, with the current
-	// content of cut.Runs. The caller must have no mutation of those runs in flight until Cut
-	// returns. Later writes preserve the old content for the new replica before they proceed. Cut
-	// aborts any earlier Cut of this replica. It returns ErrUnsupported if the disk cannot store the
-	// new replica.
+	// Cut starts a snapshot or clone: a replica of a new volume on the same disk, with the
+	// current content of clone.ExtentGroups. The caller must have no mutation of those groups in
+	// flight until StartClone returns. Later writes preserve the old content for the new replica
+	// before they proceed. StartClone aborts any unfinished clone of this replica. It returns
+	// ErrUnsupported if the disk cannot store the new replica.
 	Cut(ctx context.Context, g block.Generation, cut block.Cut) error
 	// FinishCut returns when the new replica is complete and durable. It may take minutes and may be
-	// repeated. ErrStale means that no Cut for that volume is in progress: a failure, a seal or the
+	// repeated. ErrStale means that no clone into that volume is in progress: a failure, a seal or the
 	// end of the disk's open instance aborts it.
 	FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error
-	// EndCut aborts an unfinished Cut. It does not block, and the message may be lost.
+	// EndCut aborts an unfinished clone. It does not block, and the message may be lost.
 	EndCut(g block.Generation, volume block.VolumeID)
 	// Grow makes the image at least size bytes long, durably.
 	Grow(ctx context.Context, g block.Generation, size int64) error
@@ -77,10 +77,10 @@ type Replica interface {
 	// Write performs io and may block. If it returns ErrNoSpace despite a successful Reserve, each
 	// 4 KiB block of the range is entirely old or entirely new.
 	Write(io *block.IO) error
-	// Read fills p from off. The range must lie in committed runs.
+	// Read fills p from off. The range must lie in committed extent groups.
 	Read(g block.Generation, p []byte, off int64) error
 	// Status appends to dst at most limit descriptors of the allocation state of a range, which
-	// must lie in committed runs. They cover at least the start of the range.
+	// must lie in committed extent groups. They cover at least the start of the range.
 	Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error)
 	// Sync makes every write durable that completed before the call. Only the replica may decide
 	// that there is nothing to sync.

@@ -27,7 +27,7 @@ func cell(t *lab.T, serverFlags ...string) (*lab.Server, *lab.Plugin) {
 	return s, t.Plugin()
 }
 
-// splitCell is cell with a controller plugin beside the server and a node plugin on the consumer
+// splitCell is cluster with a controller plugin beside the server and a node plugin on the consumer
 // node, as Kubernetes has them: a controller is not ready without the metadata service, a node
 // plugin is.
 func splitCell(t *lab.T) (s *lab.Server, controller, node *lab.Plugin) {

@@ -57,5 +57,5 @@ func memberDisk(t *lab.T) {
 	}
 }
 
-// longestPause is three times the pause that a failing member may cause.
+// longestPause is three times the pause that a failing replica may cause.
 const longestPause = 3 * 2500 * time.Millisecond

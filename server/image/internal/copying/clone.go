@@ -33,7 +33,7 @@ type clone struct {
 	perExtent bool
 	layout    *block.Layout // the source's layout record at the clone's point in time, or nil
 
-	received map[block.RunIndex]*receivedGroup // of Cut.Runs; guarded by turn
+	received map[block.RunIndex]*receivedGroup // of Clone.ExtentGroups; guarded by turn
 
 	donors []block.VolumeID // the volumes that may have the blocks of logs; guarded by turn, like the next field
 	chosen []block.VolumeID // see chooseDonors
@@ -69,7 +69,7 @@ func (c *clone) extent(e block.ExtentIndex) *receivedExtent {
 // has reports whether the new image has an extent. Called with c.turn held.
 func (c *clone) has(e block.ExtentIndex) bool { return c.Takes(e) && !c.extent(e).lost }
 
-// StartClone fixes the point in time of a clone; see Image.Cut.
+// StartClone fixes the point in time of a clone; see Image.StartClone.
 func (cp *Copier) StartClone(spec block.Cut) error {
 	earlier := cp.completed()
 	cp.EndClones(index.ErrAnother)

@@ -21,7 +21,7 @@ type Shared struct {
 
 // Installer makes room for the image of a new volume.
 type Installer interface {
-	// Replacing calls install once the volume of a cut has no image, and keeps that from being
+	// Replacing calls install once the volume of a clone has no image, and keeps that from being
 	// opened meanwhile. It gives up if may returns an error, which it must do after aborted is
 	// closed.
 	Replacing(cut block.Cut, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error

@@ -83,7 +83,7 @@ func (r *revert) run(ctx context.Context) error {
 }
 
 // proceed returns an error if the attempt has ended, or the snapshot may have changed since its
-// Cut.
+// StartClone.
 func (r *revert) proceed() error {
 	diverged, over := r.State()
 	if over == nil && diverged {

@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// Birth durably allocates extent groups; see Image.Birth.
+// Birth durably allocates extent groups; see Image.Allocate.
 func (x *Index) Birth(g block.Generation, runs []block.RunIndex) error {
 	// One allocation or record write at a time, so that a concurrent retry sees the first call's
 	// records.
@@ -71,7 +71,7 @@ func (x *Index) unallocated(g block.Generation, runs []block.RunIndex) ([]block.
 }
 
 // allocate zeroes the extents and then makes them present, with s as the template for their
-// records. runs is the number of extent groups that they span. Called with turn held.
+// records. groups is the number of extent groups that they span. Called with turn held.
 func (x *Index) allocate(s Slot, extents []block.ExtentIndex, runs int) error {
 	if len(extents) == 0 {
 		return nil

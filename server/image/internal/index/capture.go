@@ -62,7 +62,7 @@ type CaptureScope struct {
 // ErrAnother ends a capture when the next one starts.
 var ErrAnother = fmt.Errorf("%w: another clone attempt has started", block.ErrStale)
 
-// New returns a capture of the extent groups of a cut, which must lie within its size.
+// New returns a capture of the extent groups of a clone, which must lie within its size.
 func (cs *Captures) New(cut block.Cut, r Receiver) *Capture {
 	c := &Capture{owner: cs, receiver: r, ended: make(chan struct{})}
 	c.groups = make([]*capturedGroup, cs.nodesFor(cut.Size)*groupsPerNode)

@@ -99,8 +99,8 @@ func (i *Image) FreeAll(extents []block.ExtentIndex) error {
 	return i.syncAll()
 }
 
-// free releases the space of an extent that is being removed. Its record keeps Birth away, and the
-// index's hold on the extents keeps Arrive and Restore away.
+// free releases the space of an extent that is being removed. Its record keeps Allocate away, and
+// the index's hold on the extents keeps Arrive and Restore away.
 func (i *Image) free(e block.ExtentIndex) error {
 	extent := i.Index.Geometry.ExtentSize
 	start, end := int64(e)*extent, min(i.Size(), (int64(e)+1)*extent)

@@ -38,7 +38,8 @@ func (s *Space) Equal(o *Space) bool {
 		s.Pinned == o.Pinned && s.Unshared == o.Unshared && slices.Equal(s.Runs, o.Runs)
 }
 
-// tally is what a scan found in a file for one image. Its Runs end with the first beyond maxRuns.
+// tally is what a scan found in a file for one image. Its ExtentGroups end with the first beyond
+// maxRuns.
 type tally struct {
 	Space
 	mapped int64 // shared or not
@@ -47,7 +48,7 @@ type tally struct {
 	sharedElsewhere bool
 }
 
-// enter makes run the extent group that charge adds to.
+// enter makes group the extent group that charge adds to.
 func (t *tally) enter(run block.RunIndex) {
 	if n := len(t.Runs); n == 0 || n <= maxRuns && t.Runs[n-1].Run != run {
 		t.Runs = append(t.Runs, RunSpace{Run: run})
