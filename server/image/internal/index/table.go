@@ -25,9 +25,9 @@ type table struct {
 	mu sync.Mutex
 }
 
-// groupsPerNode makes a node cover 8192 extents: 512 GiB of a volume with
-// extents of 64 MiB, in 5 KiB of memory.
-const groupsPerNode = 128
+// groupsPerNode makes a node cover 4096 extents: 256 GiB of a volume with
+// extents of 64 MiB, in 2.5 KiB of memory.
+const groupsPerNode = 64
 
 type node [groupsPerNode]group
 
