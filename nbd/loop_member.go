@@ -60,7 +60,15 @@ func (c *conn) suitsLoop() bool {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.dev.ForLoops() != nil
+	return c.loopDevice() != nil
+}
+
+// loopDevice returns nil during a handover, or if a loop may not call the Device. Called with mu held.
+func (c *conn) loopDevice() block.LoopDevice {
+	if c.dev == nil {
+		return nil
+	}
+	return c.dev.ForLoops()
 }
 
 // sleepInLoop lets the loop read the connection until that would block, or the connection ends.
@@ -210,7 +218,7 @@ func (c *conn) changesLoop() bool {
 func (c *conn) submitIn(in *round.Round, inPart bool) bool {
 	rd := &c.reader
 	c.mu.Lock()
-	dev := c.dev.ForLoops()
+	dev := c.loopDevice()
 	if dev == nil || c.reason != nil || c.moving.active || c.needsProbe(rd.batch) ||
 		c.srv.cfg.Fault.Armed(faultpoint.NBDParse, c.volume) || c.inflight+len(rd.batch) > min(maxShallow, c.srv.cfg.MaxRequests) {
 		c.mu.Unlock()

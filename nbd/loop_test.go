@@ -270,8 +270,14 @@ func TestMemberFollowsAHandover(t *testing.T) {
 	}
 }
 
-// Only the Device knows whether the volume has grown, and during a handover there is none to ask.
+// During a handover a connection has no Device: none to take a request, and none to say whether the
+// volume has grown.
 func TestHandoverOfAMemberStallsNoOther(t *testing.T) {
+	t.Run("within the volume", func(t *testing.T) { writeDuringHandover(t, 0) })
+	t.Run("beyond its end", func(t *testing.T) { writeDuringHandover(t, size) })
+}
+
+func writeDuringHandover(t *testing.T, off uint64) {
 	var newest atomic.Pointer[block.Stream]
 	var hold atomic.Bool
 	reopening, resume := make(chan struct{}), make(chan struct{})
@@ -289,7 +295,7 @@ func TestHandoverOfAMemberStallsNoOther(t *testing.T) {
 	hold.Store(true)
 	(*newest.Load()).(interface{ Reopen() }).Reopen()
 	<-reopening
-	moved.write(1, size, block4k(5))
+	moved.write(1, off, block4k(5))
 	c.awaitMembers(t, 1)
 	other.flush()
 }

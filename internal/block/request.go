@@ -94,6 +94,7 @@ type Device interface {
 	// stream also gets ErrMoved when a newer stream has written; it must then open the volume again.
 	Submit(batch []*Request)
 	// ForLoops returns the device as an event loop calls it, or nil if Submit may wait for a socket.
+	// A loop does not call Submit, so a wrapper that overrides Submit must also override ForLoops.
 	ForLoops() LoopDevice
 	// Status appends descriptors of [off, off+length) to dst, at most limit of
 	// them, covering at least its beginning. Adjacent descriptors differ.
