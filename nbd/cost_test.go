@@ -1,9 +1,7 @@
 package nbd_test
 
 import (
-	"bufio"
 	"context"
-	"fmt"
 	"io"
 	"os"
 	"path/filepath"
@@ -12,6 +10,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/prometheus/procfs"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -285,22 +285,6 @@ func TestIdleConnectionsAreSmall(t *testing.T) {
 	_ = all
 }
 
-// maxRSS of a process in bytes.
-func maxRSS(pid int) int64 {
-	f, err := os.Open(fmt.Sprintf("/proc/%d/status", pid))
-	if err != nil {
-		return 0
-	}
-	defer f.Close()
-	for lines := bufio.NewScanner(f); lines.Scan(); {
-		if v, ok := strings.CutPrefix(lines.Text(), "VmHWM:"); ok {
-			n, _ := strconv.ParseInt(strings.Fields(v)[0], 10, 64)
-			return n << 10
-		}
-	}
-	return 0
-}
-
 // Memory stays within the server's budget, whatever clients send or leave unread.
 func TestMemoryIsBounded(t *testing.T) {
 	dir, err := os.MkdirTemp("", "nbd")
@@ -327,7 +311,9 @@ func TestMemoryIsBounded(t *testing.T) {
 		other.send(wire.Request{Command: 0, Cookie: i, Length: 4096}, nil)
 		other.replyTo(4096)
 	}
-	if rss := maxRSS(cmd.Process.Pid); rss > 160<<20 {
+	status, err := testkit.Must(procfs.NewProc(cmd.Process.Pid)).NewStatus()
+	testkit.Check(t, err)
+	if rss := status.VmHWM; rss > 160<<20 {
 		t.Errorf("%d MiB resident with a budget of 128 MiB", rss>>20)
 	}
 	_ = all

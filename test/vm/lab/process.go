@@ -1,7 +1,6 @@
 package lab
 
 import (
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -9,6 +8,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/prometheus/procfs"
 )
 
 // Process is a program that the scenario started. Its output is kept for the report of a failure.
@@ -155,18 +156,17 @@ func tail(text string, n int) []string {
 }
 
 // RSS is a process's resident memory in bytes.
-func RSS(pid int) int64 { return statusBytes(pid, "VmRSS") }
+func (p *Process) RSS() int64 { return int64(p.status().VmRSS) }
 
 // AnonymousRSS is the part of RSS that no file backs. It excludes the program's code.
-func AnonymousRSS(pid int) int64 { return statusBytes(pid, "RssAnon") }
+func (p *Process) AnonymousRSS() int64 { return int64(p.status().RssAnon) }
 
-func statusBytes(pid int, key string) int64 {
-	b, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-	var kib int64
-	for _, l := range lines(string(b)) {
-		if _, err := fmt.Sscanf(l, key+": %d kB", &kib); err == nil {
-			break
-		}
+// status ends the scenario if the process has exited, because it would pass every memory limit.
+func (p *Process) status() (status procfs.ProcStatus) {
+	process, err := procfs.NewProc(p.PID())
+	if err == nil {
+		status, err = process.NewStatus()
 	}
-	return kib << 10
+	p.t.Check(err, "the memory of %s", p.name)
+	return status
 }

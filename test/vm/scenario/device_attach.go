@@ -456,7 +456,7 @@ func volumesAtOnce(t *lab.T) {
 	// Most of it is code, which grows with the whole binary. The manual allows a limit of 64 MiB.
 	// The data includes garbage, so it varies by the few MiB of one collection cycle.
 	const most, mostData = 48 * mib, 21 * mib
-	rss, data := lab.RSS(p.Process().PID()), lab.AnonymousRSS(p.Process().PID())
+	rss, data := p.Process().RSS(), p.Process().AnonymousRSS()
 	t.Figure("the plugin has %d MiB resident with %d volumes, of which %.1f MiB are data", rss>>20, len(volumes), float64(data)/mib)
 	if rss > most || data > mostData {
 		t.Errorf("the plugin may have %d MiB resident, and %d MiB of data", most>>20, mostData>>20)

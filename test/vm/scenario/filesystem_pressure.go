@@ -217,7 +217,7 @@ func littleMemory(t *lab.T) {
 			}
 		}
 	}
-	t.Figure("server: %d MiB resident, plugin: %d MiB; pressure before %q, after %q", lab.RSS(s.Process().PID())>>20, lab.RSS(p.Process().PID())>>20, before, lab.ReadText("/proc/pressure/memory"))
+	t.Figure("server: %d MiB resident, plugin: %d MiB; pressure before %q, after %q", s.Process().RSS()>>20, p.Process().RSS()>>20, before, lab.ReadText("/proc/pressure/memory"))
 	// The sender of a request may find the last reserve used up. It logs a warning, waits and
 	// continues.
 	t.Figure("%d allocations failed in the kernel, and were repeated", t.Tolerate("page allocation failure", "pages reserved"))
