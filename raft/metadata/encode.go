@@ -81,7 +81,7 @@ func (e *encoder) state(v *View) {
 	for n := range values(v.nodes) {
 		e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Node{Node: n}})
 	}
-	for _, id := range v.numbered {
+	for id := range v.DisksByNumber() {
 		e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Disk{Disk: v.Disk(id)}})
 	}
 	for vol := range values(v.volumes) {
@@ -89,7 +89,7 @@ func (e *encoder) state(v *View) {
 			Volume: vol.Volume, Grant: vol.grant, Members: vol.members, Attachments: vol.attachments, Move: vol.move}}})
 		e.runs(vol.runs)
 	}
-	for id, index := range entries(v.tombstones) {
+	for id, index := range v.Tombstones() {
 		e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Tombstone{Tombstone: &metapb.SnapshotTombstone{
 			VolumeId: id.String(), Index: index}}})
 	}

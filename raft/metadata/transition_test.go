@@ -5,4 +5,4 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata/metadatatest"
 )
 
-func init() { metadata.PublicTransitionCheck = metadatatest.CheckTransition }
+func init() { metadata.SetTransitionCheck(metadatatest.CheckTransition) }

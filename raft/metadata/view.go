@@ -122,6 +122,9 @@ func (v *View) Disks() []*metapb.Disk {
 	return all
 }
 
+// DisksByNumber are the ids of all disks, in the order of the numbers by which extent groups name them.
+func (v *View) DisksByNumber() iter.Seq[block.DiskID] { return slices.Values(v.numbered) }
+
 // lookup returns the live volume of an id, or else one whose fields are all nil.
 func (v *View) lookup(id block.VolumeID) *volume {
 	if vol, ok := v.volumes.Get(id); ok {
@@ -341,6 +344,9 @@ func (v *View) mapWith(id block.VolumeID, listed []*metapb.Run) *metapb.VolumeMa
 
 // Tombstone is the index at which the volume of an id was deleted; ok is false if none was.
 func (v *View) Tombstone(id block.VolumeID) (index uint64, ok bool) { return v.tombstones.Get(id) }
+
+// Tombstones are the ids of all purged volumes, each with the index of its Tombstone.
+func (v *View) Tombstones() iter.Seq2[block.VolumeID, uint64] { return entries(v.tombstones) }
 
 // Events returns the events with an index above after, in order. ok is false if some of them were
 // discarded; the caller must then reread the state.

@@ -19,7 +19,7 @@ import (
 // CheckTransition returns an error that names the first invariant broken by a change from one state
 // to a later one. It takes time in proportion to the states.
 func CheckTransition(from, to *metadata.View) error {
-	if err := cmp.Or(checkCluster(from, to), checkSecurity(from.Security(), to.Security())); err != nil {
+	if err := cmp.Or(checkCluster(from, to), checkPermanent(from, to), checkSecurity(from.Security(), to.Security())); err != nil {
 		return err
 	}
 	for _, vol := range from.Volumes(metadata.Position{}, 0) {
@@ -56,6 +56,20 @@ func checkCluster(from, to *metadata.View) error {
 	for _, c := range from.Consumers() {
 		if to.Consumer(c.Name) == nil {
 			return broken("consumer %q is gone", c.Name)
+		}
+	}
+	return nil
+}
+
+// checkPermanent checks the records that no command may change or remove.
+func checkPermanent(from, to *metadata.View) error {
+	old, now := slices.Collect(from.DisksByNumber()), slices.Collect(to.DisksByNumber())
+	if len(now) < len(old) || !slices.Equal(now[:len(old)], old) {
+		return broken("disks changed their numbers")
+	}
+	for id, index := range from.Tombstones() {
+		if now, ok := to.Tombstone(id); !ok || now != index {
+			return broken("the tombstone of %s changed", id)
 		}
 	}
 	return nil
