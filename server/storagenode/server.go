@@ -104,6 +104,7 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("trust publication", s.identity.publishTrust),
 		{Name: "metadata service", Start: s.startService, Stop: s.control.stopService},
 		{Name: "second upgrade check", Start: s.identity.recheckUpgrade},
+		{Name: "feature level check", Start: s.control.checkLeaderLevel},
 		{Name: "disks", Start: s.openDisks, Stop: s.disks.closeDisks},
 		{Name: "former disks", Start: s.disks.reopenFormerDisks},
 		// Remote primaries keep using local replicas while this server's volumes close.

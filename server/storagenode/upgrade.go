@@ -37,6 +37,8 @@ const (
 	oldestLevelRPC = metapb.Metadata_PermitStop_FullMethodName
 	// unknownRPC is how older releases refuse a caller without a certificate an RPC that they lack.
 	unknownRPC = "no caller may call"
+	// stampLevel added stamps. Below it, a leader of oldestRelease refuses this release's commands.
+	stampLevel = 10
 
 	// silenceLimit exceeds the time between opening the Raft port and serving the metadata API.
 	silenceLimit = 20 * time.Second
@@ -223,6 +225,48 @@ func (i *identity) recheckUpgrade(ctx context.Context) error {
 		return nil
 	}
 	return i.checkPeers(ctx, v.Nodes())
+}
+
+// checkLeaderLevel refuses to follow a leader that a stopped node holds below stampLevel. Only the
+// leader can prove that: the local state may be stale, and a leader of this release raises the level.
+func (p *controlPlane) checkLeaderLevel(ctx context.Context) error {
+	if p.machine.View().StoredLevel() >= stampLevel {
+		return nil
+	}
+	var r *metapb.GetStatusResponse
+	err := apiclient.Retry(ctx, func() (err error) {
+		call, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
+		defer cancel()
+		r, err = p.client.GetStatus(call, &metapb.GetStatusRequest{})
+		return err
+	})
+	if err != nil || r.GetFeatureLevel() >= stampLevel {
+		return err
+	}
+	// That leader reports the lowest level of its nodes, although the stored level may be higher.
+	caughtUp := func() bool { return p.machine.View().Index() >= r.GetAppliedIndex() }
+	if !wait.Within(ctx, silenceLimit, probePause, caughtUp) {
+		return ctx.Err()
+	}
+	v := p.machine.View()
+	return checkNodeLevels(p.Node, v.StoredLevel(), v.Nodes())
+}
+
+// checkNodeLevels refuses if another node keeps a leader of oldestRelease below stampLevel. The own
+// node does not count, because its registration replaces its level.
+func checkNodeLevels(own string, stored uint32, nodes []*metapb.Node) error {
+	var old []string
+	for _, n := range nodes {
+		if n.GetName() != own && max(stored, n.GetFeatureLevel()) < stampLevel {
+			old = append(old, fmt.Sprintf("node %q last ran a release of level %d", n.GetName(), n.GetFeatureLevel()))
+		}
+	}
+	if len(old) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%w: this release runs beside %s only from feature level %d, but %s: start this server with %[2]s, "+
+		"and first remove each such node or upgrade it to %[2]s; or stop all servers, and then start them with this release",
+		block.ErrPrecondition, oldestRelease, stampLevel, strings.Join(old, ", and "))
 }
 
 // createLevelFile follows the registration, which is the command that raises the level.

@@ -99,3 +99,21 @@ func TestStartGuardAcceptsThisRelease(t *testing.T) {
 	}
 	testkit.Check(t, s.checkUpgrade(t.Context()))
 }
+
+func TestNodeLevels(t *testing.T) {
+	for name, c := range map[string]struct {
+		stored, own, other uint32
+		refused            bool
+	}{
+		"a node of 0.2.0":                  {stored: 9, own: 12, other: 9, refused: true},
+		"a node of 0.3.0":                  {stored: 9, own: 12, other: 10},
+		"only the own node is old":         {stored: 9, own: 9, other: 12},
+		"an earlier leader has raised it":  {stored: 12, own: 12, other: 9},
+		"the own node and another are old": {stored: 8, own: 8, other: 8, refused: true},
+	} {
+		err := checkNodeLevels("n1", c.stored, []*metapb.Node{{Name: "n1", FeatureLevel: c.own}, {Name: "n2", FeatureLevel: c.other}})
+		if refused := errors.Is(err, block.ErrPrecondition) && strings.Contains(err.Error(), `node "n2"`); refused != c.refused {
+			t.Errorf("%s: got %v", name, err)
+		}
+	}
+}

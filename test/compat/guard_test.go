@@ -75,8 +75,12 @@ func requireExit(t *testing.T, s *cluster.Server) {
 
 // filesOf returns the time and content of each file and directory in a server's --data and disks.
 func filesOf(t *testing.T, s *cluster.Server) map[string]string {
+	return filesIn(t, append([]string{filepath.Join(s.Dir, "data")}, s.Disks...))
+}
+
+func filesIn(t *testing.T, roots []string) map[string]string {
 	files := map[string]string{}
-	for _, root := range append([]string{filepath.Join(s.Dir, "data")}, s.Disks...) {
+	for _, root := range roots {
 		testkit.Check(t, filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
 			if os.IsNotExist(err) {
 				return nil
@@ -129,13 +133,7 @@ func TestRollingUpgradeBesideADeadOldNode(t *testing.T) {
 		v := c.create(t, "v")
 		v.write(t, survivors[0], random, 2*groupSize)
 		stopAll(t, c.servers)
-		for _, s := range survivors {
-			s.Binary = newest.binary.get(t)
-			testkit.Check(t, s.Launch())
-		}
-		for _, s := range survivors {
-			testkit.Check(t, s.WaitReady(t.Context()))
-		}
+		startNewest(t, survivors...)
 		if level := c.level(t); level != 11 {
 			t.Fatalf("the feature level is %d", level)
 		}
@@ -148,4 +146,57 @@ func TestRollingUpgradeBesideADeadOldNode(t *testing.T) {
 		c.waitCurrentLevel(t)
 		v.verifyAt(t, survivors[0])
 	})
+}
+
+// A dead node of 0.2.0 keeps a cluster of the newest release at level 9. The new binary refuses to
+// follow its leader, until that node is upgraded. The stale state in its own log then does not matter.
+func TestRefusalBelowLevel10(t *testing.T) {
+	newest.binary.get(t)
+	level9Release := lastWithout(t, func(b *build, t *testing.T) bool { return !b.lacks(t, "standby create") })
+	inParallel(t, []*build{level9Release}, func(t *testing.T, released *build) {
+		c, random := newCluster(t, released, "--extent-size", fmt.Sprint(extentSize)), seeded(t)
+		n1, n2 := c.servers[0], c.servers[1]
+		v := c.create(t, "v")
+		v.write(t, n1, random, 2*groupSize)
+		n4, err := cluster.Start(t.Context(), cluster.Options{Binary: n1.Binary, Dir: tempDir(t), Node: "n4", Join: n1.MetadataAddress()})
+		testkit.Check(t, err)
+		t.Cleanup(n4.Kill)
+		stopAll(t, append([]*cluster.Server{n4}, c.servers...))
+		startNewest(t, c.servers...)
+
+		refused := func() {
+			t.Helper()
+			testkit.Check(t, n2.Stop())
+			v.write(t, n1, random, volumeSize) // the others have a leader, and a longer log
+			n2.Binary = current.binary.get(t)
+			before := filesIn(t, n2.Disks)
+			requireExit(t, n2)
+			if words := `node "n4" last ran a release of level 9`; !strings.Contains(n2.Log(), words) {
+				t.Fatalf("the refusal lacks %q:\n%s", words, n2.Log())
+			}
+			if !maps.Equal(filesIn(t, n2.Disks), before) {
+				t.Error("the disk of n2 has changed")
+			}
+		}
+		refused()
+		startNewest(t, n2)
+		refused()
+
+		startNewest(t, n4)
+		c.startCurrent(t, n2)
+		waitForNodes(t, c.servers)
+		v.verify(t)
+	})
+}
+
+// startNewest starts stopped servers from the newest release.
+func startNewest(t *testing.T, servers ...*cluster.Server) {
+	t.Helper()
+	for _, s := range servers {
+		s.Binary = newest.binary.get(t)
+		testkit.Check(t, s.Launch())
+	}
+	for _, s := range servers {
+		testkit.Check(t, s.WaitReady(t.Context()))
+	}
 }
