@@ -70,7 +70,7 @@ PROCESSES := ./test/interop ./test/cluster ./test/sanity
 SUITES    := $(PROCESSES) ./test/chaos ./test/manual ./bench/harness
 # The race detector has nothing to find in these: they start no goroutines, or only drive servers.
 NO_RACE   := ./raft/metadata ./raft/placement ./raft/internal/planner ./server/primary/core \
-             ./test/sim ./test/internal ./test/lifecycle
+             ./test/sim ./test/internal ./test/lifecycle ./test/stored
 # Nor in these long tests of other packages, which do one thing at a time.
 SERIAL    := ^Test(PowerCut(During|AtEvery|With|Random)|FamilyModel|SnapshotsSurviveAPowerCut|OfflineSnapshotIsExact|MemoryOfAThousand|LongLogKeeps)
 # These start first, so that none of them runs alone at the end.

@@ -56,7 +56,7 @@ func basicTiers(source tree, seed uint64) table {
 			tests: "test/compat/*.go test/compat/testdata",
 			parts: []part{{name: "TestRollingUpgrade/" + source.newestRelease[:7], always: true}},
 			quick: "test/compat/cli_test.go test/compat/closed_test.go test/compat/declared_test.go",
-			paths: "test/compat/releases.txt test/compat/internal test/compat/go.* internal/testkit/release " +
+			paths: "test/compat/releases.txt test/compat/internal test/compat/go.* internal/testkit/release test/stored " +
 				"raft/metadata raft/metapb raft/consensus server/image server/replica/link nbd/internal/relaywire"},
 	}
 }
