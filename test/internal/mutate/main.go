@@ -54,9 +54,13 @@ func run(ctx context.Context, args []string, out io.Writer) error {
 	if flags.NArg() == 0 {
 		rules = recorded
 	}
+	loaded, err := load(ctx, rules)
+	if err != nil {
+		return err
+	}
 	var failed error
 	for _, r := range rules {
-		if err := o.prove(ctx, r.withTests(*dir, *pattern), out); ctx.Err() != nil {
+		if err := o.prove(ctx, loaded, r.withTests(*dir, *pattern), out); ctx.Err() != nil {
 			return ctx.Err()
 		} else if err != nil {
 			failed = errors.Join(failed, fmt.Errorf("FAIL %s: %w", r.title, err))
@@ -66,8 +70,8 @@ func run(ctx context.Context, args []string, out io.Writer) error {
 }
 
 // prove tries the mutants of one rule, and prints the survivors and a summary.
-func (o *options) prove(ctx context.Context, r rule, out io.Writer) error {
-	mutants, sources, err := r.plant()
+func (o *options) prove(ctx context.Context, in *program, r rule, out io.Writer) error {
+	mutants, sources, err := r.plant(in)
 	if err != nil {
 		return err
 	}

@@ -89,8 +89,10 @@ func TestInvalidProofsFail(t *testing.T) {
 
 func TestRecordedRulesMatchTheCode(t *testing.T) {
 	t.Chdir("../../..")
-	for _, r := range testkit.Must(recordedRules()) {
-		if _, _, err := r.plant(); err != nil {
+	rules := testkit.Must(recordedRules())
+	loaded := testkit.Must(load(t.Context(), rules))
+	for _, r := range rules {
+		if _, _, err := r.plant(loaded); err != nil {
 			t.Error(err)
 		}
 	}

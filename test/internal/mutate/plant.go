@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"go/ast"
-	"go/parser"
 	"go/token"
 	"regexp"
 	"slices"
@@ -21,6 +20,7 @@ type mutant struct {
 // A planter rewrites a file so that it contains all its mutants, each behind a call of _mutant(id).
 // The tests then need only one build. It only inserts text, so every variable and import stays used.
 type planter struct {
+	*program
 	mutants []mutant // of all files so far
 
 	file     *token.File
@@ -29,6 +29,7 @@ type planter struct {
 	inserts  []insert
 	names    map[string]int
 	forced   map[ast.Expr]bool
+	textEnd  token.Pos // the end of the latest expression that makes text
 }
 
 type insert struct {
@@ -37,13 +38,9 @@ type insert struct {
 }
 
 // plant returns the source with mutants in the functions that choose accepts.
-func (p *planter) plant(path, source string, choose func(function string) bool) (string, error) {
-	files := token.NewFileSet()
-	tree, err := parser.ParseFile(files, path, source, parser.SkipObjectResolution)
-	if err != nil {
-		return "", err
-	}
-	*p = planter{mutants: p.mutants, file: files.File(tree.Pos()), source: source,
+func (p *planter) plant(file sourceFile, choose func(function string) bool) string {
+	source, tree := file.text, file.tree
+	*p = planter{program: p.program, mutants: p.mutants, file: p.positions.File(tree.Pos()), source: source,
 		names: map[string]int{}, forced: map[ast.Expr]bool{}}
 	for _, d := range tree.Decls {
 		if f, ok := d.(*ast.FuncDecl); ok && f.Body != nil && choose(f.Name.Name) {
@@ -58,7 +55,7 @@ func (p *planter) plant(path, source string, choose func(function string) bool) 
 		out.WriteString(source[done:in.offset] + in.text)
 		done = in.offset
 	}
-	return out.String() + source[done:], nil
+	return out.String() + source[done:]
 }
 
 func (p *planter) text(n ast.Node) string {
@@ -123,6 +120,7 @@ func (p *planter) body(signature *ast.FuncType, body *ast.BlockStmt) {
 			p.results(n, results)
 		case ast.Expr:
 			p.expression(n)
+			p.values(n)
 		}
 		return true
 	})
@@ -230,7 +228,7 @@ func (p *planter) force(e ast.Expr, values ...bool) {
 func (p *planter) expression(e ast.Expr) {
 	switch e := e.(type) {
 	case *ast.KeyValueExpr:
-		if text := p.text(e.Value); text == "true" || text == "false" {
+		if p.isBoolLiteral(e.Value) {
 			p.force(e.Value, true, false)
 		}
 	case *ast.BinaryExpr:
@@ -249,6 +247,8 @@ func (p *planter) expression(e ast.Expr) {
 		}
 	}
 }
+
+func (p *planter) isBoolLiteral(e ast.Expr) bool { return p.text(e) == "true" || p.text(e) == "false" }
 
 // switchSource is added to each mutated package, with its name and the number of mutants.
 // GABION_MUTANT activates one mutant. If GABION_MUTANTS_REACHED names a file, the process appends
@@ -273,5 +273,17 @@ func _mutant(id int) bool {
 		_mutantTrace.WriteString(_strconv.Itoa(id) + "\n")
 	}
 	return _mutantChosen && id == _mutantActive
+}
+
+func _mutantPick[T any](active bool, mutated, original T) T {
+	if active {
+		return mutated
+	}
+	return original
+}
+
+func _mutantZero[T any](active bool, original T) T {
+	var zero T
+	return _mutantPick(active, zero, original)
 }
 `

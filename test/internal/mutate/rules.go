@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"go/build"
 	"os"
 	"path/filepath"
 	"slices"
@@ -89,16 +90,15 @@ func rulesFor(path string, recorded []rule) (rules []rule) {
 	if rules != nil {
 		return rules
 	}
-	dir, files := filepath.Dir(path), []string{path}
+	dir, files := filepath.Dir(path), []string{filepath.Base(path)}
 	if filepath.Ext(path) != ".go" {
 		dir = path
-		files, _ = filepath.Glob(filepath.Join(path, "*.go")) // a rule without code fails later
+		p, _ := build.ImportDir(path, 0) // a rule without code fails later
+		files = p.GoFiles
 	}
 	r := rule{title: path, suites: []suite{{dir, "."}}}
 	for _, file := range files {
-		if !strings.HasSuffix(file, "_test.go") {
-			r.code = append(r.code, code{file: file})
-		}
+		r.code = append(r.code, code{file: filepath.Join(dir, file)})
 	}
 	return []rule{r}
 }
@@ -113,25 +113,22 @@ func (r rule) withTests(dir, pattern string) rule {
 
 // plant returns the rule's mutants, and the rewritten source of each file. It fails if the rule
 // names a function or a harmless mutant that no longer exists.
-func (r rule) plant() ([]mutant, map[string]string, error) {
-	var p planter
+func (r rule) plant(in *program) ([]mutant, map[string]string, error) {
+	p := planter{program: in}
 	sources := map[string]string{}
 	for _, c := range r.code {
-		source, err := os.ReadFile(c.file)
-		if err != nil {
-			return nil, nil, err
+		file, ok := in.files[c.file]
+		if !ok {
+			return nil, nil, fmt.Errorf("%s is not compiled into its package", c.file)
 		}
 		if sources[c.file] != "" {
 			return nil, nil, fmt.Errorf("%s is listed twice", c.file)
 		}
 		found, first := map[string]bool{}, len(p.mutants)
-		sources[c.file], err = p.plant(c.file, string(source), func(function string) bool {
+		sources[c.file] = p.plant(file, func(function string) bool {
 			found[function] = true
 			return len(c.functions) == 0 || slices.Contains(c.functions, function)
 		})
-		if err != nil {
-			return nil, nil, err
-		}
 		for _, m := range p.mutants[first:] {
 			found[m.name] = true
 		}

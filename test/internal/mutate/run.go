@@ -23,13 +23,14 @@ import (
 type runner struct {
 	scratch string
 	grace   time.Duration // added to five times a test's usual duration
-	tests   []test        // the quickest first
+	tests   []test        // the most promising first
 }
 
 type test struct {
 	binary, dir, name string
 	took              time.Duration
 	reaches           []string // ids of mutants
+	kills             int
 }
 
 type outcome string
@@ -70,8 +71,7 @@ func (r *runner) overlay(sources map[string]string, mutants int) (string, error)
 // add builds a suite, and runs each of its tests without a mutant, to learn which ones it reaches.
 func (r *runner) add(ctx context.Context, s suite, overlay string) error {
 	t := test{binary: filepath.Join(r.scratch, fmt.Sprintf("%d.test", len(r.tests))), dir: s.dir}
-	build := exec.CommandContext(ctx, cmp.Or(os.Getenv("GO"), "go"),
-		"test", "-c", "-vet=off", "-ldflags=-s -w", "-overlay", overlay, "-o", t.binary, "./"+s.dir)
+	build := goCommand(ctx, "test", "-c", "-vet=off", "-ldflags=-s -w", "-overlay", overlay, "-o", t.binary, "./"+s.dir)
 	if out, err := build.CombinedOutput(); err != nil {
 		return fmt.Errorf("build %s: %w\n%s", s.dir, err, out)
 	}
@@ -99,16 +99,18 @@ func (r *runner) add(ctx context.Context, s suite, overlay string) error {
 		t.took, t.reaches = time.Since(start), strings.Fields(string(ids))
 		r.tests = append(r.tests, t)
 	}
-	slices.SortFunc(r.tests, func(a, b test) int { return cmp.Compare(a.took, b.took) })
 	return nil
 }
 
 func (t test) flag() string { return "-test.run=^" + t.name + "$" }
 
+func (t test) timePerKill() time.Duration { return t.took / time.Duration(1+t.kills) }
+
 // try runs the tests that reach a mutant until one fails, and returns the name of that one.
 func (r *runner) try(ctx context.Context, id int) (outcome, string, error) {
 	result := unreached
-	for _, t := range r.tests {
+	slices.SortStableFunc(r.tests, func(a, b test) int { return cmp.Compare(a.timePerKill(), b.timePerKill()) })
+	for i, t := range r.tests {
 		if !slices.Contains(t.reaches, strconv.Itoa(id)) {
 			continue
 		}
@@ -117,6 +119,7 @@ func (r *runner) try(ctx context.Context, id int) (outcome, string, error) {
 		case errors.Is(err, context.DeadlineExceeded):
 			return timedOut, t.name, nil
 		case failed:
+			r.tests[i].kills++
 			return killed, t.name, nil
 		case err != nil:
 			return "", "", err
