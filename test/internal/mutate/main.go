@@ -18,9 +18,9 @@ import (
 )
 
 type options struct {
-	only    regexp.Regexp
-	grace   time.Duration
-	verbose bool
+	only, rules regexp.Regexp
+	grace       time.Duration
+	verbose     bool
 }
 
 func main() {
@@ -36,6 +36,7 @@ func run(ctx context.Context, args []string, out io.Writer) error {
 	var o options
 	flags := flag.NewFlagSet("mutate", flag.ExitOnError)
 	flags.TextVar(&o.only, "only", regexp.MustCompile(""), "try only the mutants whose names match this `regexp`")
+	flags.TextVar(&o.rules, "rules", regexp.MustCompile(""), "try only the rules whose titles or lists match this `regexp`")
 	flags.DurationVar(&o.grace, "timeout", 20*time.Second, "a test's time limit, beyond five times its usual duration")
 	flags.BoolVar(&o.verbose, "v", false, "also list the killed and the harmless mutants")
 	dir := flags.String("tests", "", "run the tests of this `package` instead of the recorded ones")
@@ -54,13 +55,33 @@ func run(ctx context.Context, args []string, out io.Writer) error {
 	if flags.NArg() == 0 {
 		rules = recorded
 	}
+	for i, r := range rules {
+		rules[i] = r.withTests(*dir, *pattern)
+	}
+	return o.proveAll(ctx, rules, out)
+}
+
+func (o *options) proveAll(ctx context.Context, rules []rule, out io.Writer) (failed error) {
 	loaded, err := load(ctx, rules)
 	if err != nil {
 		return err
 	}
-	var failed error
+	scratch, err := os.MkdirTemp("", "mutate")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(scratch)
+	all, sources := plantRules(loaded, rules)
+	builds := &runner{scratch: scratch, grace: o.grace}
+	if err := builds.writeOverlay(sources); err != nil {
+		return err
+	}
 	for _, r := range rules {
-		if err := o.prove(ctx, loaded, r.withTests(*dir, *pattern), out); ctx.Err() != nil {
+		mutants, err := r.mutants(loaded, all)
+		if err == nil && (o.rules.MatchString(r.list) || o.rules.MatchString(r.title)) {
+			err = o.prove(ctx, r, mutants, builds, out)
+		}
+		if ctx.Err() != nil {
 			return ctx.Err()
 		} else if err != nil {
 			failed = errors.Join(failed, fmt.Errorf("FAIL %s: %w", r.title, err))
@@ -70,11 +91,7 @@ func run(ctx context.Context, args []string, out io.Writer) error {
 }
 
 // prove tries the mutants of one rule, and prints the survivors and a summary.
-func (o *options) prove(ctx context.Context, in *program, r rule, out io.Writer) error {
-	mutants, sources, err := r.plant(in)
-	if err != nil {
-		return err
-	}
+func (o *options) prove(ctx context.Context, r rule, mutants []mutant, runner *runner, out io.Writer) (err error) {
 	chosen := func(m mutant) bool { return o.only.MatchString(m.name) }
 	if len(mutants) == 0 {
 		return errors.New("there is nothing to mutate")
@@ -82,29 +99,22 @@ func (o *options) prove(ctx context.Context, in *program, r rule, out io.Writer)
 		fmt.Fprintf(out, "%s: skipped, because -only matches no mutant\n", r.title)
 		return nil
 	}
-	scratch, err := os.MkdirTemp("", "mutate")
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(scratch)
-	tests := runner{scratch: scratch, grace: o.grace}
-	overlay, err := tests.overlay(sources, len(mutants))
-	if err != nil {
-		return err
-	}
+	var tests []test
 	for _, s := range r.suites {
-		if err := tests.add(ctx, s, overlay); err != nil {
+		more, err := runner.measure(ctx, s)
+		if err != nil {
 			return err
 		}
+		tests = append(tests, more...)
 	}
 	count := map[outcome]int{}
-	for id, m := range mutants {
+	for _, m := range mutants {
 		if !chosen(m) {
 			continue
 		}
 		result, by := harmless, ""
 		if !r.harmless(m) {
-			if result, by, err = tests.try(ctx, id); err != nil {
+			if result, by, err = runner.try(ctx, tests, m.id); err != nil {
 				return err
 			}
 		}

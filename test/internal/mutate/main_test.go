@@ -69,6 +69,18 @@ Purging: 3 killed, 0 timed out, 1 harmless, 3 survived
 	}
 }
 
+func TestRulesShareAFile(t *testing.T) {
+	enterModule(t, "rule Counting\ntests p Purge\ncode p/p.go count\nrule Purging\ntests p Purge\ncode p/p.go purge")
+	const counting, purging = "Counting: 0 killed, 0 timed out, 0 harmless, 2 survived\n", "Purging: 3 killed, 0 timed out, 0 harmless, 2 survived\n"
+	for rules, both := range map[string]bool{"p.txt": true, "^Purg": false} {
+		var out strings.Builder
+		err := run(t.Context(), []string{"-rules", rules}, &out)
+		if err == nil || !strings.HasSuffix(out.String(), purging) || strings.Contains(out.String(), counting) != both {
+			t.Errorf("-rules %s: error %v, output:\n%s", rules, err, &out)
+		}
+	}
+}
+
 func TestInvalidProofsFail(t *testing.T) {
 	for want, list := range map[string]string{
 		"fails without a mutant": "tests p Broken\ncode p/p.go",
@@ -91,8 +103,9 @@ func TestRecordedRulesMatchTheCode(t *testing.T) {
 	t.Chdir("../../..")
 	rules := testkit.Must(recordedRules())
 	loaded := testkit.Must(load(t.Context(), rules))
+	all, _ := plantRules(loaded, rules)
 	for _, r := range rules {
-		if _, _, err := r.plant(loaded); err != nil {
+		if _, err := r.mutants(loaded, all); err != nil {
 			t.Error(err)
 		}
 	}

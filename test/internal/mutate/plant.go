@@ -5,23 +5,26 @@ import (
 	"fmt"
 	"go/ast"
 	"go/token"
+	"maps"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
 )
 
-// A mutant is one planted bug. Its id is its index among the mutants of its rule.
+// A mutant is one planted bug.
 type mutant struct {
-	file string
-	line int
-	name string // "function: change: code", unique in the file and independent of line numbers
+	id             string // "directory:number", so a package's source does not depend on other packages
+	file, function string
+	line           int
+	name           string // "function: change: code", unique in the file and independent of line numbers
 }
 
-// A planter rewrites a file so that it contains all its mutants, each behind a call of _mutant(id).
+// A planter rewrites a file so that it contains all its mutants, each behind a call of _mutant(number).
 // The tests then need only one build. It only inserts text, so every variable and import stays used.
 type planter struct {
 	*program
-	mutants []mutant // of all files so far
+	mutants []mutant // of the package's files so far
 
 	file     *token.File
 	source   string
@@ -37,11 +40,31 @@ type insert struct {
 	text          string
 }
 
+// plantRules plants the mutants of all rules at once, so that the rules share their test binaries. It
+// returns the source of each file that it changes or adds.
+func plantRules(in *program, rules []rule) (mutants []mutant, sources map[string]string) {
+	sources = map[string]string{}
+	packages := map[string]planter{}
+	for _, path := range slices.Sorted(maps.Keys(in.files)) {
+		if !slices.ContainsFunc(rules, func(r rule) bool { return r.lists(path) }) {
+			continue
+		}
+		dir, file := filepath.Dir(path), in.files[path]
+		p := planter{program: in, mutants: packages[dir].mutants}
+		sources[path] = p.plant(file, func(function string) bool {
+			return slices.ContainsFunc(rules, func(r rule) bool { return r.covers(path, function) })
+		})
+		sources[filepath.Join(dir, "mutant_switch.go")] = fmt.Sprintf(switchSource, file.tree.Name, dir, len(p.mutants))
+		mutants, packages[dir] = append(mutants, p.mutants[len(packages[dir].mutants):]...), p
+	}
+	return mutants, sources
+}
+
 // plant returns the source with mutants in the functions that choose accepts.
 func (p *planter) plant(file sourceFile, choose func(function string) bool) string {
 	source, tree := file.text, file.tree
-	*p = planter{program: p.program, mutants: p.mutants, file: p.positions.File(tree.Pos()), source: source,
-		names: map[string]int{}, forced: map[ast.Expr]bool{}}
+	p.file, p.source = p.positions.File(tree.Pos()), source
+	p.names, p.forced = map[string]int{}, map[ast.Expr]bool{}
 	for _, d := range tree.Decls {
 		if f, ok := d.(*ast.FuncDecl); ok && f.Body != nil && choose(f.Name.Name) {
 			p.function = f.Name.Name
@@ -79,7 +102,8 @@ func (p *planter) add(change string, n ast.Node) string {
 	if p.names[name]++; p.names[name] > 1 {
 		name += fmt.Sprintf(" #%d", p.names[name])
 	}
-	p.mutants = append(p.mutants, mutant{p.file.Name(), p.file.Line(n.Pos()), name})
+	id := fmt.Sprintf("%s:%d", filepath.Dir(p.file.Name()), len(p.mutants))
+	p.mutants = append(p.mutants, mutant{id, p.file.Name(), p.function, p.file.Line(n.Pos()), name})
 	return fmt.Sprintf("_mutant(%d)", len(p.mutants)-1)
 }
 
@@ -250,7 +274,7 @@ func (p *planter) expression(e ast.Expr) {
 
 func (p *planter) isBoolLiteral(e ast.Expr) bool { return p.text(e) == "true" || p.text(e) == "false" }
 
-// switchSource is added to each mutated package, with its name and the number of mutants.
+// switchSource is added to each mutated package, with its name, its directory and the number of mutants.
 // GABION_MUTANT activates one mutant. If GABION_MUTANTS_REACHED names a file, the process appends
 // the id of each mutant whose code it reaches.
 const switchSource = `package %s
@@ -258,21 +282,24 @@ const switchSource = `package %s
 import (
 	_os "os"
 	_strconv "strconv"
+	_strings "strings"
 	_atomic "sync/atomic"
 )
 
+const _mutantPrefix = "%s:"
+
 var (
-	_mutantActive, _ = _strconv.Atoi(_os.Getenv("GABION_MUTANT"))
-	_mutantTrace, _  = _os.OpenFile(_os.Getenv("GABION_MUTANTS_REACHED"), _os.O_WRONLY|_os.O_APPEND, 0)
-	_mutantReached   [%d]_atomic.Bool
-	_mutantChosen    = _os.Getenv("GABION_MUTANT") != ""
+	_mutantNumber, _mutantChosen = _strings.CutPrefix(_os.Getenv("GABION_MUTANT"), _mutantPrefix)
+	_mutantActive, _             = _strconv.Atoi(_mutantNumber)
+	_mutantTrace, _              = _os.OpenFile(_os.Getenv("GABION_MUTANTS_REACHED"), _os.O_WRONLY|_os.O_APPEND, 0)
+	_mutantReached               [%d]_atomic.Bool
 )
 
-func _mutant(id int) bool {
-	if _mutantTrace != nil && !_mutantReached[id].Swap(true) {
-		_mutantTrace.WriteString(_strconv.Itoa(id) + "\n")
+func _mutant(number int) bool {
+	if _mutantTrace != nil && !_mutantReached[number].Swap(true) {
+		_mutantTrace.WriteString(_mutantPrefix + _strconv.Itoa(number) + "\n")
 	}
-	return _mutantChosen && id == _mutantActive
+	return _mutantChosen && number == _mutantActive
 }
 
 func _mutantPick[T any](active bool, mutated, original T) T {

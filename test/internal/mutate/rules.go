@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"go/ast"
 	"go/build"
 	"os"
 	"path/filepath"
@@ -111,34 +112,44 @@ func (r rule) withTests(dir, pattern string) rule {
 	return r
 }
 
-// plant returns the rule's mutants, and the rewritten source of each file. It fails if the rule
-// names a function or a harmless mutant that no longer exists.
-func (r rule) plant(in *program) ([]mutant, map[string]string, error) {
-	p := planter{program: in}
-	sources := map[string]string{}
+func (r rule) lists(file string) bool {
+	return slices.ContainsFunc(r.code, func(c code) bool { return c.file == file })
+}
+
+func (r rule) covers(file, function string) bool {
+	return slices.ContainsFunc(r.code, func(c code) bool { return c.covers(file, function) })
+}
+
+func (c code) covers(file, function string) bool {
+	return c.file == file && (len(c.functions) == 0 || slices.Contains(c.functions, function))
+}
+
+// mutants selects the rule's mutants. It fails if the rule names a file, a function or a harmless
+// mutant that no longer exists.
+func (r rule) mutants(in *program, all []mutant) (own []mutant, _ error) {
 	for _, c := range r.code {
 		file, ok := in.files[c.file]
 		if !ok {
-			return nil, nil, fmt.Errorf("%s is not compiled into its package", c.file)
+			return nil, fmt.Errorf("the package has no %s; update %s", c.file, r.list)
 		}
-		if sources[c.file] != "" {
-			return nil, nil, fmt.Errorf("%s is listed twice", c.file)
+		found := map[string]bool{}
+		for _, d := range file.tree.Decls {
+			if f, ok := d.(*ast.FuncDecl); ok {
+				found[f.Name.Name] = true
+			}
 		}
-		found, first := map[string]bool{}, len(p.mutants)
-		sources[c.file] = p.plant(file, func(function string) bool {
-			found[function] = true
-			return len(c.functions) == 0 || slices.Contains(c.functions, function)
-		})
-		for _, m := range p.mutants[first:] {
-			found[m.name] = true
+		for _, m := range all {
+			if c.covers(m.file, m.function) {
+				found[m.name], own = true, append(own, m)
+			}
 		}
 		for _, name := range slices.Concat(c.functions, c.harmless) {
 			if !found[name] {
-				return nil, nil, fmt.Errorf("%s has no %q; update %s", c.file, name, r.list)
+				return nil, fmt.Errorf("%s has no %q; update %s", c.file, name, r.list)
 			}
 		}
 	}
-	return p.mutants, sources, nil
+	return own, nil
 }
 
 func (r rule) harmless(m mutant) bool {

@@ -6,30 +6,25 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"go/parser"
-	"go/token"
-	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"syscall"
 	"time"
 )
 
-// A runner builds and runs the tests of one rule.
+// A runner builds and runs tests that contain the mutants.
 type runner struct {
 	scratch string
 	grace   time.Duration // added to five times a test's usual duration
-	tests   []test        // the most promising first
 }
 
 type test struct {
 	binary, dir, name string
 	took              time.Duration
-	reaches           []string // ids of mutants
+	reaches           map[string]bool // ids of mutants
 	kills             int
 }
 
@@ -43,63 +38,71 @@ const (
 	unreached outcome = "NOT REACHED"
 )
 
-// overlay writes the rewritten sources to the scratch directory, and returns the file for -overlay.
-func (r *runner) overlay(sources map[string]string, mutants int) (string, error) {
-	files := maps.Clone(sources)
-	for path, source := range sources {
-		tree, err := parser.ParseFile(token.NewFileSet(), path, source, parser.PackageClauseOnly)
-		if err != nil {
-			return "", err
-		}
-		files[filepath.Join(filepath.Dir(path), "mutant_switch.go")] = fmt.Sprintf(switchSource, tree.Name.Name, mutants)
-	}
+func (r *runner) overlay() string { return filepath.Join(r.scratch, "overlay.json") }
+
+// writeOverlay writes the rewritten sources to the scratch directory, with the file for -overlay.
+func (r *runner) writeOverlay(sources map[string]string) error {
 	replace := map[string]string{}
-	for path, source := range files {
+	for path, source := range sources {
 		replace[path] = filepath.Join(r.scratch, strings.ReplaceAll(path, "/", "-"))
 		if err := os.WriteFile(replace[path], []byte(source), 0o600); err != nil {
-			return "", err
+			return err
 		}
 	}
 	text, err := json.Marshal(struct{ Replace map[string]string }{replace})
 	if err != nil {
-		return "", err
+		return err
 	}
-	path := filepath.Join(r.scratch, "overlay.json")
-	return path, os.WriteFile(path, text, 0o600)
+	return os.WriteFile(r.overlay(), text, 0o600)
 }
 
-// add builds a suite, and runs each of its tests without a mutant, to learn which ones it reaches.
-func (r *runner) add(ctx context.Context, s suite, overlay string) error {
-	t := test{binary: filepath.Join(r.scratch, fmt.Sprintf("%d.test", len(r.tests))), dir: s.dir}
-	build := goCommand(ctx, "test", "-c", "-vet=off", "-ldflags=-s -w", "-overlay", overlay, "-o", t.binary, "./"+s.dir)
+// build returns the test binary of a package. An earlier rule may have built it.
+func (r *runner) build(ctx context.Context, dir string) (string, error) {
+	binary := filepath.Join(r.scratch, strings.ReplaceAll(dir, "/", "-")+".test")
+	if _, err := os.Stat(binary); err == nil {
+		return binary, nil
+	}
+	build := goCommand(ctx, "test", "-c", "-vet=off", "-ldflags=-s -w", "-overlay", r.overlay(), "-o", binary, "./"+dir)
 	if out, err := build.CombinedOutput(); err != nil {
-		return fmt.Errorf("build %s: %w\n%s", s.dir, err, out)
+		return "", fmt.Errorf("build %s: %w\n%s", dir, err, out)
+	}
+	return binary, nil
+}
+
+// measure runs each test of a suite without a mutant, to learn which mutants it reaches.
+func (r *runner) measure(ctx context.Context, s suite) (tests []test, err error) {
+	t := test{dir: s.dir}
+	if t.binary, err = r.build(ctx, s.dir); err != nil {
+		return nil, err
 	}
 	out, err := r.execute(ctx, t, 10*time.Minute, "-test.list="+s.pattern)
 	if err != nil {
-		return fmt.Errorf("list the tests of %s: %w\n%s", s.dir, err, out)
+		return nil, fmt.Errorf("list the tests of %s: %w\n%s", s.dir, err, out)
 	}
 	names := slices.DeleteFunc(strings.Fields(out), func(name string) bool { return !strings.HasPrefix(name, "Test") })
 	if len(names) == 0 {
-		return fmt.Errorf("no test of %s matches %s", s.dir, s.pattern)
+		return nil, fmt.Errorf("no test of %s matches %s", s.dir, s.pattern)
 	}
 	trace := filepath.Join(r.scratch, "reached")
 	for _, t.name = range names {
 		if err := os.WriteFile(trace, nil, 0o600); err != nil {
-			return err
+			return nil, err
 		}
 		start := time.Now()
 		if out, err := r.execute(ctx, t, 10*time.Minute, t.flag(), "GABION_MUTANTS_REACHED="+trace); err != nil {
-			return fmt.Errorf("%s fails without a mutant: %w\n%s", t.name, err, out)
+			return nil, fmt.Errorf("%s fails without a mutant: %w\n%s", t.name, err, out)
 		}
 		ids, err := os.ReadFile(trace)
 		if err != nil {
-			return err
+			return nil, err
 		}
-		t.took, t.reaches = time.Since(start), strings.Fields(string(ids))
-		r.tests = append(r.tests, t)
+		t.took, t.reaches = time.Since(start), map[string]bool{}
+		for id := range strings.FieldsSeq(string(ids)) {
+			t.reaches[id] = true
+		}
+		tests = append(tests, t)
 	}
-	return nil
+	return tests, nil
 }
 
 func (t test) flag() string { return "-test.run=^" + t.name + "$" }
@@ -107,11 +110,12 @@ func (t test) flag() string { return "-test.run=^" + t.name + "$" }
 func (t test) timePerKill() time.Duration { return t.took / time.Duration(1+t.kills) }
 
 // try runs the tests that reach a mutant until one fails, and returns the name of that one.
-func (r *runner) try(ctx context.Context, id int) (outcome, string, error) {
+// It starts with the tests that have needed the least time per kill.
+func (r *runner) try(ctx context.Context, tests []test, id string) (outcome, string, error) {
 	result := unreached
-	slices.SortStableFunc(r.tests, func(a, b test) int { return cmp.Compare(a.timePerKill(), b.timePerKill()) })
-	for i, t := range r.tests {
-		if !slices.Contains(t.reaches, strconv.Itoa(id)) {
+	slices.SortStableFunc(tests, func(a, b test) int { return cmp.Compare(a.timePerKill(), b.timePerKill()) })
+	for i, t := range tests {
+		if !t.reaches[id] {
 			continue
 		}
 		err := r.withMutant(ctx, t, id)
@@ -119,7 +123,7 @@ func (r *runner) try(ctx context.Context, id int) (outcome, string, error) {
 		case errors.Is(err, context.DeadlineExceeded):
 			return timedOut, t.name, nil
 		case failed:
-			r.tests[i].kills++
+			tests[i].kills++
 			return killed, t.name, nil
 		case err != nil:
 			return "", "", err
@@ -130,9 +134,9 @@ func (r *runner) try(ctx context.Context, id int) (outcome, string, error) {
 }
 
 // withMutant runs a test. A timeout counts only if the test is still quick without the mutant.
-func (r *runner) withMutant(ctx context.Context, t test, id int) error {
+func (r *runner) withMutant(ctx context.Context, t test, id string) error {
 	for {
-		_, err := r.execute(ctx, t, r.grace+5*t.took, t.flag(), "GABION_MUTANT="+strconv.Itoa(id))
+		_, err := r.execute(ctx, t, r.grace+5*t.took, t.flag(), "GABION_MUTANT="+id)
 		if !errors.Is(err, context.DeadlineExceeded) {
 			return err
 		}
