@@ -152,13 +152,17 @@ func (a *API) guard(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		a.mu.Lock()
 		defer a.mu.Unlock()
+		served := a.served[r.URL.Path]
+		if served == nil {
+			served = a.served[r.URL.Path+"?"+r.URL.Query().Get("labelSelector")]
+		}
 		switch {
 		case a.down, r.URL.Path == a.failing:
 			refuse(w, http.StatusServiceUnavailable, "", "the server is not there")
 		case r.Header.Get("Authorization") != "Bearer "+Token:
 			refuse(w, http.StatusForbidden, "Forbidden", "nodes is forbidden")
-		case r.Method == http.MethodGet && a.served[r.URL.Path] != nil:
-			_ = json.NewEncoder(w).Encode(a.served[r.URL.Path])
+		case r.Method == http.MethodGet && served != nil:
+			_ = json.NewEncoder(w).Encode(served)
 		default:
 			next.ServeHTTP(w, r)
 		}

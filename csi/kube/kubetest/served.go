@@ -7,7 +7,8 @@ import (
 	"strings"
 )
 
-// Serve answers each GET of a URL path with a JSON object, which gets a new resource version.
+// Serve answers each GET of a URL path with a JSON object, which gets a new resource version. A
+// path that ends with "?" and a label selector answers only the requests with that selector.
 func (a *API) Serve(path, text string) {
 	var o object
 	if err := json.Unmarshal([]byte(text), &o); err != nil {

@@ -51,7 +51,7 @@ func newWorld(t *testing.T, replicas int, nodes, pods string) *world {
 
 func (w *world) setSpec(replicas int, minimum string, generation int) {
 	w.Serve(setPath, fmt.Sprintf(`{"metadata": {"name": "s", "uid": "u", "generation": %d, "annotations": {%q: %q}},
-		"status": {"observedGeneration": 1}, "spec": {"replicas": %d, "template": {"spec": {
+		"status": {"observedGeneration": 1}, "spec": {"replicas": %d, "selector": {"matchLabels": {"app": "server"}}, "template": {"spec": {
 			"nodeSelector": {"server": "true"}, "tolerations": [{"key": "tolerated", "operator": "Exists"}],
 			"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [
 				{"matchExpressions": [{"key": "avoid", "operator": "DoesNotExist"}]}, {}]}}}}}}}`, generation, minimumAnnotation, minimum, replicas))
@@ -80,7 +80,7 @@ func (w *world) setPods(pods string) {
 			"spec": {"nodeName": %q}, "status": {"conditions": [%s]}}`,
 			i, labels, deleted, strings.Trim(pod, "-?!~"), condition))
 	}
-	w.Serve(podsPath, `{"kind": "PodList", "items": [`+strings.Join(items, ",")+`]}`)
+	w.Serve(podsPath+"?app=server", `{"kind": "PodList", "items": [`+strings.Join(items, ",")+`]}`)
 }
 
 // round runs one round at a time, and returns the replicas.
