@@ -1,9 +1,11 @@
 package core
 
 import (
+	"math/bits"
 	"reflect"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -82,8 +84,10 @@ func TestWriteSetBlocks(t *testing.T) {
 	if got := w.writtenBlocks(8*b, 3*b); !slices.Equal(got, []block.BlockSet{block.BlocksBetween(b, 2*b)}) {
 		t.Errorf("within a word: got %x", got)
 	}
-	if got := w.writtenBlocks(wordSize, wordSize); got != nil {
-		t.Errorf("a range that was wholly written: got %x", got)
+	for off, length := range map[int64]int64{wordSize: wordSize, 9 * b: b} {
+		if got := w.writtenBlocks(off, length); got != nil {
+			t.Errorf("a range that was wholly written: got %x", got)
+		}
 	}
 	if w.older.unknown = true; w.writtenBlocks(0, size) != nil {
 		t.Error("an incomplete set selects blocks")
@@ -102,5 +106,136 @@ func TestWriteSetRegions(t *testing.T) {
 	}
 	if got := w.writtenRegions(g, []block.RunIndex{2}); !slices.Equal(got, want) {
 		t.Errorf("got %x", got)
+	}
+}
+
+// In small extents, an entry spans several regions.
+func TestWriteSetRegionsOfSmallExtents(t *testing.T) {
+	g := block.Geometry{ExtentSize: 4 * block.MinExtentSize}
+	var w writes
+	w.note(wholeRange(2*wordSize-1, 2*wordSize), g.RunSize(), 2)
+	want := []block.ExtentMarks{{Extent: g.Extent(wordSize), Regions: g.Regions(g.Extent(wordSize), wordSize, wordSize)}}
+	if got := w.writtenRegions(g, nil); !slices.Equal(got, want) || bits.OnesCount64(got[0].Regions) < 2 {
+		t.Errorf("got %x, want %x", got, want)
+	}
+}
+
+// withOneWrite returns a volume whose write set is known, and has the first block. Three live replicas
+// hold the data, and a fourth has none.
+func withOneWrite(t *testing.T) *Core {
+	c := byHand(t, Move{}, []Run{{Disks: []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3, 4).c
+	for _, cp := range c.replicas {
+		cp.state = replicaLive
+	}
+	c.reconciliation.due, c.out.Actions, c.expiry.writes = false, nil, writes{}
+	c.expiry.writes.note(wholeRange(0, block.FillBlock), c.info.Size, 3)
+	return c
+}
+
+// A round forgets a write only when all replicas have synced the write and the metadata has their later
+// stamps. In each row, the syncs end after two ticks, and the stamps are witnessed after two more.
+func TestWriteSetForgetsAtTheEndOfARound(t *testing.T) {
+	const upto = 5
+	running := func(first block.Sequence) func(*Core) {
+		return func(c *Core) { c.lists[opRunning].head = &Op{first: first} }
+	}
+	for name, row := range map[string]struct {
+		tick                   int // before which the change happens
+		change                 func(*Core)
+		phase                  expiryPhase
+		syncs, clears, forgets int // forgets is the tick at which the write leaves the set
+	}{
+		"all goes well":            {1, func(*Core) {}, expiryIdle, 3, 3, 5},
+		"no replica has data":      {1, func(c *Core) { c.replicas = c.replicas[3:] }, expiryIdle, 0, 0, 1},
+		"no round runs":            {1, func(c *Core) { c.expiry.phase = expiryIdle }, expiryIdle, 0, 0, 0},
+		"a replica is lost":        {5, func(c *Core) { c.replicas[1].state = replicaUnreachable }, expiryIdle, 3, 0, 0},
+		"the write still runs":     {1, running(upto), expiryDraining, 0, 0, 0},
+		"a later write runs":       {1, running(upto + 1), expiryIdle, 3, 3, 5},
+		"the replicas differ":      {1, func(c *Core) { c.diverged = true }, expiryDraining, 0, 0, 0},
+		"a flush may still come":   {1, func(c *Core) { c.stamps.nextAt++ }, expiryIdle, 0, 3, 5},
+		"a sync is too old":        {3, func(c *Core) { c.replicas[1].sync.secured = 0 }, expirySyncing, 3, 0, 0},
+		"a sync is undone":         {5, func(c *Core) { c.replicas[1].sync.secured = 0 }, expirySyncing, 3, 0, 0},
+		"a stamp is too old":       {5, func(c *Core) { c.replicas[1].stamp.witnessed-- }, expiryStamping, 3, 0, 0},
+		"a newer stamp is issued":  {4, func(c *Core) { c.stamps.issued++ }, expiryIdle, 3, 3, 5},
+		"a replica clears already": {1, func(c *Core) { c.replicas[1].clear.running = true }, expiryIdle, 3, 2, 5},
+	} {
+		c := withOneWrite(t)
+		e := &c.expiry
+		e.phase, e.upto = expiryDraining, upto
+		c.clock.tick, c.stamps = time.Minute, stamps{issued: 7, written: true, nextAt: time.Minute + syncBeforeStamp}
+		forgets := 0
+		for tick := 1; tick <= 5; tick++ {
+			for _, cp := range c.replicas {
+				if !cp.holdsData() {
+					continue
+				}
+				switch tick {
+				case 3:
+					cp.sync.secured = 1
+				case 5:
+					cp.stamp.witnessed = 8
+				}
+			}
+			if tick == row.tick {
+				row.change(c)
+			}
+			if e.advance(c); forgets == 0 && len(e.writes.writtenRegions(c.geometry, nil)) == 0 {
+				forgets = tick
+			}
+		}
+		var syncs, clears int
+		for _, a := range c.out.Actions {
+			switch a := a.(type) {
+			case SyncCopy:
+				syncs++
+			case ClearMarks:
+				if a == (ClearMarks{Copy: a.Copy, Upto: upto, Equal: true, Expire: true}) {
+					clears++
+				}
+			}
+		}
+		if e.phase != row.phase || syncs != row.syncs || clears != row.clears || forgets != row.forgets {
+			t.Errorf("%s: phase %d, %d syncs, %d clears, forgets at tick %d", name, e.phase, syncs, clears, forgets)
+		}
+	}
+}
+
+// The write set has extent 0. The replicas' dirty bits have extent 1, and one of another group.
+func TestWriteSetReplacesDirtyBits(t *testing.T) {
+	suspect := func(_ *Core, cp *Copy) { cp.seal.checksums, cp.seal.Suspect = true, true }
+	for name, row := range map[string]struct {
+		change                    func(*Core, *Copy)
+		asked, extents, uncertain int // replicas whose dirty bits are read; extents to compare, and to check later
+		first                     block.ExtentIndex
+	}{
+		"it is known":              {func(*Core, *Copy) {}, 1, 1, 0, 0},
+		"it is unknown":            {func(c *Core, cp *Copy) { suspect(c, cp); c.expiry.writes.older.unknown = true }, 3, 1, 0, 1},
+		"the volume is a snapshot": {func(c *Core, _ *Copy) { c.info.Snapshot = true }, 3, 1, 0, 1},
+		"the replica has crashed":  {suspect, 1, 1, 2, 0},
+		"it also lacked extents":   {func(c *Core, cp *Copy) { suspect(c, cp); cp.restored = []block.RunIndex{0} }, 1, block.ExtentsPerRun, 1, 0},
+		"it is a move's target": {func(c *Core, cp *Copy) {
+			cp.host, cp.resync.survey = c.replicas[3], &survey{data: allData()}
+		}, 0, block.ExtentsPerRun, 0, 0},
+		"it is lost meanwhile": {func(c *Core, cp *Copy) { c.info.Snapshot, cp.state = true, replicaUnreachable }, 3, 0, 0, 0},
+	} {
+		c := withOneWrite(t)
+		cp, j := c.replicas[2], &resync{}
+		cp.state, cp.resync = replicaResyncing, j
+		row.change(c, cp)
+		c.findRegions(cp, slices.Clone(c.replicas[:2]))
+		c.resyncMarked(cp, []block.ExtentMarks{{Extent: 1, Regions: 1}, {Extent: block.ExtentsPerRun, Regions: 1}})
+		c.resyncMarked(cp, nil) // a stray answer
+		var asked []*Copy
+		for _, a := range c.out.Actions {
+			if a, ok := a.(ReadMarks); ok {
+				asked = append(asked, a.Of...)
+			}
+		}
+		if len(asked) != row.asked || slices.Contains(asked, cp) != (asked != nil) || j.exact != (row.asked == 1) ||
+			(j.running > 0) != (cp.host != nil) ||
+			len(j.dirtyBits) != row.extents ||
+			len(j.uncertain) != row.uncertain || row.extents > 0 && (j.dirtyBits[0].Extent != row.first || j.phase != resyncComparing) {
+			t.Errorf("%s: %d replicas are asked; the resync is %+v", name, len(asked), j)
+		}
 	}
 }
