@@ -96,6 +96,7 @@ func TestDeletionRules(t *testing.T) {
 		"a pending member":          {func(t *testing.T) revertLab { return newGroupLab(t).revertLab }, given(), &request{Id: "v4"}, nil, "v1 v2 v3"},
 		"a closed member":           {group, closing("v4"), &request{Id: "v4"}, nil, "v1 v2 v3 v5 v6"},
 		"a member, alone":           {group, given(), &request{Id: "v4", DissolveGroup: true}, nil, "v1 v2 v3 v5 v6"},
+		"a changed member, alone":   {group, given(), &request{Id: "v4", DissolveGroup: true, Version: 1 << 40}, block.ErrStale, ""},
 		"an attached member, alone": {group, given("attach a1 v4 read-only"), &request{Id: "v4", DissolveGroup: true}, block.ErrInUse, ""},
 		"a scheduled member, alone": {group, scheduled, &request{Id: "v4", DissolveGroup: true}, block.ErrInvalid, ""},
 	} {

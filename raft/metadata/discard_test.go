@@ -81,6 +81,7 @@ func TestDiscardDeletesOnlyTheClustersSnapshots(t *testing.T) {
 		"a user's":               {func(s *volume) { s.Released = false }, false},
 		"of another snapshot":    {func(s *volume) { s.Source.VolumeId = id("v3") }, false},
 		"in a group":             {func(s *volume) { s.Source.Group = &metapb.SnapshotGroup{} }, false},
+		"pending, but attached":  {func(s *volume) { scheduled(s); s.Source.Pending, s.attachments = true, []*metapb.Attachment{{}} }, false},
 		"scheduled":              {scheduled, false},
 		"scheduled, and pending": {func(s *volume) { scheduled(s); s.Source.Pending = true }, true},
 	} {

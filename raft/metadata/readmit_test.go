@@ -2,6 +2,7 @@ package metadata
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"testing"
 
@@ -48,6 +49,20 @@ func TestReadmissionRetiresOnce(t *testing.T) {
 }
 
 // Node n3 registers with or without its disk.
+func TestReadmissionRemembersTheLatestDirectories(t *testing.T) {
+	d := &draft{View: *newRevertLab(t).View(), rules: Level}
+	var want []string
+	for i := range maxRetired + 1 {
+		d.Node("n3").Directory = fmt.Sprint("directory ", i)
+		want = append(want, d.Node("n3").Directory)
+		testkit.Check(t, d.readmitNode(&metapb.ReadmitNode{Name: "n3", Process: d.Node("n3").Process}))
+		d.Node("n3").Readmission = readmissionAfter(readmissionAfter(d.Node("n3").Readmission))
+	}
+	if got := d.Node("n3").Readmission.Retired; !slices.Equal(got, want[1:]) {
+		t.Errorf("the retired directories are %q", got)
+	}
+}
+
 func TestReadmissionLosesDisks(t *testing.T) {
 	const server, disks = metapb.Readmission_AWAITS_SERVER, metapb.Readmission_AWAITS_DISKS
 	v, d3 := newRevertLab(t).View(), block.DiskID{UUID: testkit.Must(block.ParseUUID(id("d3")))}

@@ -111,6 +111,17 @@ func TestNodeRemovalRules(t *testing.T) {
 	}
 }
 
+func TestDropRulesSpareOtherGroups(t *testing.T) {
+	l := newReplicaLab(t)
+	l.do("create v2 name=large replicas=2 size=2GiB", "grant v2", "takeover v2 members=(d1:in:b1/p1/i1, d2:in:b1/p1/i2, d3:in:b1/p1/i3)",
+		"commit v2 runs=(0:d1:d2:d3, 1:d1:d2:d3)", "drop v2 d3 runs=1")
+	for index, want := range []int{3, 2} {
+		if run, _ := l.View().lookupText(id("v2")).runs.Get(block.RunIndex(index)); run.count() != want {
+			t.Errorf("extent group %d has %d replicas, want %d", index, run.count(), want)
+		}
+	}
+}
+
 func TestDropRules(t *testing.T) {
 	for name, c := range map[string]struct {
 		wanted int

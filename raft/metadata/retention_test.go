@@ -48,8 +48,13 @@ func TestRetentionRules(t *testing.T) {
 		change  func(revertLab)
 		expired string
 	}{
-		"keep 1":                        {nil, given(), "v2 v3"},
-		"keep 2":                        {nil, func(l revertLab) { l.db().Policy.SnapshotKeep = 2 }, "v2"},
+		"keep 1": {nil, given(), "v2 v3"},
+		"keep 2": {nil, func(l revertLab) { l.db().Policy.SnapshotKeep = 2 }, "v2"},
+		"they have only dates": {nil, func(l revertLab) {
+			for date, s := range []string{"v4", "v2", "v3"} {
+				l.edit(s).Created, l.edit(s).CreatedAt = nil, int64(date)
+			}
+		}, "v2 v4"},
 		"a user made the oldest":        {nil, func(l revertLab) { l.edit("v2").Schedules = nil }, "v3"},
 		"a user made the newest":        {nil, func(l revertLab) { l.edit("v4").Schedules = nil }, "v2"},
 		"the schedule was removed":      {nil, func(l revertLab) { l.db().Policy.SnapshotSchedule = "" }, ""},

@@ -67,6 +67,46 @@ func TestPermitStopRulesCountStoppedNodes(t *testing.T) {
 	}
 }
 
+// n3 has the only replica, which a stop with a return may take away.
+func TestPermitStopRulesForAReturn(t *testing.T) {
+	c := newRemovalCase(t, 1)
+	for _, returns := range []bool{false, true} {
+		departure := &metapb.Departure{Stage: metapb.Departure_STOPPING, Returns: returns}
+		testkit.Must(c.SetDeparture(t.Context(), &metapb.SetDepartureRequest{Node: "n3", Departure: departure}))
+		checked := testkit.Must(c.CheckStop(t.Context(), &metapb.CheckStopRequest{Node: "n3", Returns: returns}))
+		permit := testkit.Must(c.PermitStop(t.Context(), &metapb.PermitStopRequest{Node: "n3", Returns: returns}))
+		if (checked.Obstacle == "") != returns || (permit.Obstacle == "") != returns {
+			t.Errorf("returns: %t; the check answers {%v}, and the permit {%v}", returns, checked, permit)
+		}
+		if c.service.store.view().Node("n3").Departure.Permitted != returns {
+			t.Errorf("returns: %t; the record of the permit contradicts the answer", returns)
+		}
+		if r, err := c.PermitStop(t.Context(), &metapb.PermitStopRequest{Node: "n3", Returns: !returns}); !errors.Is(err, block.ErrPrecondition) {
+			t.Errorf("returns: %t; the other kind of stop gets {%v}, %v", returns, r, err)
+		}
+	}
+}
+
+func TestPermitStopRulesForUnexpectedNodes(t *testing.T) {
+	c := newRemovalCase(t, 0)
+	for node, want := range map[string]string{"n9": "not found", "n3": "is not about to stop"} {
+		r, err := c.PermitStop(t.Context(), &metapb.PermitStopRequest{Node: node, Returns: true})
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s gets {%v}, %v", node, r, err)
+		}
+	}
+}
+
+// No volume needs n2 or n3. The second permit must name the first, or the state machine finds it stale.
+func TestPermitStopRulesForIndependentNodes(t *testing.T) {
+	c := newRemovalCase(t, 0, departing("n2", metapb.Departure_STOPPING), departing("n3", metapb.Departure_STOPPING))
+	for _, node := range []string{"n2", "n3"} {
+		if r, err := c.service.permitStop(t.Context(), &metapb.PermitStopRequest{Node: node}); err != nil || r.Obstacle != "" {
+			t.Errorf("%s gets {%v}, %v", node, r, err)
+		}
+	}
+}
+
 // A maintenance has replaced the departure for which `gabion node vacate` waits.
 func TestPermitIsOnlyForTheAnnouncedStop(t *testing.T) {
 	c := newRemovalCase(t, 2, departing("n2", metapb.Departure_STOPPING))

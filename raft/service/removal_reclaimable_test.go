@@ -97,6 +97,16 @@ func TestRemovalRulesForDeletedVolumes(t *testing.T) {
 	}
 }
 
+func TestRemovalRulesSuggestNoOtherPurge(t *testing.T) {
+	later := func(c *removalCase) { c.clock.pass(time.Second) }
+	c := newRemovalCase(t, 1, volumeOn(1, &metapb.Policy{}), deleted("single"), later)
+	id := c.service.store.view().VolumeByName("v").Id
+	deleted("v")(c)
+	if _, err := c.service.RemoveDisk(t.Context(), &metapb.RemoveDiskRequest{Disk: c.disks[2].Id}); !strings.Contains(fmt.Sprint(err), "purge "+id) {
+		t.Errorf("got %v", err)
+	}
+}
+
 func TestStatusCountsOnlyLiveData(t *testing.T) {
 	type changes = removalChanges
 	single, stopping := volumeOn(3, &metapb.Policy{}), departing("n3", metapb.Departure_STOPPING)

@@ -148,6 +148,8 @@ func (c *removalCase) retire(previous *metapb.SwapProgress) (*metapb.SwapProgres
 		return nil, "removed"
 	case err != nil:
 		return nil, "refused: " + err.Error()
+	case progress.Stage != metapb.SwapProgress_MOVING:
+		return progress, "is at the stage " + progress.Stage.String()
 	case progress.Waiting != "":
 		return progress, "waits: " + progress.Waiting
 	}

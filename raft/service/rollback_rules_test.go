@@ -30,8 +30,12 @@ func TestRollbackRules(t *testing.T) {
 		"the snapshot is pending": {func(*revertLab, *metapb.Volume) {}, "why", nil, false, false},
 		"the stop is refused":     {failed, "\x00", block.ErrInvalid, true, false},
 		"the revert is refused":   {damage, "why", block.ErrPrecondition, true, false},
-		"the restore has failed":  {failed, "why", block.ErrPrecondition, true, true},
-		"another restore runs":    {func(_ *revertLab, seen *metapb.Volume) { seen.Overwrite.SnapshotId = seen.Id }, "why", nil, true, false},
+		"a disk cannot hold it": {func(l *revertLab, _ *metapb.Volume) {
+			l.finishSnapshot()
+			query.Disk(l.service.store.view(), l.disks[0].Id).MaxFileSize = revertSize - 1
+		}, "why", block.ErrTooLarge, true, false},
+		"the restore has failed": {failed, "why", block.ErrPrecondition, true, true},
+		"another restore runs":   {func(_ *revertLab, seen *metapb.Volume) { seen.Overwrite.SnapshotId = seen.Id }, "why", nil, true, false},
 		"a user has it again": {func(l *revertLab, seen *metapb.Volume) {
 			testkit.Must(l.DeleteVolume(l.t.Context(), &metapb.DeleteVolumeRequest{Volume: &metapb.VolumeRef{Id: proc}}))
 			l.attach("db", "n2")
@@ -90,6 +94,32 @@ func TestRollbackWaitsForTheLoadersDetach(t *testing.T) {
 }
 
 // Another restore may begin between two steps of a rollback.
+// beforeCommands calls a function when the service looks up the caller, as it does for each command.
+type beforeCommands struct {
+	context.Context
+	call func()
+}
+
+func (c beforeCommands) Value(key any) any {
+	c.call()
+	return c.Context.Value(key)
+}
+
+// The snapshot is pending when the rollback decides to delete it, and has the old content afterwards.
+func TestRollbackKeepsASnapshotThatHasJustFinished(t *testing.T) {
+	t.Parallel()
+	l := newRevertLab(t, nil)
+	in := &metapb.OverwriteVolumeRequest{VolumeId: l.id, SnapshotId: proc, Load: &metapb.Load{Origin: "backup"}}
+	seen := testkit.Must(l.service.OverwriteVolume(t.Context(), in))
+	finish := sync.OnceFunc(l.finishSnapshot)
+	ctx := beforeCommands{context.WithoutCancel(t.Context()), func() {
+		if l.service.store.view().Volume(query.ID(l.id)).GetLoad().GetPermanent() {
+			finish()
+		}
+	}}
+	wantError(t, l.service.stopOverwrite(ctx, seen, "why"), block.ErrInUse)
+}
+
 func TestRollbackRecognisesItsRestore(t *testing.T) {
 	t.Parallel()
 	restore := func(snapshot string) *metapb.Volume {

@@ -47,7 +47,12 @@ func TestAbandonedCloneRules(t *testing.T) {
 		l.cloneOf(0, 20)
 		l.now = l.now.Add(row.age)
 		c, passed := &CloneCollector{Env: l.Env}, time.Duration(0)
-		c.Propose = l.commit
+		c.Propose = func(ctx context.Context, command *metapb.Command) (metadata.Result, error) {
+			if command.GetDeleteVolume().Version != l.volume(20).Version {
+				t.Errorf("%s: {%v} would also delete a clone that has just finished", name, command)
+			}
+			return l.commit(ctx, command)
+		}
 		for ; passed < never; passed, l.now = passed+MaintainEvery, l.now.Add(MaintainEvery) {
 			if passed == midway && row.midway != nil {
 				row.midway(l, c)
@@ -79,6 +84,7 @@ func TestGoneNodeRules(t *testing.T) {
 		"it is too early":         {"n5", func(l *idleLeader) { l.now = l.now.Add(-1) }, ""},
 		"it has returned":         {"n5", func(l *idleLeader) { l.silent = "" }, ""},
 		"the leader is new":       {"n5", func(l *idleLeader) { l.term++ }, ""},
+		"its first round is late": {"n5", func(l *idleLeader) { l.term++; l.beat(); l.elapse(time.Hour) }, ""},
 		"the others just suffice": {"n5", defaultOf(9), "remove"},
 		"new volumes need it":     {"n5", defaultOf(10), ""},
 		"it never had disks":      {"diskless", defaultOf(11), "remove"},
@@ -86,7 +92,7 @@ func TestGoneNodeRules(t *testing.T) {
 		l := newLeaderOf(t, 1)
 		l.AddNode("diskless")
 		got := ""
-		d := &Departures{Env: l.Env, Rebuilds: true, Remove: func(context.Context, string) error { got += "remove"; return block.ErrIO }}
+		d := &Departures{Env: l.Env, Rebuilds: row.want != "remove", Remove: func(context.Context, string) error { got += "remove"; return block.ErrIO }}
 		d.Propose = func(_ context.Context, c *metapb.Command) (metadata.Result, error) {
 			got += fmt.Sprint("rebuild ", len(c.GetMarkDisks().Disks))
 			return metadata.Result{}, block.ErrIO
@@ -103,5 +109,29 @@ func TestGoneNodeRules(t *testing.T) {
 		if err := d.Round(t.Context(), l.term); got != row.want || (err != nil) != (got != "") {
 			t.Errorf("%s: got %q, want %q; error %v", name, got, row.want, err)
 		}
+	}
+}
+
+func TestGoneNodesAreTimedAnewInEachTerm(t *testing.T) {
+	var down stopwatches
+	now := time.Unix(1e9, 0)
+	for round, step := range []struct{ term, rounds uint64 }{{1, 0}, {1, 1}, {1, 2}, {2, 0}, {2, 1}} {
+		down.beginRound(step.term, now.Add(time.Duration(round)*MaintainEvery))
+		if got := down.elapsed("n1"); got != time.Duration(step.rounds)*MaintainEvery {
+			t.Errorf("round %d: the node has been down for %v", round, got)
+		}
+	}
+}
+
+func TestGoneNodeIsNotKeptForADeletedVolume(t *testing.T) {
+	f := statetest.NewFleet(t, 3, 5, time.Unix(1e9, 0))
+	f.View().Cluster().DefaultReplicas = 2
+	for i := range 4 {
+		f.View().Volume(statetest.VolumeID(i)).Policy = &metapb.Policy{Replicas: 2}
+	}
+	needed := !dispensable(f.View(), "n0")
+	f.Commit(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: statetest.VolumeID(4).String(), PurgeAt: 2e18}}})
+	if !needed || !dispensable(f.View(), "n0") {
+		t.Errorf("the deletion of the only volume with three replicas changes nothing; the node was needed: %t", needed)
 	}
 }

@@ -201,8 +201,21 @@ func TestReclaimByTime(t *testing.T) {
 		"just before the time": {50, func(c *reclaimCase) { after(c, retention-1) }, ""},
 		"at the time":          {50, func(c *reclaimCase) { after(c, retention) }, "expire v6"},
 		"a temporary clone":    {50, func(c *reclaimCase) { c.clone(c.last, 0); c.elapse(retention) }, "purge v21"},
-		"after a recovery":     {50, func(c *reclaimCase) { after(c, retention); c.volume(6).Deletion.PurgeAt = 0 }, ""},
-		"without a quorum":     {50, func(c *reclaimCase) { after(c, retention); c.err = block.ErrUnavailable }, ""},
+		"its original is kept longer": {50, func(c *reclaimCase) {
+			c.clone(c.last, 0)
+			c.elapse(time.Hour)
+			c.last(4, 1)
+			c.elapse(retention - time.Hour)
+		}, ""},
+		"only another relative is": {50, func(c *reclaimCase) {
+			c.AddClone(4, 22, false)
+			c.clone(c.last, 0)
+			c.elapse(time.Hour)
+			c.last(22, 1)
+			c.elapse(retention - time.Hour)
+		}, "purge v21"},
+		"after a recovery": {50, func(c *reclaimCase) { after(c, retention); c.volume(6).Deletion.PurgeAt = 0 }, ""},
+		"without a quorum": {50, func(c *reclaimCase) { after(c, retention); c.err = block.ErrUnavailable }, ""},
 	}.run(t, func(c *reclaimCase, want string) { c.expectIn(reclaimEvery, want) })
 }
 
@@ -249,6 +262,7 @@ func TestReclaimAboveAMark(t *testing.T) {
 		"a user's snapshot":                   {99, func(c C) { c.snapshot(9, false) }, ""},
 		"a backup's snapshot in use":          {99, func(c C) { c.snapshot(9, true); c.volume(20).Cuts = []string{"x"} }, ""},
 		"the shortest-lived last copy":        {99, func(c C) { c.last(6, 30); c.last(5, 2) }, "purge v5"},
+		"the largest of equally old ones":     {99, func(c C) { c.last(5, 2); c.last(6, 3); c.volume(6).CreatedAt = c.volume(5).CreatedAt }, "purge v6"},
 		"a last copy that would not help":     {99, func(c C) { c.last(6, 0.5) }, ""},
 		"a user's snapshot keeps the data":    {99, func(c C) { c.snapshot(0, false); c.surplus(4, 10); c.report(4, 10, 10, 0) }, ""},
 		"a backup's snapshot goes along":      {92, func(c C) { c.snapshot(1, true); c.surplus(4, 1); c.report(4, 1, 1, 0) }, "drop v4"},
@@ -270,6 +284,7 @@ func TestReclaimAboveAMark(t *testing.T) {
 			pins(c, 20)
 			c.reportDetail(21, 3, &metapb.ImageUsage{Charged: 3 * percent, Unshared: 3 * percent})
 		}, "purge v21"},
+		"it has exclusive blocks beside them": {92, func(c C) { c.snapshot(0, false); pins(c, 20); c.report(21, 3, 3, 3) }, "purge v21"},
 		"snapshots keep only older data": {92, func(c C) {
 			c.snapshot(0, false)
 			c.laterBackup()
@@ -365,12 +380,59 @@ func TestReclaimForARefusedWrite(t *testing.T) {
 		"one node is missing":     {0, allocate(2, func(C) {}), "purge v6"},
 		"too many are missing":    {0, allocate(0, func(C) {}), ""},
 		"one extent fits":         {0, allocate(2, func(c C) { c.fill(100 - float64(block.DefaultExtentSize)/percent) }), ""},
+		"less than an extent":     {0, allocate(2, func(c C) { c.report(6, 0.01, 0.01, 0.01) }), ""},
+		"an empty snapshot stays": {0, allocate(2, func(c C) { c.snapshot(0, true); c.Reports[6].Disks[0].State = metapb.Disk_FULL; c.fill(99) }), "purge v6"},
 		"the disk is down":        {0, allocate(2, func(c C) { c.stop("n6") }), ""},
 		"the disk is drained":     {0, allocate(2, func(c C) { c.stored().Drained = true }), ""},
 		"another type of disk":    {0, allocate(2, func(c C) { c.volume(4).Policy.DiskType = "nvme" }), ""},
 		"confined to this rack":   {0, allocate(3, confine("r6")), "purge v6"},
 		"confined to another one": {0, allocate(0, confine("r1")), ""},
 	}.run(t, write(func(C) string { return "" }))
+
+	c := newReclaimCase(t)
+	allocate(2, func(c C) { // n7 can drop a replica of v5
+		c.surplus(5, 0)
+		content := c.Reports[7].Contents[0]
+		content.Used, content.Details[c.volume(5).Id] = map[string]int64{c.volume(5).Id: 5 * percent}, &metapb.ImageUsage{Exclusive: 5 * percent}
+		c.beat()
+	})(c)
+	account := c.Space.Current(c.Fleet.View())
+	for range 200 { // the order of the nodes varies
+		if items, _ := account.ForAllocation(c.volume(4)); len(items) != 1 || items[0].Volume != c.volume(5) {
+			t.Fatalf("of two nodes' offers, these yield: %v", items)
+		}
+	}
+}
+
+func TestReclaimableBytesAndKinds(t *testing.T) {
+	c := newReclaimCase(t)
+	c.last(6, 2)
+	for least, want := range map[int64]int{2 * percent: 1, 2*percent + 1: 0} {
+		if items := c.Space.Current(c.Fleet.View()).ForWrite(c.stored(), c.volume(4), least); len(items) != want {
+			t.Errorf("for a write of %d bytes, these yield: %v", least, items)
+		}
+	}
+	c.surplus(5, 2)
+	c.snapshot(1, true)
+	a := c.Space.Current(c.Fleet.View())
+	if spare := a.Spare(c.stored()); spare != 3*percent {
+		t.Errorf("%d bytes are spare", spare)
+	}
+	for used, want := range map[int64]space.Kind{48: space.SurplusReplica, 47: space.BackupSnapshot, 45: space.LastCopy} {
+		if got := a.Loss(c.stored(), used*percent); got != want {
+			t.Errorf("a level of %d%% costs a %v, want a %v", used, got, want)
+		}
+	}
+}
+
+func TestReclaimWaitsAnewInEachTerm(t *testing.T) {
+	c := newReclaimCase(t)
+	c.last(6, 5)
+	c.fill(99)
+	c.expectIn(ReportsSettle, "")
+	c.elapse(reclaimEvery)
+	testkit.Check(t, c.reclaimer.Round(t.Context(), c.term+1))
+	c.expectIn(0, "")
 }
 
 func TestReclaimForAdmittedWork(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -14,7 +15,16 @@ func TestReclaimOfAReplicaThatNoPrimaryCanDiscard(t *testing.T) {
 		c.surplus(6, 10)
 		c.fill(99)
 		c.expectIn(reclaimEvery, "drop v6")
-		c.others(6, func(m *metapb.Member) { query.Disk(c.Fleet.View(), m.DiskId).Lost = othersLost })
+		c.others(6, func(m *metapb.Member) { query.Disk(c.Fleet.View(), m.DiskId).Lost, m.MovedGeneration = othersLost, 1 })
+		a := c.Space.Current(c.Fleet.View())
+		c.others(6, func(m *metapb.Member) {
+			if a.Stranded(c.volume(6).Id, m.DiskId) {
+				t.Error("a replica that still has extent groups counts as dropped")
+			}
+		})
+		if items := a.ForWrite(c.stored(), c.volume(4), 0); othersLost && items[0].Kind != space.LastCopy {
+			t.Errorf("the dropped replica yields as a %v", items[0].Kind)
+		}
 		testkit.Must(c.reclaimer.ForWrite(t.Context(), c.volume(4), c.disk))
 		c.expectIn(0, want)
 	}

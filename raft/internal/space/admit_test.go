@@ -66,6 +66,15 @@ func TestOwedSpaceIsNotPromisedAgain(t *testing.T) {
 }
 
 // A preallocated volume of 20 GiB has no extent groups yet. The only disk has room for 35.2 GiB.
+func TestSharesEndWithTheVolume(t *testing.T) {
+	f := statetest.NewFleet(t, 3, 1, time.Unix(1e9, 0))
+	vol := f.View().Volume(statetest.VolumeID(0))
+	vol.Size, vol.WantedSize = vol.Size-4096, vol.WantedSize-4096
+	if got := Shares(f.View(), vol); got.Unplaced != 0 {
+		t.Errorf("a volume whose last extent group is partial has the shares %+v", got)
+	}
+}
+
 func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 	for name, c := range map[string]struct {
 		theirs, ours, disk string // types
