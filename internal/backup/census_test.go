@@ -73,6 +73,24 @@ func TestConfirmationAsksForTheDeletedBackupToo(t *testing.T) {
 	expectError(t, c.confirm(t.Context(), nil, []candidate{{name: name{id: id}}}, nil), errAgain)
 }
 
+// A backup that starts after the census may share data with the garbage.
+func TestConfirmationAsksForTheOwnersOfRoots(t *testing.T) {
+	g := newRig(t, nil)
+	id := testkit.Must(parseID(g.create(0).ID))
+	gone := testkit.Must(parseID(g.create(2).ID))
+	g.delete(gone.String())
+	c := collection{group: id.group, r: g.process(func(verb, key string, apply func()) error {
+		if verb == "list" && key == id.group.dir(rootPlace) {
+			g.create(1)
+		}
+		apply()
+		return nil
+	})}
+	garbage := candidate{object{key: gone.record(manifestRecord)}, name{id: gone, record: manifestRecord}}
+	_, err := c.findGarbage(t.Context(), []candidate{garbage})
+	expectError(t, err, errAgain)
+}
+
 // censusListings deletes a backup, and counts the listings of records before the first removal of
 // data, without the one that finds the candidates.
 func (g *rig) censusListings(id string, wrap func(hook) hook) int {
@@ -182,6 +200,40 @@ func TestDeletedManifestMakesRoomForAMarker(t *testing.T) {
 		t.Errorf("the census took %d listings", n)
 	}
 	g.check(second.ID)
+}
+
+// The target is full and has no spare marker, so the census tries to remove the deleted manifest.
+func TestCensusThatCannotMakeRoom(t *testing.T) {
+	for name, row := range map[string]struct {
+		returned     bool   // a repeated write has brought the start record back
+		fails        string // a verb, which fails unless the target is full
+		want         error
+		manifestLeft bool
+	}{
+		"the backup has returned": {returned: true, want: block.ErrNoSpace, manifestLeft: true},
+		"the removal fails":       {fails: "remove", want: block.ErrPermission, manifestLeft: true},
+		"the next marker fails":   {fails: "put", want: block.ErrPermission},
+	} {
+		g := newRig(t, nil)
+		id := testkit.Must(parseID(g.create(0).ID))
+		if g.dropMarkers(); !row.returned {
+			delete(g.objects, id.record(startRecord))
+		}
+		manifestLeft := func() bool { return len(g.keys(id.record(manifestRecord))) > 0 }
+		c := collection{group: id.group, deleted: id, r: g.process(func(verb, key string, apply func()) error {
+			if verb == "put" && manifestLeft() {
+				return block.ErrNoSpace
+			} else if verb == row.fails {
+				return block.ErrPermission
+			}
+			apply()
+			return nil
+		})}
+		_, err := c.census(t.Context())
+		if !errors.Is(err, row.want) || manifestLeft() != row.manifestLeft || strings.Contains(err.Error(), "free some space") != row.returned {
+			t.Errorf("%s: got %v; the manifest is left: %t", name, err, manifestLeft())
+		}
+	}
 }
 
 func TestOnlyMarkersAreCleared(t *testing.T) {

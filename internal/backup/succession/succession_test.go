@@ -95,6 +95,7 @@ func TestDecisiveBackups(t *testing.T) {
 		"an older, empty volume too":        {"aU19 aV31", "V-3", true},
 		"its volume was replaced":           {"aU19 aV31@2", "U-1", false},
 		"it causes a refusal":               {"aU11 aV32", "U-1", false},
+		"a later one has no position":       {"aU11 aV02", "U-1", false},
 		"it shows a failover":               {"aU11 bV12<U-1 bW33@2", "V-1", true},
 		"it is restored, and replaced":      {"aU11 aV22<U-1 aW43@3", "V-2", false},
 		"another cluster has a later one":   {"aU11 aV32 bW53", "V-3", true},

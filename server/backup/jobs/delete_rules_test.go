@@ -28,6 +28,7 @@ func TestDeletionRespectsTheMinimumAge(t *testing.T) {
 		"old":                 {time.Hour, backup.Backup{State: backup.Finished, StartedAt: old, FinishedAt: old}, ""},
 		"finished recently":   {time.Hour, backup.Backup{State: backup.Finished, StartedAt: old, FinishedAt: young}, "is younger"},
 		"the clock went back": {time.Hour, backup.Backup{State: backup.Finished, StartedAt: young, FinishedAt: old}, "is younger"},
+		"taken recently":      {time.Hour, backup.Backup{State: backup.Finished, TakenAt: young, StartedAt: old, FinishedAt: old}, "is younger"},
 		"unfinished":          {time.Hour, backup.Backup{State: backup.Unfinished, StartedAt: young}, ""},
 		"unreadable":          {time.Hour, backup.Backup{State: backup.Unreadable}, "may be younger"},
 		"no minimum":          {0, backup.Backup{State: backup.Unreadable}, ""},
@@ -50,6 +51,7 @@ func TestDeletionRules(t *testing.T) {
 	}{
 		"an operator":                     {cluster: "other"},
 		"an operator, too early":          {cluster: ours, minAge: time.Hour, err: block.ErrPrecondition},
+		"an operator, late enough":        {cluster: ours, minAge: time.Nanosecond},
 		"the controller":                  {caller: controller, cluster: ours, snapshot: csiSnapshotPrefix},
 		"the controller, another cluster": {caller: controller, cluster: "other", snapshot: csiSnapshotPrefix, err: block.ErrPermission, says: "deletionPolicy: Retain"},
 		"the controller, a manual backup": {caller: controller, cluster: ours, err: block.ErrPermission, says: "--target offsite`"},

@@ -32,6 +32,10 @@ func TestExpiryByTiers(t *testing.T) {
 			t.Errorf("%+v: got %q", c, got)
 		}
 	}
+	list[0], list[3] = list[3], list[0]
+	if got := expiredBackups(list, list[5], metapb.SchedulePolicy{Keep: 1}, olderThan(list[5].TakenAt)); strings.Join(got, " ") != "73 27 26 25 1" {
+		t.Errorf("from an unsorted list: got %q", got)
+	}
 }
 
 func TestExpirySparesAFormerClaimAndIgnoresTheFuture(t *testing.T) {
@@ -47,6 +51,53 @@ func TestExpirySparesAFormerClaimAndIgnoresTheFuture(t *testing.T) {
 	for monthly, want := range []string{"40 3 1", "40 3 1", "40 1"} {
 		if got := expiredBackups(list, list[5], metapb.SchedulePolicy{Keep: 1, Monthly: monthly}, olderThan(list[5].TakenAt)); strings.Join(got, " ") != want {
 			t.Errorf("keeping %d months: got %q, want %q", monthly, got, want)
+		}
+	}
+}
+
+// The backups are in the order of the log, and each id is a day of the year. The volume keeps the last.
+func TestExpiryExceptions(t *testing.T) {
+	day := func(n int) time.Time { return time.Date(2027, 1, n, 0, 0, 0, 0, time.UTC) }
+	claim := func(b *backup.Backup) { b.ClaimNamespace, b.ClaimName = "shop", "orders" }
+	for name, row := range map[string]struct {
+		days           []int
+		change         func(list []backup.Backup)
+		monthly, until int // until is the last day that is old enough
+		expired        string
+	}{
+		"just old enough":           {days: []int{1, 2}, until: 1, expired: "1"},
+		"misdated, without a tier":  {days: []int{400, 41}, until: 500, expired: "400"},
+		"misdated, with a tier":     {days: []int{400, 41}, monthly: 1, until: 500},
+		"dates decide in a tier":    {days: []int{20, 10, 41}, monthly: 2, until: 500, expired: "10"},
+		"unreadable":                {days: []int{1, 2}, until: 500, change: func(l []backup.Backup) { l[0].State = backup.Unreadable }},
+		"from before the claim":     {days: []int{1, 2}, until: 500, change: func(l []backup.Backup) { claim(&l[1]) }, expired: "1"},
+		"a former claim's, suspect": {days: []int{1, 2}, until: 500, change: func(l []backup.Backup) { claim(&l[0]); l[0].Suspect = true }, expired: "1"},
+	} {
+		var list []backup.Backup
+		for i, n := range row.days {
+			b := backupAt(day(n))
+			b.ID, b.Position.Index = fmt.Sprint(n), uint64(i+1)
+			list = append(list, b)
+		}
+		if row.change != nil {
+			row.change(list)
+		}
+		got := expiredBackups(list, list[len(list)-1], metapb.SchedulePolicy{Keep: 1, Monthly: row.monthly}, olderThan(day(row.until)))
+		if strings.Join(got, " ") != row.expired {
+			t.Errorf("%s: got %q, want %q", name, got, row.expired)
+		}
+	}
+}
+
+// Two later days have a backup, but a clock that has jumped may have dated them.
+func TestExpiryByTiersNeedsTheAge(t *testing.T) {
+	for age, want := range map[time.Duration]bool{24*time.Hour - 1: true, 24 * time.Hour: false} {
+		daily, kept := tiersOf(metapb.SchedulePolicy{Daily: 2})[0], false
+		for day := 3; day > 0; day-- {
+			kept = daily.keeps(new(backupAt(time.Date(2027, 1, day, 0, 0, 0, 0, time.UTC))), 0, age)
+		}
+		if kept != want {
+			t.Errorf("at the age of %v, it is kept: %t", age, kept)
 		}
 	}
 }
@@ -137,6 +188,16 @@ func (c *expiryCase) obstruct(dir string, b backup.Backup) {
 	c.repair = func() { c.check(errors.Join(os.Remove(path), os.Rename(path+".aside", path))) }
 }
 
+// followPolicy replaces the volume's own settings by an equal policy, which adopts its backups.
+func (c *expiryCase) followPolicy() *metapb.BackupPolicy {
+	c.setPolicy("", "1h", 1)
+	db := volumeOf(c.state.View(), c.db.Id)
+	db.Policy.BackupSchedule, db.Policy.BackupKeep, c.db.Policy = "", 0, db.Policy
+	from := c.state.View().Schedule(db, backups).From
+	db.Schedules.Backup.AdoptedBy = from.CreatedAt
+	return from
+}
+
 func TestExpiryRules(t *testing.T) {
 	for name, row := range map[string]struct {
 		change func(*expiryCase)
@@ -145,23 +206,28 @@ func TestExpiryRules(t *testing.T) {
 	}{
 		"no exception":    {func(*expiryCase) {}, 1, false},
 		"the minimum age": {func(c *expiryCase) { c.target.MinAge = 7 * 24 * time.Hour }, 3, false},
+		"it has passed": {func(c *expiryCase) {
+			c.target.MinAge, c.runner.Clock = time.Hour, func() time.Time { return time.Now().Add(2 * time.Hour) }
+		}, 1, false},
 		"a backup is restored": {func(c *expiryCase) {
 			c.add(&metapb.CreateVolume{Name: "copy", Load: &metapb.Load{Target: "default", Backup: c.list[0].ID}})
 		}, 2, false},
-		"the volume is deleted":  {func(c *expiryCase) { c.delete(c.db.Id) }, 3, false},
-		"the volume is restored": {func(c *expiryCase) { c.db.Load = &metapb.Load{} }, 3, false},
-		"the schedule is off":    {func(c *expiryCase) { c.db.Policy.BackupSchedule = "" }, 3, false},
-		"the target has changed": {func(c *expiryCase) { c.db.Policy.BackupTarget = "other" }, 3, false},
-		"retention is suspended": {func(c *expiryCase) { c.db.Schedules.Backup.RetentionSuspended = true }, 3, false},
-		"its policy's retention is suspended": {func(c *expiryCase) {
-			c.setPolicy("", "1h", 1)
-			db := volumeOf(c.state.View(), c.db.Id)
-			db.Policy.BackupSchedule = ""
-			from := c.state.View().Schedule(db, backups).From
-			db.Schedules.Backup.AdoptedBy, from.RetentionSuspended = from.CreatedAt, true
-		}, 3, false},
+		"the volume is deleted":               {func(c *expiryCase) { c.delete(c.db.Id) }, 3, false},
+		"the volume is restored":              {func(c *expiryCase) { c.db.Load = &metapb.Load{} }, 3, false},
+		"the schedule is off":                 {func(c *expiryCase) { c.db.Policy.BackupSchedule = "" }, 3, false},
+		"the target has changed":              {func(c *expiryCase) { c.db.Policy.BackupTarget = "other" }, 3, false},
+		"retention is suspended":              {func(c *expiryCase) { c.db.Schedules.Backup.RetentionSuspended = true }, 3, false},
+		"it follows a policy":                 {func(c *expiryCase) { c.followPolicy() }, 1, false},
+		"its policy's retention is suspended": {func(c *expiryCase) { c.followPolicy().RetentionSuspended = true }, 3, false},
+		"its policy's tiers need the members": {func(c *expiryCase) {
+			c.followPolicy().Settings.BackupKeepDaily = new(uint32(1))
+			c.obstruct("backups", c.other)
+		}, 3, true},
+		"a weekly tier needs them":   {func(c *expiryCase) { c.db.Policy.BackupKeepWeekly = new(uint32(1)); c.obstruct("backups", c.other) }, 3, true},
+		"a monthly tier needs them":  {func(c *expiryCase) { c.db.Policy.BackupKeepMonthly = new(uint32(1)); c.obstruct("backups", c.other) }, 3, true},
 		"a tier has a whole group":   {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(2)) }, 3, false},
 		"a tier has only the newest": {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(1)) }, 1, false},
+		"it also keeps two":          {func(c *expiryCase) { c.db.Policy.BackupKeep, c.db.Policy.BackupKeepDaily = 2, new(uint32(1)) }, 2, false},
 		"the listing fails":          {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(1)); c.obstruct("backups", c.list[0]) }, 3, true},
 		"a member's listing fails":   {func(c *expiryCase) { c.db.Policy.BackupKeepDaily = new(uint32(1)); c.obstruct("backups", c.other) }, 3, true},
 		"only tiers need that":       {func(c *expiryCase) { c.obstruct("backups", c.other) }, 1, false},

@@ -73,10 +73,19 @@ func TestAbandonmentRules(t *testing.T) {
 			c.down, c.source(0).Policy.ScheduleGroup, c.source(1).Policy.ScheduleGroup = "", a, b
 		}
 	}
+	ofSnapshots := func(c *groupCase) {
+		for i, m := range c.members {
+			p, s := c.source(i).Policy, c.source(i).Schedules
+			p.SnapshotSchedule, p.BackupSchedule, s.Snapshot, s.Backup, m.Schedules.MadeBy = p.BackupSchedule, "", s.Backup, nil, snapshots
+		}
+		c.subject.jobs[jobKey{snapshots, c.source(0).Id}] = c.subject.jobs[jobKey{backups, c.source(0).Id}]
+	}
 	for name, row := range map[string]struct {
 		change func(*groupCase)
 		steps  int
 	}{
+		"a schedule of snapshots":    {ofSnapshots, 2},
+		"its volumes are available":  {func(c *groupCase) { ofSnapshots(c); c.down = "" }, 0},
 		"no exception":               {func(*groupCase) {}, 2},
 		"it may be a failover":       {func(c *groupCase) { c.skip(-1) }, 0},
 		"a job has another snapshot": {func(c *groupCase) { c.source(1).Schedules.Backup.Running.SnapshotId = "" }, 1},
