@@ -60,6 +60,15 @@ func TestBaseSavesBeforeAVerdict(t *testing.T) {
 }
 
 // A crash has left an outdated checksum, and a snapshot precedes the check of the replicas.
+func TestBaseSavesAnUnwrittenBlockBeforeAVerdict(t *testing.T) {
+	l := newSumsLab(t, extent)
+	takeLogged(t, l.Image, volB)
+	testkit.Check(t, verdict(l.Image, block.Vouch, 0, sums.BlockSum(blocksOf("x"))))
+	if l.source().MustSave(0, grain) {
+		t.Error("the block is not saved")
+	}
+}
+
 func TestBaseSavesNothingThatAVerdictConfirms(t *testing.T) {
 	written, zeros := blocksOf("a"), make([]byte, grain)
 	for name, c := range map[string]struct {
@@ -73,13 +82,13 @@ func TestBaseSavesNothingThatAVerdictConfirms(t *testing.T) {
 		"zeros, which may be lost data":        {sums.Uncertain, zeros, zeros, true},
 	} {
 		l := savingLab(t)
-		tamper(t, l.Image, 0, c.data)
-		testkit.Check(t, l.source().Sums.Each(0, grain, false, func(p *sums.Page) error {
-			p.SetAll(0, grain, sums.Entry{Sum: sums.BlockSum(blocksOf("x")), State: c.stored})
+		tamper(t, l.Image, grain, c.data)
+		testkit.Check(t, l.source().Sums.Each(grain, 2*grain, false, func(p *sums.Page) error {
+			p.SetAll(grain, 2*grain, sums.Entry{Sum: sums.BlockSum(blocksOf("x")), State: c.stored})
 			return nil
 		}))
-		testkit.Check(t, verdict(l.Image, block.Vouch, 0, sums.BlockSum(c.vouched)))
-		if saved := !l.source().MustSave(0, grain); saved != c.saves {
+		testkit.Check(t, verdict(l.Image, block.Vouch, grain, sums.BlockSum(c.vouched)))
+		if saved := !l.source().MustSave(grain, grain); saved != c.saves {
 			t.Errorf("a verdict for %s: the block is saved: %t", name, saved)
 		}
 	}
@@ -119,6 +128,18 @@ func TestBaseSavesTheLossOfAnExtent(t *testing.T) {
 	testkit.Check(t, l.Restore(1, runs(0)))
 	if bad := badBlocks(t, openVerifying(t, l.disk, volB), "aaaa"); len(bad) != 4 {
 		t.Fatalf("only the blocks %v are lost", bad)
+	}
+}
+
+func TestBaseSavesTheLossOfALaterExtent(t *testing.T) {
+	l := newSumsLab(t, extent)
+	testkit.Check(t, errors.Join(do(l.Image, put(1, 0, blocksOf("a"))), do(l.Image, put(1, extent, blocksOf("aa")))))
+	takeLogged(t, l.Image, volB)
+	age(t, l.Image)
+	testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(datafile.FileName, 0)).Truncate(extent+grain)))
+	l.crash(1)
+	if testkit.Check(t, l.Restore(1, runs(0))); l.source().MustSave(extent, grain) || !l.source().MustSave(0, grain) {
+		t.Fatal("it has not saved exactly the lost extent")
 	}
 }
 

@@ -50,8 +50,10 @@ func (l *commitLab) image(id block.VolumeID) *Image {
 	return i
 }
 
-func (l *commitLab) commit(i *Image, letters string) awaited {
-	w, done := put(2, 0, aligned(blocksOf(letters))), make(awaited, 1)
+func (l *commitLab) commit(i *Image, letters string) awaited { return l.commitAt(i, 0, letters) }
+
+func (l *commitLab) commitAt(i *Image, off int64, letters string) awaited {
+	w, done := put(2, off, aligned(blocksOf(letters))), make(awaited, 1)
 	if testkit.Check(l.t, i.Reserve(w)); !i.postCommit(w, done) {
 		l.t.Fatal("the write was not posted")
 	}
@@ -83,12 +85,12 @@ func TestCommitCarriesItsSync(t *testing.T) {
 	l := newCommitLab(t)
 	i := l.image(volA)
 	syncs := l.disk.device.Syncs.Load()
-	done := l.commit(i, "bb")
+	done := l.commitAt(i, grain, "bb")
 	l.complete()
 	if testkit.Check(t, <-done); !i.TrySync() {
 		t.Error("the image still needs a sync")
 	}
-	l.survives("bbaa")
+	l.survives("abba")
 	testkit.Check(t, i.Sync())
 	if counted := l.disk.device.Syncs.Load() - syncs; l.durableWrites != 1 || l.blockingSyncs != 0 || counted != 1 {
 		t.Errorf("%d durable writes and %d syncs, counted as %d", l.durableWrites, l.blockingSyncs, counted)
@@ -172,6 +174,20 @@ func TestCommitToAFileWithoutDurableWritesNeedsASync(t *testing.T) {
 
 // A declined durable write may still be posted as an ordinary one. It must also leave the backlog of
 // syncs, which the declined writes here would fill several times.
+func TestCommitThatIsDeclinedProvesNoProgress(t *testing.T) {
+	l := newWrappedCommitLab(t, func(fs vfs.FS) vfs.FS { return narrowFS{fs} })
+	i := l.image(volA)
+	for range 7 {
+		l.disk.device.BeginDurable()
+		defer l.disk.device.EndSync(false)
+	}
+	done := l.commit(i, "bb")
+	l.complete()
+	if testkit.Check(t, <-done); l.disk.Congested() {
+		t.Error("a disk that completes no sync counts as congested")
+	}
+}
+
 func TestCommitThatIsDeclinedNeedsASync(t *testing.T) {
 	l := newCommitLab(t)
 	i := l.image(volA)

@@ -165,7 +165,7 @@ func TestWhenAnEmptyChainIsAboutToBeUsed(t *testing.T) {
 }
 
 func TestWhichFilesOfAChainAreLeftovers(t *testing.T) {
-	leftover := map[string]bool{"900.log": true, "901.a": true, "901.b": true, "902.log.copy": false, "copy.log": false, "903": false}
+	leftover := map[string]bool{"900.log": true, "901.a": true, "901.b": true, "99.log": true, "902.log.copy": false, "copy.log": false, "903": false}
 	for name, c := range map[string]struct {
 		damaged string
 		fails   func(vfstest.Op) bool

@@ -231,6 +231,10 @@ func TestSlowDiskIsNotAwaited(t *testing.T) {
 				{quick, r.durable(), true},
 				{slowSync, sync, false},
 				{quick, r.durable(), false},
+
+				{slow, write, true},
+				{slow, long, false},
+				{slow, write, true},
 			} {
 				if got := r.inline(step.on, step.request); got != step.inline {
 					t.Errorf("direct %t, step %d: inline is %t", direct, n, got)

@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
 	"github.com/gabion-storage/gabion/internal/block"
@@ -25,7 +26,7 @@ func newAdmitCase(t *testing.T) *admitCase {
 	testkit.Check(t, os.MkdirAll(c.data, 0o700))
 	c.record = testkit.Must(c.load())
 	t.Setenv("MADE", c.made)
-	replaceProgram(t, "mkfs.xfs", `for a; do case $a in uuid=*) printf 'TYPE=xfs\nUUID=%s\nLABEL=`+labelReady+`\n' "${a#uuid=}" >"$MADE"; esac; done`)
+	replaceProgram(t, "mkfs.xfs", `for a; do case $a in -f) : >"$MADE.forced";; uuid=*) printf 'TYPE=xfs\nUUID=%s\nLABEL=`+labelReady+`\n' "${a#uuid=}" >"$MADE"; esac; done`)
 	replaceProgram(t, "blkid", `for a; do :; done; test -e "$a" && test -e "$MADE" && exec cat "$MADE"; exit 2`)
 	replaceProgram(t, "xfs_db", "")
 	replaceProgram(t, "mount", "echo fake mount >&2; exit 1")
@@ -45,6 +46,12 @@ func (c *admitCase) expect(err error, refusal string, formats bool) {
 	if _, err := os.Stat(c.made); (err == nil) != formats {
 		c.m.t.Errorf("mkfs.xfs ran: %t", err == nil)
 	}
+}
+
+// forced reports whether mkfs.xfs was permitted to overwrite a file system.
+func (c *admitCase) forced() bool {
+	_, err := os.Stat(c.made + ".forced")
+	return err == nil
 }
 
 const reachesMount = "fake mount"
@@ -105,7 +112,23 @@ func TestFormatRules(t *testing.T) {
 			if c.expect(err, row.refusal, row.formats); row.formats && (len(c.record.FileSystems) != 1 || c.record.FileSystems[0].Pin != pin) {
 				t.Errorf("the record is %+v", c.record)
 			}
+			if c.forced() {
+				t.Error("mkfs.xfs may overwrite a file system")
+			}
 		})
+	}
+}
+
+// The loop device passes for a real disk.
+func TestFormatRulesRecordTheAttempt(t *testing.T) {
+	c := newAdmitCase(t)
+	replaceProgram(t, "mkfs.xfs", "exit 1")
+	pin := c.device.pin()
+	c.device.sys = t.TempDir() + "/sdb"
+	_, err := c.format(t.Context(), c.device, pin)
+	c.expect(err, "mkfs.xfs of", false)
+	if f := testkit.Must(c.load()).FileSystems[0]; f.Loop || time.Since(f.Attempt.Began) > resumeWithin {
+		t.Errorf("the record has %+v", f)
 	}
 }
 

@@ -141,6 +141,16 @@ func TestFormatNeedsNoBasicTools(t *testing.T) {
 }
 
 // Another device has a Gabion file system, which may be the one that the name was meant for.
+// A stray loop device says nothing about the names of real disks.
+func TestStrayRulesKeepLoopDevicesApart(t *testing.T) {
+	c := newBlankCase(t)
+	c.record.FileSystems = []*fileSystem{{State: ready, Adopted: true}}
+	c.sightings[true], c.sightings[false] = []sighting{{superblock: superblock{label: labelReady}}}, nil
+	expectRefusal(t, c.checkNoStray(t.Context(), c.device), "this server uses")
+	c.device.sys = filepath.Join(t.TempDir(), "sdb")
+	expectRefusal(t, c.checkNoStray(t.Context(), c.device), "")
+}
+
 func TestStrayRules(t *testing.T) {
 	for name, row := range map[string]struct {
 		label         string
@@ -192,6 +202,14 @@ func TestStrayRulesNeedASearch(t *testing.T) {
 }
 
 // Records and chart values hold the fingerprints of earlier releases.
+func TestFingerprintIgnoresErasedMedia(t *testing.T) {
+	for content, want := range map[string]bool{"\x00\x00": true, "\xff\xff": true, "\x00\xff": false} {
+		if erased([]byte(content)) != want {
+			t.Errorf("%q counts as erased: %t", content, !want)
+		}
+	}
+}
+
 func TestFingerprintIsStable(t *testing.T) {
 	c := newBlankCase(t)
 	c.disk.Grow(t, minSize+4096)

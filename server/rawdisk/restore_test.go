@@ -72,6 +72,9 @@ func TestRestoreRules(t *testing.T) {
 					c.occupy()
 				}
 				c.expect(c.restore(t.Context(), c.f), refusal, row.formats && !inUse)
+				if c.forced() != (row.formats && !inUse) {
+					t.Errorf("mkfs.xfs may overwrite the unfinished file system: %t", c.forced())
+				}
 			})
 		}
 	}

@@ -1,6 +1,7 @@
 package core
 
 import (
+	"slices"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -18,15 +19,19 @@ func TestDropRules(t *testing.T) {
 		"it is out, like a kept one":        {func(_ *Core, kept, dropped *Copy) { kept.membership.In, dropped.membership.In = false, false }, commits},
 		"it is out, and a kept one is dead": {func(_ *Core, kept, dropped *Copy) { kept.state, dropped.membership.In = replicaUnreachable, false }, abandoned},
 		"it is the only one":                {func(c *Core, _, dropped *Copy) { c.runs.put(0, c.runs.setOf([]*Copy{dropped})) }, abandoned},
-		"a kept one is out":                 {func(_ *Core, kept, _ *Copy) { kept.membership.In = false }, abandoned},
-		"a kept one is dead":                {func(_ *Core, kept, _ *Copy) { kept.state = replicaUnreachable }, abandoned},
-		"a kept one is not reconciled":      {func(_ *Core, kept, _ *Copy) { kept.reconciled = 0 }, abandoned},
-		"a kept one is not flushed":         {func(_ *Core, kept, _ *Copy) { kept.sync.passed-- }, waits},
-		"the verification goes on":          {func(c *Core, _, _ *Copy) { c.migration.phase = migrationVerifying }, waits},
-		"a reconciliation is due":           {func(c *Core, _, _ *Copy) { c.reconciliation.due = true }, abandoned},
-		"write-through is wanted":           {func(c *Core, _, _ *Copy) { c.info.WantsWriteThrough = true }, abandoned},
-		"it is cancelled":                   {func(c *Core, _, _ *Copy) { c.migration.cancelled = true }, abandoned},
-		"it is cancelled too late":          {func(c *Core, _, _ *Copy) { c.migration.cancelled, c.commands.pending = true, new(command) }, commits},
+		"it is the only one of a later run": {func(c *Core, _, dropped *Copy) {
+			c.runs.put(1, c.runs.setOf([]*Copy{dropped}))
+			c.drops.runs = append(c.drops.runs, 1)
+		}, abandoned},
+		"a kept one is out":            {func(_ *Core, kept, _ *Copy) { kept.membership.In = false }, abandoned},
+		"a kept one is dead":           {func(_ *Core, kept, _ *Copy) { kept.state = replicaUnreachable }, abandoned},
+		"a kept one is not reconciled": {func(_ *Core, kept, _ *Copy) { kept.reconciled = 0 }, abandoned},
+		"a kept one is not flushed":    {func(_ *Core, kept, _ *Copy) { kept.sync.passed-- }, waits},
+		"the verification goes on":     {func(c *Core, _, _ *Copy) { c.migration.phase = migrationVerifying }, waits},
+		"a reconciliation is due":      {func(c *Core, _, _ *Copy) { c.reconciliation.due = true }, abandoned},
+		"write-through is wanted":      {func(c *Core, _, _ *Copy) { c.info.WantsWriteThrough = true }, abandoned},
+		"it is cancelled":              {func(c *Core, _, _ *Copy) { c.migration.cancelled = true }, abandoned},
+		"it is cancelled too late":     {func(c *Core, _, _ *Copy) { c.migration.cancelled, c.commands.pending = true, new(command) }, commits},
 	} {
 		c := byHand(t, Move{}, []Run{{Disks: []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3).c
 		replicas := c.runs.committed(0).replicas
@@ -38,7 +43,7 @@ func TestDropRules(t *testing.T) {
 		row.change(c, replicas[1], replicas[2])
 		c.drops.abandonStaleDrop(c)
 		got := waits
-		if _, ok := c.drops.dropCommand(c); ok {
+		if cmd, ok := c.drops.dropCommand(c); ok && cmd.Disk == numbered(3) && slices.Equal(cmd.Runs, c.drops.runs) {
 			got = commits
 		} else if c.migration.phase == migrationIdle {
 			got = abandoned

@@ -69,15 +69,15 @@ func (c verifyCase) outcome() string {
 	return "ends"
 }
 
-type holdAll struct{ Hold }
+type holdLater struct{ Hold }
 
-func (holdAll) HoldsRun(block.RunIndex, time.Duration) bool { return true }
+func (holdLater) HoldsRun(run block.RunIndex, _ time.Duration) bool { return run > 0 }
 
 func TestVerificationRules(t *testing.T) {
 	const passes, isHeld, waits = "verifies [0 1]", "verifies [1]", "verifies [0]"
 	one := []block.Range{{Length: 4096}}
 	conflict := func(c verifyCase) { c.finds(CheckResult{Conflicts: one}) }
-	pace := func(c verifyCase) { c.newHold = func(block.DiskID) Hold { return holdAll{} } }
+	pace := func(c verifyCase) { c.newHold = func(block.DiskID) Hold { return holdLater{} } }
 	for name, row := range map[string]struct {
 		change func(verifyCase)
 		want   string
@@ -115,6 +115,28 @@ func TestVerificationRules(t *testing.T) {
 		if c.drops.advanceVerification(c.Core); !strings.HasPrefix(c.outcome(), row.want) {
 			t.Errorf("%s: the drop %s, want: %s", name, c.outcome(), row.want)
 		}
+	}
+}
+
+// The replicas of a snapshot can vouch for their blocks with notes, which a kept replica stores.
+func TestVerificationChecksAllOfTheNextRun(t *testing.T) {
+	c := newVerifyCase(t)
+	c.out, c.info.Snapshot = Output{}, true
+	c.drops.advanceVerification(c.Core)
+	asked, r := c.out.Actions[0].(Survey), c.drops.current.survey.relation
+	if len(asked.Of) != 3 || asked.Dirty || r.Purpose != ForDrop || r.Target != c.replicaOn(numbered(1)) {
+		t.Errorf("the survey is %+v, with the relation %+v", asked, r)
+	}
+	c.out = Output{}
+	c.surveysEnd()
+	checked := c.geometry.RunSize()
+	for _, a := range c.out.Actions {
+		if a, ok := a.(AskTurn); ok && a.repair.off == checked {
+			checked += a.repair.length
+		}
+	}
+	if checked != 2*c.geometry.RunSize() {
+		t.Errorf("the checks end at %d", checked)
 	}
 }
 

@@ -151,6 +151,11 @@ func TestSaveFindsNoStream(t *testing.T) {
 	if l.write(together...); l.recorded().Size() != 2*streamBatches*labPage {
 		t.Errorf("one batch has saved %v", l.recorded())
 	}
+	var s streams
+	s.note(pageAt(0), 5)
+	if s.note(pageAt(1), 5); s.candidates[0].batches != 1 {
+		t.Errorf("two writes of a later batch count as %+v", s.candidates)
+	}
 }
 
 // roomDevice has some free space, and may refuse all credit.
@@ -161,7 +166,13 @@ type roomDevice struct {
 }
 
 func (d roomDevice) Available() int64 { return d.available }
-func (d roomDevice) Room(int64) error { return d.room }
+
+func (d roomDevice) Room(size int64) error {
+	if size == 0 {
+		return nil
+	}
+	return d.room
+}
 
 func TestSaveAheadIsOptional(t *testing.T) {
 	_, next, window := streamLab(t)

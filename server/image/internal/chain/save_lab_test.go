@@ -122,7 +122,11 @@ type labDevice struct {
 	advances *int
 }
 
-func (d labDevice) Advanced(time.Time) { *d.advances++ }
+func (d labDevice) Advanced(began time.Time) {
+	if !began.IsZero() {
+		*d.advances++
+	}
+}
 
 // labBase has different content in each block, except in its holes.
 type labBase struct {

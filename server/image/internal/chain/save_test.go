@@ -156,16 +156,17 @@ func TestSaveBatches(t *testing.T) {
 		batches uint64
 		read    int64 // blocks
 	}{
-		"nothing":           {nil, []Ranges{nil}, 0, 0},
-		"a saved block":     {nil, []Ranges{{blockAt(0)}}, 0, 0},
-		"several changes":   {nil, []Ranges{{blockRange(0, 3)}, {blockRange(5, 6), blockRange(8, 9)}}, 1, 4},
-		"a full batch":      {nil, []Ranges{{blockRange(1, 1025)}}, 1, 1024},
-		"one more block":    {nil, []Ranges{{blockRange(1, 1026)}}, 2, 1025},
-		"one more change":   {nil, []Ranges{{blockRange(1, 1025)}, {blockRange(2000, 2001)}}, 2, 1025},
-		"the most steps":    {steps(batchSteps), []Ranges{steps(batchSteps)}, 1, 0},
-		"one more step":     {steps(batchSteps + 1), []Ranges{steps(batchSteps + 1)}, 2, 0},
-		"a short hole":      {Ranges{blockRange(1, 99)}, []Ranges{{blockRange(1, probed)}}, 1, probed - 1},
-		"many saved blocks": {nil, []Ranges{append(slices.Repeat(Ranges{blockAt(0)}, batchSteps), blockRange(1, 2))}, 1, 1},
+		"nothing":             {nil, []Ranges{nil}, 0, 0},
+		"a saved block":       {nil, []Ranges{{blockAt(0)}}, 0, 0},
+		"several changes":     {nil, []Ranges{{blockRange(0, 3)}, {blockRange(5, 6), blockRange(8, 9)}}, 1, 4},
+		"a full batch":        {nil, []Ranges{{blockRange(1, 1025)}}, 1, 1024},
+		"one more block":      {nil, []Ranges{{blockRange(1, 1026)}}, 2, 1025},
+		"one more change":     {nil, []Ranges{{blockRange(1, 1025)}, {blockRange(2000, 2001)}}, 2, 1025},
+		"the most steps":      {steps(batchSteps), []Ranges{steps(batchSteps)}, 1, 0},
+		"one more step":       {steps(batchSteps + 1), []Ranges{steps(batchSteps + 1)}, 2, 0},
+		"more than a journal": {steps(900), []Ranges{steps(900), {blockRange(1, 1001)}}, 1, 1000},
+		"a short hole":        {Ranges{blockRange(1, 99)}, []Ranges{{blockRange(1, probed)}}, 1, probed - 1},
+		"many saved blocks":   {nil, []Ranges{append(slices.Repeat(Ranges{blockAt(0)}, batchSteps), blockRange(1, 2))}, 1, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newSaveLab(t, c.holes...)
@@ -206,6 +207,16 @@ func TestSavesInARowOverwriteZeros(t *testing.T) {
 
 // Callers that arrive during a batch share the next one. One whose blocks the first batch has saved
 // does not wait for the second.
+func TestSavesOfLargeBatchesWriteNoZeros(t *testing.T) {
+	l := newSaveLab(t)
+	for n := range int64(smallInARow) {
+		testkit.Check(t, l.save(Range{Off: 0, End: 2 * smallBatch}.Shift(n*2*smallBatch)))
+	}
+	if log := &l.Layers()[0].log; log.written > log.end {
+		t.Fatalf("the log ends at %d, and its zeros at %d", log.end, log.written)
+	}
+}
+
 func TestSavesOfConcurrentCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _ := mixedLab(t, 1)
@@ -279,6 +290,20 @@ func TestSaveWidensAHole(t *testing.T) {
 				t.Errorf("%d probes have released %v", probes, added)
 			}
 		})
+	}
+}
+
+func TestSaveWidensAHoleWithinItsExtent(t *testing.T) {
+	const extent = block.MaxFill / 4
+	const at = extent/BlockSize + 10
+	l := newSaveLab(t, blockRange(at, at+5))
+	l.dir.ExtentSize = extent
+	testkit.Check(t, l.save(blockRange(at, at+1)))
+	if slices.ContainsFunc(l.ops, func(op vfstest.Op) bool { return op.Kind == "seek" && op.Offset < extent }) {
+		t.Errorf("it has searched another extent: %+v", l.ops)
+	}
+	if !l.Saved(blockRange(at, at+5)) {
+		t.Error("the hole is not saved")
 	}
 }
 
