@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -95,6 +97,7 @@ func TestPruneRules(t *testing.T) {
 	}{
 		"the volume exists":        {func(*deletionCase) {}, "old"},
 		"the volume is deleted":    {gone, "new, old"},
+		"the listing is unsorted":  {func(d *deletionCase) { d.records[1].TakenAt = time.Unix(1, 0); slices.Reverse(d.records) }, "old"},
 		"a backup is unfinished":   {func(d *deletionCase) { d.records[1].State = backup.Unfinished }, ""},
 		"a snapshot has no backup": {func(d *deletionCase) { d.records = d.records[1:] }, ""},
 		"another target":           {func(d *deletionCase) { d.snapshots[0].Name = localName("other", "old") }, ""},

@@ -41,6 +41,7 @@ func TestNeedsFormat(t *testing.T) {
 func TestFailedCallPermitsNoFormat(t *testing.T) {
 	for call, fail := range map[string]func(*rig){
 		"none":     func(*rig) {},
+		"a write":  func(r *rig) { r.device.ReadOnly = true },
 		"blkid":    func(r *rig) { r.device.Path += ".missing" },
 		"luksDump": func(r *rig) { r.container.path += ".missing" },
 		"Describe": func(r *rig) { r.volumes.Away(block.ErrUnavailable) },

@@ -49,6 +49,7 @@ func newWorld(t *testing.T) *world {
 		servers: map[string]*metapb.Node{}, obstacles: map[string]string{}, fails: map[string]error{}, beforeMark: func() {},
 		beforePermit: func(*metapb.PermitStopRequest) {}}
 	w.guard, w.set.Spec.Replicas = w.newGuard(), 3
+	w.set.Spec.Selector.MatchLabels = map[string]string{"app": "server"}
 	for _, name := range []string{"a", "b", "c"} {
 		w.nodes[name] = &kube.Node{Metadata: kube.Metadata{Name: name, UID: name, Labels: map[string]string{"server": "true"}}}
 		w.servers[name] = &metapb.Node{Name: name, Up: true}
@@ -105,7 +106,10 @@ func (w *world) StatefulSet(context.Context, string, string) (kube.StatefulSet, 
 	return w.set, w.fails["StatefulSet"]
 }
 
-func (w *world) Pods(context.Context, string, map[string]string) (all []kube.Pod, _ error) {
+func (w *world) Pods(_ context.Context, _ string, labels map[string]string) (all []kube.Pod, _ error) {
+	if !maps.Equal(labels, w.set.Spec.Selector.MatchLabels) {
+		w.t.Errorf("it lists the pods with the labels %v", labels)
+	}
 	for _, p := range w.pods {
 		all = append(all, *p)
 	}

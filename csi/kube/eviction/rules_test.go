@@ -202,6 +202,21 @@ func TestPermitIsRefusedAfterTheCheck(t *testing.T) {
 	w.expect(2*pause, "")
 }
 
+// The leader decides again, so it needs all that the check has told it.
+func TestPermitIsAskedForWithTheGuardsKnowledge(t *testing.T) {
+	for name, change := range map[string]func(*world){
+		"another server has stopped": started("b", "False"),
+		"the server may not return":  blocked("a", oneReplica),
+	} {
+		w := newWorld(t)
+		w.taint("a", cordonTaint)
+		change(w)
+		if s, err := w.guard.survey(t.Context()); err != nil || w.guard.obtainPermit(t.Context(), s, "a") {
+			t.Errorf("%s: it has a permit, or the error %v", name, err)
+		}
+	}
+}
+
 func TestPermitStaysWhileItsPodHasTheLabel(t *testing.T) {
 	w := newWorld(t)
 	w.taint("a", cordonTaint)

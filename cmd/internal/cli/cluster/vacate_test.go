@@ -11,7 +11,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/cmd/internal/progress"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -78,4 +80,17 @@ func TestVacateWait(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestVacateWaitEndsWithItsTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		busy := stopAnswer{obstacle: "a last replica"}
+		service := &stopAnswers{left: []stopAnswer{busy, busy, {}}}
+		a, cmd := new(app.App).Fork(io.Discard, &client.Client{MetadataClient: service}), new(cobra.Command)
+		cmd.Flags().DurationVar(&a.Timeout, "timeout", 0, "")
+		testkit.Check(t, cmd.Flags().Set("timeout", (3*progress.PollInterval/2).String()))
+		if err := awaitStop(t.Context(), a, cmd, &metapb.PermitStopRequest{Node: "n1"}); err == nil || len(service.left) != 1 {
+			t.Errorf("got %v with %d answers left", err, len(service.left))
+		}
+	})
 }
