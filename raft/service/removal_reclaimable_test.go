@@ -11,7 +11,9 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/redundancy"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -104,6 +106,20 @@ func TestRemovalRulesSuggestNoOtherPurge(t *testing.T) {
 	deleted("v")(c)
 	if _, err := c.service.RemoveDisk(t.Context(), &metapb.RemoveDiskRequest{Disk: c.disks[2].Id}); !strings.Contains(fmt.Sprint(err), "purge "+id) {
 		t.Errorf("got %v", err)
+	}
+}
+
+// The replica of v on n3 has no other place. The deleted volume waits for n1, but to leave n2.
+func TestSwapRulesIgnoreWhatOtherDisksAwait(t *testing.T) {
+	c := newRemovalCase(t, 3, volumeOn(2, &metapb.Policy{}), settled, deleted("single"), drainLast,
+		func(c *removalCase) { c.drain(&metapb.DrainRequest{Node: "n2"}) }, onlyUp(2, 3))
+	v := c.service.store.view()
+	if plan, _ := c.service.nodeAPI.mover.CurrentPlan(v); !slices.ContainsFunc(plan.Blocked, func(p planner.Problem) bool { return p.Awaits }) {
+		t.Fatalf("nothing waits: %+v", plan.Blocked)
+	}
+	w := testkit.Must(c.service.newSwap(t.Context(), &metapb.SwapDiskRequest{Disk: c.disks[2].Id}))
+	if progress, err := w.evacuate(t.Context(), v, redundancy.Risk{}); progress != nil || err != nil {
+		t.Errorf("got %v, %v", progress, err)
 	}
 }
 

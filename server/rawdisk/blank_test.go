@@ -118,6 +118,12 @@ func TestSampleOfAShorterDeviceFails(t *testing.T) {
 	expectRefusal(t, err, "cannot be read")
 }
 
+func TestSampleOfAMissingDeviceFails(t *testing.T) {
+	if got, err := (sampling{Path: filepath.Join(t.TempDir(), "missing"), Size: minSize}).fingerprint(); err == nil {
+		t.Errorf("got %q", got)
+	}
+}
+
 func TestSampleOfAHungDeviceFails(t *testing.T) {
 	c := newBlankCase(t)
 	c.device.path = filepath.Join(t.TempDir(), "pipe") // opening it blocks

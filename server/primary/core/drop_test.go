@@ -43,8 +43,10 @@ func TestDropRules(t *testing.T) {
 		row.change(c, replicas[1], replicas[2])
 		c.drops.abandonStaleDrop(c)
 		got := waits
-		if cmd, ok := c.drops.dropCommand(c); ok && cmd.Disk == numbered(3) && slices.Equal(cmd.Runs, c.drops.runs) {
-			got = commits
+		if cmd, ok := c.drops.dropCommand(c); ok {
+			if got = commits; cmd.Disk != numbered(3) || !slices.Equal(cmd.Runs, c.drops.runs) {
+				t.Errorf("%s: the command is %+v", name, cmd)
+			}
 		} else if c.migration.phase == migrationIdle {
 			got = abandoned
 		}

@@ -166,6 +166,20 @@ func TestVerificationStart(t *testing.T) {
 	}
 }
 
+func TestVerificationThatCannotStartEndsAtOnce(t *testing.T) {
+	for want, change := range map[string]func(verifyCase){
+		"ends":    func(c verifyCase) { c.migration.cancelled = true },
+		"retries": func(c verifyCase) { c.kept.state = replicaUnreachable },
+	} {
+		c := newVerifyCase(t)
+		c.endMigration()
+		change(c)
+		if c.drops.startDrop(c.Core); c.outcome() != want {
+			t.Errorf("the drop %s, want: %s", c.outcome(), want)
+		}
+	}
+}
+
 func TestVerificationWithoutChecksums(t *testing.T) {
 	for name, row := range map[string]struct {
 		kind        repairKind
