@@ -238,3 +238,17 @@ func TestDeletionOfAPendingSnapshotByALargerRound(t *testing.T) {
 	l.steps("ROUND 2", "confirm-size v1 size=2GiB", "SNAPSHOT 2 v3", "ROUND 3")
 	l.wantSnapshots(1)
 }
+
+func TestRebindIsRecordedFromLevel12(t *testing.T) {
+	l := newRevertLab(t)
+	l.do("create v5 name=v5")
+	l.once(assignOf("v5", ordersClaim))
+	l.edit("v5").ClaimState = nil
+	for level, want := range map[uint32]bool{11: false, 12: true} {
+		c := rebindAs("new", false)
+		c.Level = level
+		if got := l.preview(c, nil).lookupText(id("v5")).ClaimState; (got.GetGiven() != nil) != want {
+			t.Errorf("at level %d, the claim's state is %v", level, got)
+		}
+	}
+}

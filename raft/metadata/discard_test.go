@@ -71,6 +71,14 @@ func TestDiscardRules(t *testing.T) {
 }
 
 // Rows edit the state in place. The snapshot v4 has been released after its backup.
+func TestDiscardRulesAfterARecovery(t *testing.T) {
+	l := newRevertLab(t)
+	l.once(overwriteOf("v1", "v5", "backup"))
+	if closing("v1")(l); l.db().mayDiscard() == nil {
+		t.Error("a closed volume may be discarded")
+	}
+}
+
 func TestDiscardDeletesOnlyTheClustersSnapshots(t *testing.T) {
 	scheduled := func(s *volume) { s.Released, s.Schedules = false, &metapb.Schedules{MadeBy: snapshotSchedule} }
 	for name, row := range map[string]struct {
@@ -82,6 +90,7 @@ func TestDiscardDeletesOnlyTheClustersSnapshots(t *testing.T) {
 		"of another snapshot":    {func(s *volume) { s.Source.VolumeId = id("v3") }, false},
 		"in a group":             {func(s *volume) { s.Source.Group = &metapb.SnapshotGroup{} }, false},
 		"pending, but attached":  {func(s *volume) { scheduled(s); s.Source.Pending, s.attachments = true, []*metapb.Attachment{{}} }, false},
+		"pending, but closed":    {func(s *volume) { scheduled(s); s.Source.Pending, s.Recovery = true, &metapb.VolumeRecovery{} }, false},
 		"scheduled":              {scheduled, false},
 		"scheduled, and pending": {func(s *volume) { scheduled(s); s.Source.Pending = true }, true},
 	} {

@@ -234,6 +234,34 @@ func TestPurgeTakesReleasedSnapshotsOnlyForSpace(t *testing.T) {
 	l.leaves(purge, nil, "v2 v4")
 }
 
+func TestPurgeTakesUnusedSnapshotsAtLevel11(t *testing.T) {
+	l, purge := newRevertLab(t), purgeOf("v1", deletionTime)
+	changes{ofBackup("v4", false), applying(softDeleteOf("v1"))}.to(l)
+	purge.GetUndo().GetPurge().WithSnapshots, purge.Level = true, 11
+	l.leaves(purge, nil, "v2 v3")
+}
+
+func TestReleaseRulesAreAnInvariant(t *testing.T) {
+	grouped := func(s *volume) { s.Source.Group = &metapb.SnapshotGroup{} }
+	for name, row := range map[string]struct {
+		change func(*volume)
+		valid  bool
+	}{
+		"a snapshot":           {func(*volume) {}, true},
+		"a volume":             {func(s *volume) { s.Snapshot = false }, false},
+		"a pending snapshot":   {func(s *volume) { s.Source.Pending = true }, false},
+		"in a user's group":    {grouped, false},
+		"in a scheduled group": {func(s *volume) { grouped(s); s.Schedules = &metapb.Schedules{MadeBy: backupSchedule} }, true},
+	} {
+		v := newRevertLab(t).View()
+		s := v.lookupText(id("v4"))
+		s.Released = true
+		if row.change(s); (checkReclaim(v, s) == nil) != row.valid {
+			t.Errorf("%s may be released: %t", name, !row.valid)
+		}
+	}
+}
+
 func TestPurgeTakesASnapshotWhoseDetachIsUnconfirmed(t *testing.T) {
 	l, purge := newRevertLab(t), purgeOf("v1", deletionTime)
 	changes{ofBackup("v4", true), given("attach a2 v4 read-only", "detach v4 a2"), applying(softDeleteOf("v1"))}.to(l)

@@ -111,8 +111,9 @@ func TestRemovalRulesSuggestNoOtherPurge(t *testing.T) {
 
 // The replica of v on n3 has no other place. The deleted volume waits for n1, but to leave n2.
 func TestSwapRulesIgnoreWhatOtherDisksAwait(t *testing.T) {
-	c := newRemovalCase(t, 3, volumeOn(2, &metapb.Policy{}), settled, deleted("single"), drainLast,
-		func(c *removalCase) { c.drain(&metapb.DrainRequest{Node: "n2"}) }, onlyUp(2, 3))
+	c := newRemovalCase(t, 3, volumeOn(2, &metapb.Policy{}), settled, deleted("single"), onlyUp(2, 3))
+	mark := &metapb.MarkDisks{Disks: ids(c.disks[1:]...), Mark: metapb.MarkDisks_DRAINED}
+	testkit.Must(c.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}}))
 	v := c.service.store.view()
 	if plan, _ := c.service.nodeAPI.mover.CurrentPlan(v); !slices.ContainsFunc(plan.Blocked, func(p planner.Problem) bool { return p.Awaits }) {
 		t.Fatalf("nothing waits: %+v", plan.Blocked)

@@ -200,6 +200,7 @@ func TestReclaimByTime(t *testing.T) {
 	reclaimRows{
 		"just before the time": {50, func(c *reclaimCase) { after(c, retention-1) }, ""},
 		"at the time":          {50, func(c *reclaimCase) { after(c, retention) }, "expire v6"},
+		"two at once":          {50, func(c *reclaimCase) { c.surplus(5, 1); after(c, retention) }, "expire v5, expire v6"},
 		"a temporary clone":    {50, func(c *reclaimCase) { c.clone(c.last, 0); c.elapse(retention) }, "purge v21"},
 		"its original is kept longer": {50, func(c *reclaimCase) {
 			c.clone(c.last, 0)
@@ -292,6 +293,46 @@ func TestReclaimAboveAMark(t *testing.T) {
 			c.surplus(4, 10)
 			c.report(4, 10, 10, 0)
 		}, "drop v4"},
+		"a schedule's snapshot for its backups": {99, func(c C) {
+			c.snapshot(2, false)
+			c.volume(20).Schedules = &metapb.Schedules{MadeBy: metapb.ScheduleKind_SCHEDULE_BACKUP}
+			c.volume(4).Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Last: &metapb.ScheduledJob{SnapshotId: c.volume(20).Id}}}
+		}, "delete v20"},
+		"a snapshot without a log": {99, func(c C) {
+			scanned(c, 0)
+			c.reportDetail(22, 10, &metapb.ImageUsage{Charged: 5 * percent, Exclusive: 5 * percent})
+		}, "delete v22"},
+		"the older snapshot is elsewhere":    {99, func(c C) { scanned(c, 0); c.report(20, 0, 0, 0) }, "delete v22"},
+		"a lone backup shares its blocks":    {99, func(c C) { c.snapshot(0, true); c.report(20, 10, 5, 0) }, ""},
+		"the older backup would add nothing": {99, func(c C) { c.snapshot(0, true); c.laterBackup(); c.report(22, 10, 5, 5) }, "delete v22"},
+		"an older clone reads no log": {99, func(c C) {
+			c.snapshot(5, true)
+			c.AddClone(4, 21, false)
+			c.volume(21).Source.TakenAt = c.volume(20).Source.TakenAt - 1
+			c.report(21, 1, 1, 1)
+		}, "delete v20"},
+		"an earlier log keeps nothing for it": {92, func(c C) {
+			c.snapshot(0, false)
+			c.laterBackup()
+			c.volume(22).Source.TakenAt -= 2
+			pins(c, 22)
+		}, "purge v21"},
+		"the newest snapshot was created first": {92, func(c C) {
+			c.snapshot(5, false)
+			c.laterBackup()
+			c.volume(20).Source.TakenAt, c.volume(22).Source.TakenAt, c.volume(22).Released = 2, 1, false
+			c.report(22, 10, 0, 0)
+			c.surplus(4, 10)
+			c.report(4, 10, 10, 0)
+		}, "drop v4"},
+		"a live clone keeps the blocks":   {99, func(c C) { c.AddClone(4, 21, false); c.last(4, 2); c.report(4, 2, 2, 0); c.report(21, 2, 0, 0) }, ""},
+		"a second clone borrows them too": {89, func(c C) { c.AddClone(4, 20, false); c.report(20, 2, 0, 0); borrowing(c) }, ""},
+		"two deleted volumes lend the same": {91, func(c C) {
+			c.AddClone(4, 20, false)
+			c.last(20, 2)
+			c.report(20, 2, 0, 0)
+			borrowing(c)
+		}, "purge v20"},
 		"a load has its margin":   {96, func(c C) { c.last(6, 10); loading(c) }, ""},
 		"a load lacks its margin": {97, func(c C) { c.last(6, 10); loading(c) }, "purge v6"},
 		"a load has gone away":    {97, func(c C) { c.last(6, 10); loading(c); c.elapse(ReservedFor) }, ""},
@@ -309,6 +350,17 @@ func TestReclaimForThePlanner(t *testing.T) {
 	}
 	drained := func(c C, stuck ...int) { c.stored().Drained = true; c.stuck(stuck...) }
 	reclaimRows{
+		"the plan needs nothing":            {92, func(c C) { c.surplus(6, 10); c.stuck() }, "drop v6"},
+		"a surplus replica's node restarts": {50, func(c C) { c.surplus(5, 1); drained(c, 5); c.stop("n6") }, ""},
+		"its disk is lost":                  {50, func(c C) { c.surplus(5, 1); drained(c, 5); c.stop("n6"); c.stored().Lost = true }, "drop v5"},
+		"its disk has failed": {50, func(c C) {
+			c.surplus(5, 1)
+			c.Reports[6].Disks[0].State = metapb.Disk_FAILED
+			c.fill(50)
+			drained(c, 5)
+			c.stop("n6")
+		}, "drop v5"},
+		"data leaves another disk":         {50, func(c C) { c.last(6, 1); drained(c, 6); c.plan.Active = []planner.Work{{From: "other"}} }, "purge v6"},
 		"a move needs room":                {80, func(c C) { c.last(6, 10); c.shortOf(70) }, "purge v6"},
 		"it needs more than there is":      {80, func(c C) { c.last(6, 10); c.shortOf(69) }, ""},
 		"the room is there by now":         {70, func(c C) { c.last(6, 10); c.shortOf(70) }, ""},
@@ -376,17 +428,20 @@ func TestReclaimForARefusedWrite(t *testing.T) {
 		}
 	}
 	reclaimRows{
-		"enough nodes have room":  {0, allocate(3, func(C) {}), ""},
-		"one node is missing":     {0, allocate(2, func(C) {}), "purge v6"},
-		"too many are missing":    {0, allocate(0, func(C) {}), ""},
-		"one extent fits":         {0, allocate(2, func(c C) { c.fill(100 - float64(block.DefaultExtentSize)/percent) }), ""},
-		"less than an extent":     {0, allocate(2, func(c C) { c.report(6, 0.01, 0.01, 0.01) }), ""},
-		"an empty snapshot stays": {0, allocate(2, func(c C) { c.snapshot(0, true); c.Reports[6].Disks[0].State = metapb.Disk_FULL; c.fill(99) }), "purge v6"},
-		"the disk is down":        {0, allocate(2, func(c C) { c.stop("n6") }), ""},
-		"the disk is drained":     {0, allocate(2, func(c C) { c.stored().Drained = true }), ""},
-		"another type of disk":    {0, allocate(2, func(c C) { c.volume(4).Policy.DiskType = "nvme" }), ""},
-		"confined to this rack":   {0, allocate(3, confine("r6")), "purge v6"},
-		"confined to another one": {0, allocate(0, confine("r1")), ""},
+		"enough nodes have room":   {0, allocate(3, func(C) {}), ""},
+		"one node is missing":      {0, allocate(2, func(C) {}), "purge v6"},
+		"two nodes are missing":    {0, allocate(1, func(C) {}), "purge v6"},
+		"a node with room is down": {0, allocate(3, func(c C) { c.stop("n0") }), "purge v6"},
+		"its node has other room":  {0, allocate(1, func(c C) { c.fillDisk(6, 1, 50) }), ""},
+		"too many are missing":     {0, allocate(0, func(C) {}), ""},
+		"one extent fits":          {0, allocate(2, func(c C) { c.fill(100 - float64(block.DefaultExtentSize)/percent) }), ""},
+		"less than an extent":      {0, allocate(2, func(c C) { c.report(6, 0.01, 0.01, 0.01) }), ""},
+		"an empty snapshot stays":  {0, allocate(2, func(c C) { c.snapshot(0, true); c.Reports[6].Disks[0].State = metapb.Disk_FULL; c.fill(99) }), "purge v6"},
+		"the disk is down":         {0, allocate(2, func(c C) { c.stop("n6") }), ""},
+		"the disk is drained":      {0, allocate(2, func(c C) { c.stored().Drained = true }), ""},
+		"another type of disk":     {0, allocate(2, func(c C) { c.volume(4).Policy.DiskType = "nvme" }), ""},
+		"confined to this rack":    {0, allocate(3, confine("r6")), "purge v6"},
+		"confined to another one":  {0, allocate(0, confine("r1")), ""},
 	}.run(t, write(func(C) string { return "" }))
 
 	c := newReclaimCase(t)
@@ -422,6 +477,66 @@ func TestReclaimableBytesAndKinds(t *testing.T) {
 		if got := a.Loss(c.stored(), used*percent); got != want {
 			t.Errorf("a level of %d%% costs a %v, want a %v", used, got, want)
 		}
+	}
+}
+
+func TestReclaimWaitsWhileADiskFreesSpace(t *testing.T) {
+	c := newReclaimCase(t)
+	c.fill(80)
+	c.surplus(5, 5)
+	c.surplus(6, 5)
+	c.shortOf(75)
+	c.expectIn(reclaimEvery, "drop v5")
+	c.shortOf(70)
+	c.expectIn(reclaimEvery, "")
+	if waits := testkit.Must(c.reclaimer.ForNeed(t.Context(), space.Need{})); waits {
+		t.Error("work that needs no space waits for the disk")
+	}
+}
+
+// Two replicas must yield. Each row has the errors of their proposals.
+func TestReclaimReportsWhetherToWait(t *testing.T) {
+	for name, row := range map[string]struct {
+		errs        []error
+		retry, wait bool // a write, and admitted work
+		err         error
+	}{
+		"both yield":       {[]error{nil, nil}, true, true, nil},
+		"both are stale":   {[]error{block.ErrStale, block.ErrStale}, false, false, nil},
+		"the first fails":  {[]error{block.ErrUnavailable}, false, false, block.ErrUnavailable},
+		"the second fails": {[]error{nil, block.ErrUnavailable}, true, false, block.ErrUnavailable},
+	} {
+		for _, forWrite := range []bool{false, true} {
+			c, errs := newReclaimCase(t), row.errs
+			c.fill(90)
+			c.surplus(5, 1.1)
+			c.surplus(6, 1.1)
+			c.reclaimer.Propose = func(context.Context, *metapb.Command) (r metadata.Result, err error) {
+				err, errs = errs[0], errs[1:]
+				return r, err
+			}
+			need := c.need(8)
+			for _, node := range []int{0, 9} { // these have nothing to give up
+				c.fillDisk(node, 0, 99)
+				need.Add(c.Reports[node].Disks[0].Id, percent)
+			}
+			want, reclaim := row.wait, func() (bool, error) { return c.reclaimer.ForNeed(t.Context(), need) }
+			if forWrite {
+				want, reclaim = row.retry, func() (bool, error) { return c.reclaimer.ForWrite(t.Context(), c.volume(4), c.disk) }
+			}
+			if got, err := reclaim(); got != want || !errors.Is(err, row.err) || len(errs) > 0 {
+				t.Errorf("%s, for a write: %t: got %t, %v, with %d proposals missing", name, forWrite, got, err, len(errs))
+			}
+		}
+	}
+}
+
+func TestReclaimWithoutAClusterOrDisk(t *testing.T) {
+	testkit.Check(t, (&Reclaimer{Env: Env{View: metadata.New().View}}).Round(t.Context(), 1))
+	c := newReclaimCase(t)
+	decide := func(*space.Account, *metapb.Disk) []space.Item { panic("it decides about a removed disk") }
+	if testkit.Must(c.reclaimer.ForWrite(t.Context(), c.volume(4), "removed")) || testkit.Must(c.reclaimer.reclaimOn(t.Context(), "removed", decide)) {
+		t.Error("a removed disk frees space")
 	}
 }
 

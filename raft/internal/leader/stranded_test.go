@@ -29,3 +29,16 @@ func TestReclaimOfAReplicaThatNoPrimaryCanDiscard(t *testing.T) {
 		c.expectIn(0, want)
 	}
 }
+
+func TestReclaimFindsNothingOnAMemberThatNeverHadData(t *testing.T) {
+	c := newReclaimCase(t)
+	c.surplus(6, 10)
+	c.fill(99)
+	c.expectIn(reclaimEvery, "drop v6")
+	for _, m := range c.Fleet.View().Members(query.ID(c.volume(6).Id)) {
+		query.Disk(c.Fleet.View(), m.DiskId).Lost, m.MovedGeneration = m.DiskId != c.disk, 0
+	}
+	if c.Space.Current(c.Fleet.View()).Stranded(c.volume(6).Id, c.disk) {
+		t.Error("the member has a dropped replica")
+	}
+}

@@ -11,6 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/statetest"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 )
 
 const gib = 1 << 30
@@ -107,6 +108,9 @@ func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 		ours := &metapb.Policy{Replicas: 1, DiskType: c.ours}
 		if unplaced := a.unplaced(ours, ""); (len(unplaced.Racks) > 0) != c.confined {
 			t.Errorf("%s: the promises are %v", name, unplaced)
+		}
+		if own := a.unplaced(ours, create.Id); len(own.Racks) > 0 || own.Free != (placement.Demand{}) {
+			t.Errorf("%s: the volume competes with itself: %v", name, own)
 		}
 		if got := a.Capacity(ours, "") / gib; got != c.fits {
 			t.Errorf("%s: %d GiB fit, want %d", name, got, c.fits)
