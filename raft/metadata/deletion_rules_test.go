@@ -247,7 +247,7 @@ func TestRebindIsRecordedFromLevel12(t *testing.T) {
 	for level, want := range map[uint32]bool{11: false, 12: true} {
 		c := rebindAs("new", false)
 		c.Level = level
-		if got := l.preview(c, nil).lookupText(id("v5")).ClaimState; (got.GetGiven() != nil) != want {
+		if got := l.preview(c, nil).lookupText(id("v5")).ClaimState; (got != nil) != want {
 			t.Errorf("at level %d, the claim's state is %v", level, got)
 		}
 	}

@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -108,6 +109,20 @@ func TestNodeRemovalRules(t *testing.T) {
 				t.Errorf("the node stays: %t; its disk holds data: %t", stays, holds)
 			}
 		})
+	}
+}
+
+// The leader may purge a deleted volume and try again. A live volume needs an operator.
+func TestDiskRemovalNamesReclaimableVolumes(t *testing.T) {
+	for _, deleted := range []bool{false, true} {
+		l := newReplicaLab(t)
+		if l.do(failDisk(1), failDisk(2), failDisk(3)); deleted {
+			l.once(softDeleteOf("v1"))
+		}
+		err := l.View().Try(removalOf("d1", false)).Err
+		if _, marked := errors.AsType[*reclaimableError](err); marked != deleted || !deleted && !strings.Contains(fmt.Sprint(err), id("v1")) {
+			t.Errorf("deleted: %t; got %v", deleted, err)
+		}
 	}
 }
 

@@ -297,6 +297,7 @@ func TestRemovalRulesWithoutAQuorum(t *testing.T) {
 	defer c.start()
 	for call, err := range map[string]error{
 		"CheckStop":  errorOf(c.service.CheckStop(t.Context(), &metapb.CheckStopRequest{Node: "n3"})),
+		"PermitStop": errorOf(c.service.PermitStop(t.Context(), &metapb.PermitStopRequest{Node: "n3", Withdraw: true})),
 		"RemoveNode": errorOf(c.service.RemoveNode(t.Context(), &metapb.RemoveNodeRequest{Name: "n1"})),
 		"evacuate":   errorOf(w.evacuate(t.Context(), c.service.store.view(), redundancy.Risk{})),
 	} {

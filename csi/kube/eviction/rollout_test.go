@@ -130,6 +130,7 @@ func TestStopsOfEveryKind(t *testing.T) {
 		"a failed pod without a quorum":     {changes{started("a", "False"), started("c", "False"), update, noQuorum}, "", "", "-"},
 
 		"a scale-down":                     {changes{scaleDown}, "C", "c stopping permitted", ""},
+		"a scale-down without an answer":   {changes{scaleDown, noQuorum}, "", "", ""},
 		"a scale-down by two":              {changes{scaleDown, scaleDown, blocked("c", "x")}, "", "c stopping", ""},
 		"a scale-down with a last replica": {changes{scaleDown, blocked("c", oneReplica)}, "", "c stopping", oneReplica},
 		"a scale-down with a successor":    {changes{scaleDown, surplusPod, blocked("c", oneReplica)}, "C", restarts, ""},

@@ -2,10 +2,12 @@ package diagnosis
 
 import (
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/remedy"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
@@ -153,6 +155,18 @@ func TestStopObstacle(t *testing.T) {
 		"a deleted one awaits a node": {func(c *stopCase) {
 			c.deletedWith(planner.Problem{Blocked: true}, planner.Problem{Blocked: true, Awaits: true, Remedy: "Start n3."})
 		}, deleted + "Start n3" + purge},
+		"that is its only problem":            {func(c *stopCase) { c.deletedWith(planner.Problem{Blocked: true, Awaits: true, Remedy: "Start n3."}) }, deleted + "Start n3" + purge},
+		"a deleted one, and moves are paused": {func(c *stopCase) { c.deletedWith(); c.pause() }, deleted + strings.TrimSuffix(remedy.MovesPaused, ".") + purge},
+		"a deleted one is stuck with two replicas": {func(c *stopCase) {
+			c.markOut(1)
+			c.delete(0)
+			c.plan.ByVolume = map[block.VolumeID][]planner.Problem{statetest.VolumeID(0): {c.stuck(1, drain)}}
+		}, ""},
+		"a backup's snapshot lacks a replica": {func(c *stopCase) {
+			c.AddClone(0, 7, true)
+			c.View().Volume(statetest.VolumeID(7)).Released = true
+			c.View().Members(statetest.VolumeID(7))[1].State = metapb.Member_OUT
+		}, ""},
 		"a deleted one, and the node returns": {func(c *stopCase) { c.deletedWith(); c.returns = true }, ""},
 		"only a deleted one cannot move": {func(c *stopCase) {
 			c.stopped = []string{"n1", "n2"}

@@ -325,8 +325,15 @@ func TestReclaimAboveAMark(t *testing.T) {
 			c.surplus(4, 10)
 			c.report(4, 10, 10, 0)
 		}, "drop v4"},
-		"a live clone keeps the blocks":   {99, func(c C) { c.AddClone(4, 21, false); c.last(4, 2); c.report(4, 2, 2, 0); c.report(21, 2, 0, 0) }, ""},
-		"a second clone borrows them too": {89, func(c C) { c.AddClone(4, 20, false); c.report(20, 2, 0, 0); borrowing(c) }, ""},
+		"a live clone keeps the blocks": {99, func(c C) { c.AddClone(4, 21, false); c.last(4, 2); c.report(4, 2, 2, 0); c.report(21, 2, 0, 0) }, ""},
+		"a second clone borrows them too": {89, func(c C) {
+			c.AddClone(4, 20, false)
+			borrowing(c)
+			size := float64(c.volume(21).Size) / percent
+			c.Commit(&metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: c.volume(20).Id, Changes: &metapb.Policy{Preallocate: new(true)}}}})
+			c.volume(20).CreatedAt = c.volume(21).CreatedAt + 1
+			c.report(20, size, size-2, size-2)
+		}, ""},
 		"two deleted volumes lend the same": {91, func(c C) {
 			c.AddClone(4, 20, false)
 			c.last(20, 2)
@@ -455,6 +462,14 @@ func TestReclaimForARefusedWrite(t *testing.T) {
 	for range 200 { // the order of the nodes varies
 		if items, _ := account.ForAllocation(c.volume(4)); len(items) != 1 || items[0].Volume != c.volume(5) {
 			t.Fatalf("of two nodes' offers, these yield: %v", items)
+		}
+	}
+
+	c = newReclaimCase(t)
+	allocate(1, func(c C) { c.surplus(5, 5) })(c)
+	for _, c.err = range []error{nil, block.ErrStale} { // one node frees space, and a second one cannot
+		if !testkit.Must(c.reclaimer.ForWrite(t.Context(), c.volume(4), "")) {
+			t.Errorf("after the error %v, a retry seems useless", c.err)
 		}
 	}
 }

@@ -135,15 +135,14 @@ func TestYieldRulesNeedADiskForAnyImage(t *testing.T) {
 // The clone v5 was created at the time 10, and its source v3 and a snapshot at the time 0.
 func TestYieldRulesForTemporaryClones(t *testing.T) {
 	for name, row := range map[string]struct {
-		change    func(clone, source *metapb.Volume)
+		change    func(source *metapb.Volume)
 		deletedAt int64
 		want      bool
 	}{
-		"it is short-lived":        {func(_, _ *metapb.Volume) {}, 11, true},
-		"the clock went back":      {func(_, _ *metapb.Volume) {}, 9, false},
-		"it is the original":       {func(clone, _ *metapb.Volume) { clone.Source = nil }, 11, false},
-		"its relative is no older": {func(_, source *metapb.Volume) { source.CreatedAt = 10 }, 11, false},
-		"only a snapshot is older": {func(_, source *metapb.Volume) { source.CreatedAt = 20 }, 11, false},
+		"it is short-lived":        {func(*metapb.Volume) {}, 11, true},
+		"the clock went back":      {func(*metapb.Volume) {}, 9, false},
+		"its relative is no older": {func(source *metapb.Volume) { source.CreatedAt = 10 }, 11, false},
+		"only a snapshot is older": {func(source *metapb.Volume) { source.CreatedAt = 20 }, 11, false},
 	} {
 		c := newYieldCase(t)
 		c.AddClone(3, 5, false)
@@ -151,8 +150,11 @@ func TestYieldRulesForTemporaryClones(t *testing.T) {
 		c.View().Volume(statetest.VolumeID(6)).CreatedAt = 0
 		clone, source := c.View().Volume(statetest.VolumeID(5)), c.View().Volume(statetest.VolumeID(3))
 		clone.CreatedAt, source.CreatedAt = 10, 0
-		if row.change(clone, source); Temporary(c.View(), clone, row.deletedAt) != row.want {
+		if row.change(source); Temporary(c.View(), clone, row.deletedAt) != row.want {
 			t.Errorf("%s: it is temporary: %t", name, !row.want)
+		}
+		if Temporary(c.View(), source, source.CreatedAt) {
+			t.Errorf("%s: the original is temporary", name)
 		}
 	}
 }
