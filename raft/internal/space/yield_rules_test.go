@@ -185,3 +185,33 @@ func TestRoomOfAnUnusableDisk(t *testing.T) {
 		}
 	}
 }
+
+// A purge gives the blocks of v4 to a clone only if no other clone shares them.
+func TestYieldRulesLendOnlyToASoleClone(t *testing.T) {
+	for _, clones := range [][]int{{5}, {5, 6}} {
+		f, source := statetest.NewFleet(t, 3, 5, time.Unix(1e9, 0)), statetest.VolumeID(4)
+		disk := f.View().Copies(source)[0].GetDiskId()
+		for _, i := range clones {
+			f.AddClone(4, i, false)
+		}
+		for created, i := range append([]int{4}, clones...) {
+			f.View().Volume(statetest.VolumeID(i)).CreatedAt = int64(created)
+		}
+		for _, r := range f.Reports {
+			for _, c := range r.Contents {
+				if c.DiskId == disk {
+					c.Used, c.Details = map[string]int64{source.String(): 10}, map[string]*metapb.ImageUsage{source.String(): {Charged: 10}}
+					for n, i := range clones { // the later one shares less
+						id := statetest.VolumeID(i).String()
+						c.Used[id], c.Details[id] = 10, &metapb.ImageUsage{Charged: 9, Exclusive: int64(5 + 4*n)}
+					}
+				}
+			}
+		}
+		a := accountOf(f.View(), f.View().Disks(), f.Reports...)
+		got := finder{a.Survey, map[block.VolumeID]sharing{}}.sharingOf(source)
+		if (got.borrowed[disk] > 0) != (len(clones) == 1) {
+			t.Errorf("the clones %v borrow %d bytes", clones, got.borrowed[disk])
+		}
+	}
+}
