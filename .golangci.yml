@@ -274,11 +274,11 @@ linters:
           allow:
             - github.com/gabion-storage/gabion/internal
             - github.com/gabion-storage/gabion/server/iosched
-            - github.com/gabion-storage/gabion/server/replica/member
+            - github.com/gabion-storage/gabion/server/replica/replicaio
             - github.com/gabion-storage/gabion/server/internal/crc32c
           deny: *module
         scheduling:
-          files: ["${base-path}/server/iosched/*.go", "${base-path}/server/replica/member/*.go", "!$test"]
+          files: ["${base-path}/server/iosched/*.go", "${base-path}/server/replica/replicaio/*.go", "!$test"]
           list-mode: lax
           allow:
             - github.com/gabion-storage/gabion/internal
@@ -295,7 +295,7 @@ linters:
             - github.com/gabion-storage/gabion/internal/block
             - github.com/gabion-storage/gabion/server/primary/core
             - github.com/gabion-storage/gabion/server/primary/repair/internal/vote
-            - github.com/gabion-storage/gabion/server/replica/member
+            - github.com/gabion-storage/gabion/server/replica/replicaio
         resend:
           files: ["${base-path}/nbd/resend/*.go", "!$test"]
           list-mode: strict
@@ -309,7 +309,7 @@ linters:
           allow:
             - github.com/gabion-storage/gabion/internal
             - github.com/gabion-storage/gabion/server/iosched
-            - github.com/gabion-storage/gabion/server/replica/member
+            - github.com/gabion-storage/gabion/server/replica/replicaio
             - github.com/gabion-storage/gabion/server/primary
           deny: *module
         # The core is pure: no sync, os, net, randomness or clock. A "$" excludes subpackages.
@@ -329,7 +329,7 @@ linters:
             - strings
             - time # for Duration; forbidigo denies the clock and timers
             - github.com/gabion-storage/gabion/internal/block
-            - github.com/gabion-storage/gabion/server/replica/member # to describe a Member; the core starts nothing
+            - github.com/gabion-storage/gabion/server/replica/replicaio # to describe a replica; the core starts nothing
             - github.com/gabion-storage/gabion/server/primary/internal/window
         # The CSI services see neither Kubernetes nor the servers.
         csi-services:

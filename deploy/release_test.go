@@ -70,7 +70,7 @@ func runRegistry(t *testing.T, dir string) http.Handler {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	}
 	for began := time.Now(); !strings.Contains(log.String(), "listening on"); time.Sleep(10 * time.Millisecond) {
-		if time.Since(began) > patience {
+		if time.Since(began) > timeout {
 			t.Fatalf("the registry does not start:\n%s", log.String())
 		}
 	}

@@ -15,8 +15,8 @@ import (
 	"time"
 )
 
-// patience is far longer than anything here takes.
-const patience = time.Minute
+// timeout is far longer than anything here takes.
+const timeout = time.Minute
 
 // pod is a server as a pod starts it: by the script of the chart, on an address of its own, with the ports of the manifests.
 type pod struct {
@@ -99,7 +99,7 @@ func (p *pod) kill() {
 // says waits for words in the log of a pod.
 func (p *pod) says(t *testing.T, words string) {
 	t.Helper()
-	for end := time.Now().Add(patience); !strings.Contains(p.log.String(), words); time.Sleep(20 * time.Millisecond) {
+	for end := time.Now().Add(timeout); !strings.Contains(p.log.String(), words); time.Sleep(20 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatalf("%s does not say %q", p.name, words)
 		}
@@ -109,7 +109,7 @@ func (p *pod) says(t *testing.T, words string) {
 // cluster is the id of the cluster that a server is of.
 func (p *pod) cluster(t *testing.T) string {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
 	out, err := exec.CommandContext(ctx, gabion(t), "status", "--server", p.address+":7400").CombinedOutput()
 	if err != nil {

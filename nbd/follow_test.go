@@ -203,7 +203,7 @@ func TestFollowEnds(t *testing.T) {
 	} {
 		t.Run(e.name, func(t *testing.T) {
 			c := newCluster(t, 2)
-			f := c.follow(t, "v", client.Config{Patience: 50 * time.Millisecond})
+			f := c.follow(t, "v", client.Config{RetryTimeout: 50 * time.Millisecond})
 			c.hold(true)
 			done := make(chan *client.Call, 1)
 			f.Start(write(1, done))

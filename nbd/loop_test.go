@@ -238,9 +238,9 @@ func TestTLSBadRecordBehindARequestOfAMember(t *testing.T) {
 
 func TestMemberThatReadsNoRepliesStallsNoOther(t *testing.T) {
 	c := serveCrowd(t, nil)
-	deaf, other := c.member(t), c.member(t)
+	stalled, other := c.member(t), c.member(t)
 	for c.Members() == 2 {
-		deaf.send(wire.Request{Length: 32 << 10}, nil)
+		stalled.send(wire.Request{Length: 32 << 10}, nil)
 		other.flush()
 	}
 	other.flush()

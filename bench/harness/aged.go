@@ -69,7 +69,7 @@ func agedRuns(c config) (runs []*agedRun) {
 		patterns = []pattern{pattern(c.writes)}
 	}
 	c.age, c.length = cmp.Or(c.age, age), cmp.Or(c.length, usualLength)
-	c.copies, c.mode = cmp.Or(c.copies, 1), cmp.Or(c.mode, "direct")
+	c.replicas, c.mode = cmp.Or(c.replicas, 1), cmp.Or(c.mode, "direct")
 	for _, c.size = range sizes {
 		for _, p := range patterns {
 			runs = append(runs, &agedRun{config: c, pattern: p, table: agedTable{peers: c.agedPeers()}})
@@ -88,7 +88,7 @@ func runAged(ctx context.Context, c config, s *storage, out io.Writer) (err erro
 	}
 	for _, r := range agedRuns(c) {
 		err := r.run(ctx, s)
-		setup := Setup{Replicas: r.copies, IOMode: r.mode, Disks: c.diskKind(), Checksums: true}
+		setup := Setup{Replicas: r.replicas, IOMode: r.mode, Disks: c.diskKind(), Checksums: true}
 		fmt.Fprintf(out, "\n== %d MiB after %s of %s writes; %v\n", r.size/mib, plural(r.age, "round"), r.pattern, setup)
 		if r.table.print(out); err != nil {
 			return err
@@ -105,7 +105,7 @@ func (r *agedRun) run(ctx context.Context, s *storage) (err error) {
 		}
 	}()
 	for _, name := range r.table.peers {
-		c, err := startCluster(ctx, s, r.copies, &peer.Gabion{Binary: r.builds()[name], IOMode: r.mode})
+		c, err := startCluster(ctx, s, r.replicas, &peer.Gabion{Binary: r.builds()[name], IOMode: r.mode})
 		if err != nil {
 			return fmt.Errorf("starting %s: %w", name, err)
 		}

@@ -64,7 +64,7 @@ func (p *agedPeer) prepare(ctx context.Context) error {
 	p.record("last snapshot: time ÷ first", last.took.Seconds()/first.took.Seconds())
 	p.record("last snapshot: bytes written ÷ first", quotient(last.writtenBytes, first.writtenBytes))
 	after, err := p.cluster.disks.used()
-	p.record("snapshots: space ÷ changed bytes", float64(after-before)/float64(int64(p.copies)*p.aged.changed()))
+	p.record("snapshots: space ÷ changed bytes", float64(after-before)/float64(int64(p.replicas)*p.aged.changed()))
 	return errors.Join(err, p.restart(ctx))
 }
 
@@ -143,7 +143,7 @@ func (p *agedPeer) measureWrites(ctx context.Context, j listedJob, round int) er
 	if err != nil {
 		return err
 	}
-	writes := aged.requests * float64(p.copies)
+	writes := aged.requests * float64(p.replicas)
 	p.record(j.name+": device flushes per write", aged.flushes/writes)
 	p.record(j.name+": device bytes per byte", aged.writtenBytes/writes/pageSize)
 	return p.aged.prune(ctx)
@@ -175,7 +175,7 @@ func (p *agedPeer) measureDrain(ctx context.Context) error {
 	if err := p.fresh.Delete(ctx); err != nil {
 		return err
 	}
-	holder := c.Servers[p.copies-1]
+	holder := c.Servers[p.replicas-1]
 	if _, err := c.AddServer(ctx, holder.Rack); err != nil {
 		return err
 	}

@@ -31,7 +31,7 @@ type backupBench struct {
 type backupTimes struct{ backup, restore float64 } // in seconds
 
 func runBackup(ctx context.Context, c config, s *storage, out io.Writer) (err error) {
-	g, err := startCluster(ctx, s, cmp.Or(c.copies, 1), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "buffered")})
+	g, err := startCluster(ctx, s, cmp.Or(c.replicas, 1), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "buffered")})
 	if err != nil {
 		return err
 	}

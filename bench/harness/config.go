@@ -29,7 +29,7 @@ type config struct {
 	writes string
 	quick  bool
 
-	copies    int
+	replicas  int
 	mode      string
 	dir       string
 	diskSize  int64
@@ -72,7 +72,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.IntVar(&c.age, "age", 0, "`rounds` of a snapshot and writes that age the volume in the case aged; default: 48, but none with -quick")
 	f.StringVar(&c.writes, "writes", "", "`pattern` of the writes in the case aged: uniform or clustered; default: both, but uniform with -quick")
 	f.BoolVar(&c.quick, "quick", false, "in the case aged, measure only the writes, at one size")
-	f.IntVar(&c.copies, "copies", 0, "replicas; 1 implies buffered I/O without checksums, more imply direct I/O with checksums; default: 3, then 1")
+	f.IntVar(&c.replicas, "copies", 0, "replicas; 1 implies buffered I/O without checksums, more imply direct I/O with checksums; default: 3, then 1")
 	f.StringVar(&c.mode, "io-mode", "", "`mode` of the servers' disks: direct, buffered or auto; default: as -copies implies")
 	f.StringVar(&c.dir, "dir", "", "keep all disks in this `directory`; default: XFS in memory, which requires root")
 	f.Int64Var(&c.diskSize, "disk-size", 0, "let all peers share one XFS per replica, of this many `bytes`, written in advance to memory or to -dir; default: sparse disks")
@@ -106,7 +106,7 @@ func (c config) validate() error {
 	switch {
 	case (c.plots == "") != (len(c.reports) == 0):
 		return errors.New("-plot needs saved files as arguments, and nothing else takes arguments")
-	case c.rounds < 1, c.slowRounds < 1, c.copies < 0, c.idle < 0:
+	case c.rounds < 1, c.slowRounds < 1, c.replicas < 0, c.idle < 0:
 		return errors.New("-rounds and -slow-rounds must be at least 1, and -copies and -idle must not be negative")
 	case c.length != 0 && c.length < 10*time.Millisecond, c.size != 0 && c.size < mib:
 		return errors.New("-length must be at least 10ms, and -size at least 1 MiB")
@@ -162,8 +162,8 @@ type Setup struct {
 
 // setups returns the setups that c asks for.
 func (c config) setups() (setups []Setup) {
-	counts := []int{cmp.Or(c.copies, 3)}
-	if c.copies == 0 && !c.tls && c.checksums == "" && !c.selectsMixed() {
+	counts := []int{cmp.Or(c.replicas, 3)}
+	if c.replicas == 0 && !c.tls && c.checksums == "" && !c.selectsMixed() {
 		counts = append(counts, 1)
 	}
 	for _, replicas := range counts {

@@ -30,8 +30,8 @@ func (d devices) completed() (sum deviceIO) {
 
 // chargeDevices sets what a request has cost one replica, from the work of all replicas' devices.
 func (s *Sample) chargeDevices(work deviceIO, replicas int) {
-	copies := float64(max(1, replicas))
-	s.DeviceFlushes = work.flushes / copies / float64(s.Requests)
-	s.DeviceBytes = work.writtenBytes / copies / float64(s.Requests)
-	s.Amplification = quotient(work.writtenBytes/copies, float64(s.WrittenBytes))
+	reps := float64(max(1, replicas))
+	s.DeviceFlushes = work.flushes / reps / float64(s.Requests)
+	s.DeviceBytes = work.writtenBytes / reps / float64(s.Requests)
+	s.Amplification = quotient(work.writtenBytes/reps, float64(s.WrittenBytes))
 }

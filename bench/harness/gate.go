@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// gatePatience is how long the jobs at the start wait for one more. fio tells of a job that could
+// gateTimeout is how long the jobs at the start wait for one more. fio tells of a job that could
 // not connect only when the others have ended.
-const gatePatience = 30 * time.Second
+const gateTimeout = 30 * time.Second
 
 // gates hold fio's jobs at two points: when they have connected, and before they disconnect. The
 // time between the two contains every request, and no connection setup.
@@ -57,12 +57,12 @@ func (g *gates) close() {
 
 // await returns when that many jobs have arrived. A timeout other than 0 bounds the time from one
 // arrival to the next.
-func (g *gate) await(jobs int, patience time.Duration) error {
+func (g *gate) await(jobs int, timeout time.Duration) error {
 	lines := make([]byte, jobs)
 	for arrived := 0; arrived < jobs; {
 		n, err := g.arrivals.Read(lines[arrived:])
-		if arrived += n; err == nil && patience > 0 {
-			err = g.arrivals.SetReadDeadline(time.Now().Add(patience))
+		if arrived += n; err == nil && timeout > 0 {
+			err = g.arrivals.SetReadDeadline(time.Now().Add(timeout))
 		}
 		if err != nil {
 			return fmt.Errorf("waiting for %d of fio's %d jobs: %w", jobs-arrived, jobs, err)

@@ -34,7 +34,7 @@ type groupBench struct {
 }
 
 func runGroup(ctx context.Context, c config, s *storage, out io.Writer) (err error) {
-	g, err := startCluster(ctx, s, cmp.Or(c.copies, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto")})
+	g, err := startCluster(ctx, s, cmp.Or(c.replicas, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto")})
 	if err != nil {
 		return err
 	}

@@ -80,7 +80,7 @@ func filledVolume(ctx context.Context, c config, g *ownCluster, name string, siz
 
 // withCluster runs f on a cluster whose disks are directories.
 func withCluster(ctx context.Context, c config, binary, dir string, f func(*ownCluster) error) (err error) {
-	g, err := startCluster(ctx, &storage{dir: dir}, cmp.Or(c.copies, 1), &peer.Gabion{Binary: binary, IOMode: cmp.Or(c.mode, "auto"), Durability: c.durability, TCP: true})
+	g, err := startCluster(ctx, &storage{dir: dir}, cmp.Or(c.replicas, 1), &peer.Gabion{Binary: binary, IOMode: cmp.Or(c.mode, "auto"), Durability: c.durability, TCP: true})
 	if err != nil {
 		return err
 	}

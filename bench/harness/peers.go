@@ -31,7 +31,7 @@ func knownPeers(c config, s Setup) (map[string]peer.Peer, error) {
 		"gabion":    current,
 		"plain":     plain,
 		"unchecked": unchecked,
-		"one-copy":  oneCopy{gabion(c.binary)},
+		"one-copy":  oneReplica{gabion(c.binary)},
 		"release":   released{gabion(c.release)},
 		"floor":     &peer.Floor{},
 		"nbdkit":    &peer.Nbdkit{},
@@ -105,17 +105,17 @@ func newContenders(c config, s Setup) (contenders []*contender, err error) {
 // isRival reports whether p is another storage system, not a build of Gabion or the floor.
 func isRival(p peer.Peer) bool {
 	switch p.(type) {
-	case *peer.Gabion, oneCopy, released, *peer.Floor:
+	case *peer.Gabion, oneReplica, released, *peer.Floor:
 		return false
 	default:
 		return true
 	}
 }
 
-// oneCopy is Gabion with one replica, whatever the setup says.
-type oneCopy struct{ *peer.Gabion }
+// oneReplica is Gabion with one replica, whatever the setup says.
+type oneReplica struct{ *peer.Gabion }
 
-func (o oneCopy) Start(ctx context.Context, s peer.Setup) (peer.Info, error) {
+func (o oneReplica) Start(ctx context.Context, s peer.Setup) (peer.Info, error) {
 	s.Replicas = 1
 	return o.Gabion.Start(ctx, s)
 }

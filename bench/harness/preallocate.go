@@ -14,7 +14,7 @@ const firstWriteBlock = 4096
 
 // runPreallocate compares first writes to a preallocated volume with overwrites of a filled one.
 func runPreallocate(ctx context.Context, c config, s *storage) (err error) {
-	g, err := startCluster(ctx, s, cmp.Or(c.copies, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "direct")})
+	g, err := startCluster(ctx, s, cmp.Or(c.replicas, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "direct")})
 	if err != nil {
 		return err
 	}

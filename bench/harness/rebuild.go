@@ -141,7 +141,7 @@ func (b *rebuildBench) prepare(ctx context.Context) error {
 	return awaitState(ctx, "the replica on the stopped server is marked out", func() bool {
 		// The call fails while the servers elect a leader.
 		state, _ := b.api.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "bench"}})
-		return slices.ContainsFunc(state.GetMembers(), func(m *metapb.Member) bool { return m.GetState() != metapb.Member_IN })
+		return slices.ContainsFunc(state.GetReplicas(), func(m *metapb.Replica) bool { return m.GetState() != metapb.Replica_IN })
 	})
 }
 
@@ -193,7 +193,7 @@ func (b *rebuildBench) move(ctx context.Context) (float64, error) {
 		if err != nil {
 			return 0, err
 		}
-		if !slices.ContainsFunc(list.GetDisks(), func(d *metapb.Disk) bool { return d.GetRuns() > 0 }) {
+		if !slices.ContainsFunc(list.GetDisks(), func(d *metapb.Disk) bool { return d.GetExtentGroups() > 0 }) {
 			b.holder, b.spare = b.spare, b.holder
 			return b.speedSince(began), nil
 		}

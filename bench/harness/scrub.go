@@ -32,7 +32,7 @@ func runScrub(ctx context.Context, c config, s *storage) error {
 // runScatteredScrub compares the scrubs of two volumes with the same data, adjacent in one and
 // scattered in the other.
 func runScatteredScrub(ctx context.Context, c config, s *storage) (err error) {
-	g, err := startCluster(ctx, s, cmp.Or(c.copies, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto")})
+	g, err := startCluster(ctx, s, cmp.Or(c.replicas, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto")})
 	if err != nil {
 		return err
 	}

@@ -19,7 +19,7 @@ const lightRate = 100
 // runDueScrub compares the speed of a scheduled scrub beside a light client with its idle speed.
 // The interval is so short that every scrub is short of time.
 func runDueScrub(ctx context.Context, c config, s *storage) (err error) {
-	g, err := startCluster(ctx, s, cmp.Or(c.copies, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), ServerFlags: []string{"--scrub-interval", "10ms"}})
+	g, err := startCluster(ctx, s, cmp.Or(c.replicas, 3), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "auto"), ServerFlags: []string{"--scrub-interval", "10ms"}})
 	if err != nil {
 		return err
 	}

@@ -20,7 +20,7 @@ const (
 
 // runTrim compares reads beside the trim of a fragmented range with reads alone.
 func runTrim(ctx context.Context, c config, s *storage) (err error) {
-	g, err := startCluster(ctx, s, cmp.Or(c.copies, 1), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "direct")})
+	g, err := startCluster(ctx, s, cmp.Or(c.replicas, 1), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "direct")})
 	if err != nil {
 		return err
 	}

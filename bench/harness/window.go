@@ -53,7 +53,7 @@ func (l load) runBeside(ctx context.Context, j job, observe func() error) (Sampl
 
 // watch leads the jobs of the process fio through the gates, and reads the counters at each.
 func (l load) watch(g *gates, jobs, fio int, observe func() error) (w window, err error) {
-	if err := g.start.await(jobs, gatePatience); err != nil {
+	if err := g.start.await(jobs, gateTimeout); err != nil {
 		return w, err
 	}
 	if w.before, err = l.readCounters(fio); err != nil {

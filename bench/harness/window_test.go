@@ -42,7 +42,7 @@ func TestGatesEncloseAllRequestsAndNoConnections(t *testing.T) {
 		_, err := l.fio(t.Context(), j.gated(), g.files(), func(int) {})
 		done <- err
 	}()
-	testkit.Check(t, g.start.await(jobs, gatePatience))
+	testkit.Check(t, g.start.await(jobs, gateTimeout))
 	// fio also connects briefly to learn the size, and nbdkit may log that disconnection late.
 	connected := func() bool { return strings.Count(log(), " Connect ")-strings.Count(log(), " Disconnect ") == jobs }
 	testkit.Eventually(t, time.Minute, "every job has one connection", connected)

@@ -19,7 +19,7 @@ const (
 
 	volumes    = 8
 	volumeSize = 33 * mib // the last MiB is only read
-	patience   = 3 * time.Minute
+	timeout    = 3 * time.Minute
 )
 
 // site is three servers with the chart's defaults, and volumes whose primary is the first.
@@ -95,12 +95,12 @@ func (s *site) addVolume(ctx context.Context, name string) error {
 // dial uses the primary's UNIX socket, so that only replication crosses the links.
 func (s *site) dial(ctx context.Context, volume int) (*client.Client, error) {
 	target := client.Target{Network: "unix", Address: s.servers[0].Socket, Export: s.exports[volume]}
-	return client.Dial(ctx, target, client.Config{Timeout: patience})
+	return client.Dial(ctx, target, client.Config{Timeout: timeout})
 }
 
 // awaitWell waits until every volume has its three replicas.
 func (s *site) awaitWell(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
 		status, err := s.servers[0].CLI(ctx, "status")

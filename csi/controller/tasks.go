@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	// taskPatience is how long a call waits for a task. The sidecars give up after 10 s or more.
-	taskPatience = 3 * time.Second
+	// taskTimeout is how long a call waits for a task. The sidecars give up after 10 s or more.
+	taskTimeout = 3 * time.Second
 	// resultLifetime is how long a result waits for the next call. The sidecars retry within 5 minutes.
 	resultLifetime = 10 * time.Minute
 )
@@ -60,7 +60,7 @@ func (t *task) ended(ctx context.Context) bool {
 	select {
 	case <-t.done:
 		return true
-	case <-time.After(taskPatience):
+	case <-time.After(taskTimeout):
 	case <-ctx.Done():
 	}
 	return false

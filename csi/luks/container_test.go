@@ -96,7 +96,7 @@ func TestFormatGuard(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t)
 			r.shell(c.content)
-			r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Format, v.Born = c.state, c.allocated })
+			r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Format, v.Allocated = c.state, c.allocated })
 			r.device.ReadOnly = c.readOnly
 			before := r.content()
 			err := r.ensureHeader(t.Context(), r.device, r.container, secrets{passphrases: keys{"key"}})

@@ -74,7 +74,7 @@ func (a *Attacher) format(ctx context.Context, d node.Device, c container, p pas
 // needsFormat is the only function that permits luksFormat. Permission comes from the metadata; the
 // device's signature and key slots can only veto it.
 func needsFormat(v node.Volume, signature string, h header, readOnly bool) (bool, error) {
-	blank := v.Format == node.FormatNone && !v.Born
+	blank := v.Format == node.FormatNone && !v.Allocated
 	switch {
 	case blank && (signature != "" || h.slots > 0):
 		return false, fmt.Errorf("%w: it holds data, but the metadata service reports that nothing was ever written to the volume: "+

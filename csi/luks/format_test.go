@@ -10,8 +10,8 @@ import (
 
 // TestFormatGuard has these cases with real headers.
 func TestNeedsFormat(t *testing.T) {
-	imported := node.Volume{Born: true}
-	started, done := node.Volume{Born: true, Format: node.FormatStarted}, node.Volume{Format: node.FormatDone}
+	imported := node.Volume{Allocated: true}
+	started, done := node.Volume{Allocated: true, Format: node.FormatStarted}, node.Volume{Format: node.FormatDone}
 	whole, noToken := header{slots: 1}, header{slots: 1, unfinished: true}
 	for name, c := range map[string]struct {
 		volume            node.Volume

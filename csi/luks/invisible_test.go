@@ -19,7 +19,7 @@ func TestInvisibleBytesGetNoNewKeySlot(t *testing.T) {
 	}
 
 	testkit.Check(t, r.container.format("old ")) // as an earlier release did
-	r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Format, v.Born = node.FormatDone, true })
+	r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Format, v.Allocated = node.FormatDone, true })
 	testkit.Check(t, r.ensureHeader(t.Context(), r.device, r.container, secrets{passphrases: keys{"old "}}))
 	k := keys{"new\u200b", "old "}
 	testkit.Check(t, r.rotate(r.device, r.container, k, "old "))

@@ -78,7 +78,7 @@ func (r *rig) stage(secret map[string]string, keyID string) error {
 	if err := r.openAndRotate(r.t.Context(), r.device, r.container, s, container.verify); err != nil {
 		return err
 	}
-	r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Format, v.Born = node.FormatDone, true })
+	r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Format, v.Allocated = node.FormatDone, true })
 	return nil
 }
 
@@ -105,7 +105,7 @@ func (r *rig) refuses(secret map[string]string, keyID string, want error, says s
 func (r *rig) clone() *rig {
 	c := newRig(r.t)
 	testkit.Check(r.t, os.WriteFile(c.path, r.content(), 0o600))
-	c.volumes.Set(c.device.Volume, func(v *node.Volume) { v.Format, v.Born = node.FormatDone, true })
+	c.volumes.Set(c.device.Volume, func(v *node.Volume) { v.Format, v.Allocated = node.FormatDone, true })
 	return c
 }
 
@@ -114,7 +114,7 @@ func (r *rig) stopAt(point string, secret map[string]string, keyID string) {
 	r.t.Helper()
 	r.cfg.Faults = &fault.Set{}
 	testkit.Check(r.t, r.cfg.Faults.Arm(fault.Rule{Point: point, Error: "nospace"}))
-	r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Born = v.Format != node.FormatNone })
+	r.volumes.Set(r.device.Volume, func(v *node.Volume) { v.Allocated = v.Format != node.FormatNone })
 	if err := r.stage(secret, keyID); !errors.Is(err, block.ErrNoSpace) {
 		r.t.Fatalf("the stage did not stop at %s: %v", point, err)
 	}

@@ -102,7 +102,7 @@ type Volume struct {
 	Size       int64 // bytes served
 	ReadOnly   bool  // of the attachment
 	Format     FormatState
-	Born       bool // an extent is allocated, so the volume may hold data
+	Allocated  bool // an extent is allocated, so the volume may hold data
 	Encrypted  bool // it must be unlocked; Size includes its header
 }
 

@@ -17,45 +17,45 @@ func TestB069OnlyProvenBlankIsFormatted(t *testing.T) {
 	)
 	foreign := []string{"crypto_LUKS", "LVM2_member", "swap", "btrfs", "partition table gpt", "several signatures", "ext3", "a signature that blkid does not identify"}
 	tests := []struct {
-		name     string
-		format   node.FormatState
-		born     bool
-		found    string
-		asked    string
-		readOnly bool
-		want     string // formats, mounts
-		err      error
+		name      string
+		format    node.FormatState
+		allocated bool
+		found     string
+		asked     string
+		readOnly  bool
+		want      string // formats, mounts
+		err       error
 	}{
 		{name: "new", want: formats},
 		{name: "new, xfs", asked: "xfs", want: formats},
 		{name: "new, read-only", readOnly: true, err: block.ErrPrecondition},
 		{name: "new, but not empty", found: "ext4", err: block.ErrCorrupt},
-		{name: "started, nothing there", format: node.FormatStarted, born: true, want: formats},
-		{name: "started and finished", format: node.FormatStarted, born: true, found: "ext4", want: mounts},
-		{name: "started as another type", format: node.FormatStarted, born: true, found: "ext4", asked: "xfs", want: formats},
-		{name: "started, read-only", format: node.FormatStarted, born: true, found: "ext4", readOnly: true, err: block.ErrPrecondition},
-		{name: "done", format: node.FormatDone, born: true, found: "xfs", want: mounts},
-		{name: "done, read-only", format: node.FormatDone, born: true, found: "xfs", readOnly: true, want: mounts},
-		{name: "done, the type that is there", format: node.FormatDone, born: true, found: "xfs", asked: "xfs", want: mounts},
-		{name: "done, another type", format: node.FormatDone, born: true, found: "xfs", asked: "ext4", err: block.ErrPrecondition},
-		{name: "done, signature gone", format: node.FormatDone, born: true, err: block.ErrCorrupt},
+		{name: "started, nothing there", format: node.FormatStarted, allocated: true, want: formats},
+		{name: "started and finished", format: node.FormatStarted, allocated: true, found: "ext4", want: mounts},
+		{name: "started as another type", format: node.FormatStarted, allocated: true, found: "ext4", asked: "xfs", want: formats},
+		{name: "started, read-only", format: node.FormatStarted, allocated: true, found: "ext4", readOnly: true, err: block.ErrPrecondition},
+		{name: "done", format: node.FormatDone, allocated: true, found: "xfs", want: mounts},
+		{name: "done, read-only", format: node.FormatDone, allocated: true, found: "xfs", readOnly: true, want: mounts},
+		{name: "done, the type that is there", format: node.FormatDone, allocated: true, found: "xfs", asked: "xfs", want: mounts},
+		{name: "done, another type", format: node.FormatDone, allocated: true, found: "xfs", asked: "ext4", err: block.ErrPrecondition},
+		{name: "done, signature gone", format: node.FormatDone, allocated: true, err: block.ErrCorrupt},
 		{name: "done, nothing born any more", format: node.FormatDone, err: block.ErrCorrupt},
-		{name: "prepared by hand", born: true, found: "ext4", want: mounts},
-		{name: "data without signature", born: true, err: block.ErrPrecondition},
-		{name: "data without signature, read-only", born: true, readOnly: true, err: block.ErrPrecondition},
+		{name: "prepared by hand", allocated: true, found: "ext4", want: mounts},
+		{name: "data without signature", allocated: true, err: block.ErrPrecondition},
+		{name: "data without signature, read-only", allocated: true, readOnly: true, err: block.ErrPrecondition},
 	}
 	for _, f := range foreign {
 		for _, state := range []node.FormatState{node.FormatNone, node.FormatStarted, node.FormatDone} {
 			tests = append(tests, struct {
-				name     string
-				format   node.FormatState
-				born     bool
-				found    string
-				asked    string
-				readOnly bool
-				want     string
-				err      error
-			}{name: f, format: state, born: true, found: f, err: block.ErrPrecondition})
+				name      string
+				format    node.FormatState
+				allocated bool
+				found     string
+				asked     string
+				readOnly  bool
+				want      string
+				err       error
+			}{name: f, format: state, allocated: true, found: f, err: block.ErrPrecondition})
 		}
 	}
 	for _, tt := range tests {
@@ -67,11 +67,11 @@ func TestB069OnlyProvenBlankIsFormatted(t *testing.T) {
 				s.mode = rox
 			}
 			r.host.Do(s.id, func(d *nodetest.Disk) { d.Type = tt.found })
-			r.vols.Set(s.id, func(v *node.Volume) { v.Format, v.Born, v.ReadOnly = tt.format, tt.born, tt.readOnly })
+			r.vols.Set(s.id, func(v *node.Volume) { v.Format, v.Allocated, v.ReadOnly = tt.format, tt.allocated, tt.readOnly })
 			if tt.name == "new, but not empty" { // the metadata service insists
-				r.vols.Set(s.id, func(v *node.Volume) { v.Born = false })
+				r.vols.Set(s.id, func(v *node.Volume) { v.Allocated = false })
 				r.plugin = nodetest.NewPlugin(r.host, r.vols, nil)
-				r.refused(r.stageUnborn(s), block.ErrCorrupt, "ext4")
+				r.refused(r.stageUnallocated(s), block.ErrCorrupt, "ext4")
 				r.clean(s)
 				return
 			}
@@ -105,18 +105,18 @@ func TestB069OnlyProvenBlankIsFormatted(t *testing.T) {
 	}
 }
 
-// unborn is a metadata service that says that nothing was ever written.
-type unborn struct{ node.Volumes }
+// unallocated is a metadata service that says that nothing was ever written.
+type unallocated struct{ node.Volumes }
 
-func (u unborn) Describe(ctx ctx, id block.VolumeID) (node.Volume, error) {
+func (u unallocated) Describe(ctx ctx, id block.VolumeID) (node.Volume, error) {
 	v, err := u.Volumes.Describe(ctx, id)
-	v.Born = false
+	v.Allocated = false
 	return v, err
 }
 
-func (r *rig) stageUnborn(s spec) error {
+func (r *rig) stageUnallocated(s spec) error {
 	r.stop()
-	r.plugin = nodetest.NewPlugin(r.host, unborn{r.vols}, nil)
+	r.plugin = nodetest.NewPlugin(r.host, unallocated{r.vols}, nil)
 	r.svc = r.service()
 	return r.stage(s)
 }

@@ -24,7 +24,7 @@ type plan struct {
 func decide(v Volume, found string, asked mount.FS, readOnly bool) (plan, error) {
 	fs := cmp.Or(asked, defaultFS)
 	isFS := found == string(mount.Ext4) || found == string(mount.XFS)
-	never := v.Format == FormatNone && !v.Born // the volume was never written
+	never := v.Format == FormatNone && !v.Allocated // the volume was never written
 	// Unwritten blocks of an encrypted volume read as noise, which can resemble a signature.
 	noise := v.Encrypted && v.Format == FormatStarted
 	switch {

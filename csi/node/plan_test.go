@@ -37,7 +37,7 @@ func (f *formatSteps) SetFormat(_ context.Context, _ block.VolumeID, _ block.Att
 }
 
 func TestFormatSteps(t *testing.T) {
-	started := Volume{Format: FormatStarted, Born: true}
+	started := Volume{Format: FormatStarted, Allocated: true}
 	for name, c := range map[string]struct {
 		volume   Volume
 		found    string

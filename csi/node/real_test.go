@@ -66,7 +66,7 @@ func (h *loops) Describe(_ ctx, id block.VolumeID) (node.Volume, error) {
 		return v, fmt.Errorf("%w: not attached", block.ErrNotFound)
 	}
 	info, err := os.Stat(h.file(id))
-	v.Born = err != nil || allocated(info) > 0
+	v.Allocated = err != nil || allocated(info) > 0
 	return v, err
 }
 

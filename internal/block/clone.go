@@ -1,13 +1,13 @@
 package block
 
-// Cut describes a snapshot or clone to one replica of its source volume: the new volume gets the
+// Clone describes a snapshot or clone to one replica of its source volume: the new volume gets the
 // current contents of ExtentGroups.
-type Cut struct {
-	Volume     VolumeID   // the new volume
-	Name       string     // the new volume's name
-	Size       int64      // bytes, at least the source's size
-	Generation Generation // the new volume's first; above that of every earlier attempt
-	Runs       []RunIndex // the source's extent groups committed on this disk, sorted
+type Clone struct {
+	Volume       VolumeID     // the new volume
+	Name         string       // the new volume's name
+	Size         int64        // bytes, at least the source's size
+	Generation   Generation   // the new volume's first; above that of every earlier attempt
+	ExtentGroups []GroupIndex // the source's extent groups committed on this disk, sorted
 	// Snapshot and Description go into the new volume's LayoutLabel. A disk stores a snapshot as a log
 	// of its source's later changes.
 	Snapshot    bool

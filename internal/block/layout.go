@@ -19,12 +19,12 @@ type Layout struct {
 	Size       int64 // bytes
 	LayoutLabel
 
-	Members []LayoutMember // in no particular order
-	Runs    []LayoutRun    // the allocated extent groups, in order of Index
+	Replicas     []LayoutReplica // in no particular order
+	ExtentGroups []LayoutGroup   // the allocated extent groups, in order of Index
 	// Target is the disk of a migration that may be committed, or zero. It is one of Replicas, and
-	// may then be in sync for TargetRun although ExtentGroups does not say so.
-	Target    DiskID
-	TargetRun RunIndex
+	// may then be in sync for TargetGroup although ExtentGroups does not say so.
+	Target      DiskID
+	TargetGroup GroupIndex
 }
 
 // LayoutLabel is the part of a Layout that says what the volume is, rather than where it is.
@@ -37,18 +37,18 @@ type LayoutLabel struct {
 	Description string
 }
 
-// LayoutMember is the state of one replica, for all of the volume's extent groups on its disk.
-type LayoutMember struct {
+// LayoutReplica is the state of one replica, for all of the volume's extent groups on its disk.
+type LayoutReplica struct {
 	Disk DiskID
 	In   bool // in sync
-	// Joining means that the replica is out, but that the command to mark it in may be committed.
-	Joining  bool
-	Admitted Generation // in which it was last admitted; 0: never
+	// Resyncing means that the replica is out, but that the command to mark it in may be committed.
+	Resyncing bool
+	Admitted  Generation // in which it was last admitted; 0: never
 }
 
-// LayoutRun is the placement of one extent group, on one to three of the layout's replicas.
-type LayoutRun struct {
-	Index RunIndex
+// LayoutGroup is the placement of one extent group, on one to three of the layout's replicas.
+type LayoutGroup struct {
+	Index GroupIndex
 	Disks []DiskID
 }
 
@@ -66,37 +66,37 @@ func (l *Layout) Compare(o *Layout) int {
 	return cmp.Or(cmp.Compare(l.Generation, o.Generation), cmp.Compare(l.Serial, o.Serial))
 }
 
-// Member returns the replica on a disk. It is the zero value, which is out, if there is none.
-func (l *Layout) Member(disk DiskID) LayoutMember {
-	if i := slices.IndexFunc(l.Members, func(m LayoutMember) bool { return m.Disk == disk }); i >= 0 {
-		return l.Members[i]
+// Replica returns the replica on a disk. It is the zero value, which is out, if there is none.
+func (l *Layout) Replica(disk DiskID) LayoutReplica {
+	if i := slices.IndexFunc(l.Replicas, func(m LayoutReplica) bool { return m.Disk == disk }); i >= 0 {
+		return l.Replicas[i]
 	}
-	return LayoutMember{}
+	return LayoutReplica{}
 }
 
-// RunsOn lists the extent groups that are placed on a disk, in order.
-func (l *Layout) RunsOn(disk DiskID) (runs []RunIndex) {
-	for _, r := range l.Runs {
+// ExtentGroupsOn lists the extent groups that are placed on a disk, in order.
+func (l *Layout) ExtentGroupsOn(disk DiskID) (groups []GroupIndex) {
+	for _, r := range l.ExtentGroups {
 		if slices.Contains(r.Disks, disk) {
-			runs = append(runs, r.Index)
+			groups = append(groups, r.Index)
 		}
 	}
-	return runs
+	return groups
 }
 
-// ForCut returns the first layout of a snapshot or clone that is taken while l is current.
-func (l *Layout) ForCut(c Cut) *Layout {
+// ForClone returns the first layout of a snapshot or clone that is taken while l is current.
+func (l *Layout) ForClone(c Clone) *Layout {
 	clone := &Layout{
-		Volume: c.Volume, Generation: c.Generation, Version: Version(c.Generation) + 1, CacheEpoch: 1, Size: c.Size, Runs: l.Runs,
+		Volume: c.Volume, Generation: c.Generation, Version: Version(c.Generation) + 1, CacheEpoch: 1, Size: c.Size, ExtentGroups: l.ExtentGroups,
 		LayoutLabel: LayoutLabel{Name: c.Name, Snapshot: c.Snapshot, Encrypted: l.Encrypted, Description: c.Description},
 	}
-	for _, m := range l.Members {
+	for _, m := range l.Replicas {
 		switch {
-		case !slices.ContainsFunc(l.Runs, func(r LayoutRun) bool { return slices.Contains(r.Disks, m.Disk) }):
+		case !slices.ContainsFunc(l.ExtentGroups, func(r LayoutGroup) bool { return slices.Contains(r.Disks, m.Disk) }):
 		case m.In:
-			clone.Members = append(clone.Members, LayoutMember{Disk: m.Disk, In: true, Admitted: c.Generation})
+			clone.Replicas = append(clone.Replicas, LayoutReplica{Disk: m.Disk, In: true, Admitted: c.Generation})
 		default:
-			clone.Members = append(clone.Members, LayoutMember{Disk: m.Disk})
+			clone.Replicas = append(clone.Replicas, LayoutReplica{Disk: m.Disk})
 		}
 	}
 	return clone

@@ -18,16 +18,16 @@ const (
 // chunk, and everything else of variable length follows the chunks, so an allocation changes few
 // pages.
 const (
-	layoutMagic   = "GABIONLY"
-	layoutVersion = 1
-	layoutPrefix  = 20 // magic, length, CRC, version
-	layoutHead    = layoutPrefix + 76
-	memberSize    = 25
-	runsPerChunk  = 64
-	disksPerRun   = 3
-	chunkSize     = 4 + runsPerChunk*disksPerRun*2
-	maxLayoutName = 1024
-	maxRuns       = MaxVolumeSize / (MinExtentSize * ExtentsPerRun)
+	layoutMagic    = "GABIONLY"
+	layoutVersion  = 1
+	layoutPrefix   = 20 // magic, length, CRC, version
+	layoutHead     = layoutPrefix + 76
+	replicaSize    = 25
+	groupsPerChunk = 64
+	disksPerGroup  = 3
+	chunkSize      = 4 + groupsPerChunk*disksPerGroup*2
+	maxLayoutName  = 1024
+	maxGroups      = MaxVolumeSize / (MinExtentSize * ExtentsPerGroup)
 )
 
 func layoutChecksum(p []byte) uint32 {
@@ -47,24 +47,24 @@ func flagBits(first, second bool) (bits byte) {
 // Encode returns the layout in the form in which it is stored and sent. It returns ErrTooLarge
 // beyond a limit, and ErrInvalid if the layout breaks a rule at one of its fields.
 func (l *Layout) Encode() ([]byte, error) {
-	if len(l.Name) > maxLayoutName || len(l.Description) > MaxLayoutDescription || len(l.Members) >= math.MaxUint16 {
+	if len(l.Name) > maxLayoutName || len(l.Description) > MaxLayoutDescription || len(l.Replicas) >= math.MaxUint16 {
 		return nil, fmt.Errorf("layout record: %w: a name of %d bytes, a description of %d bytes and %d members",
-			ErrTooLarge, len(l.Name), len(l.Description), len(l.Members))
+			ErrTooLarge, len(l.Name), len(l.Description), len(l.Replicas))
 	}
-	numbers := make(map[DiskID]uint16, len(l.Members))
-	for i, m := range l.Members {
+	numbers := make(map[DiskID]uint16, len(l.Replicas))
+	for i, m := range l.Replicas {
 		numbers[m.Disk] = uint16(i + 1)
 	}
-	if len(numbers) < len(l.Members) || !l.Target.IsZero() && numbers[l.Target] == 0 || ValidateSize(l.Size) != nil {
+	if len(numbers) < len(l.Replicas) || !l.Target.IsZero() && numbers[l.Target] == 0 || ValidateSize(l.Size) != nil {
 		return nil, fmt.Errorf("layout record: %w: a member is repeated, the target is no member, or the size is impossible", ErrInvalid)
 	}
-	p, err := appendChunks(make([]byte, layoutHead), l.Runs, numbers)
+	p, err := appendChunks(make([]byte, layoutHead), l.ExtentGroups, numbers)
 	if err != nil {
 		return nil, err
 	}
 	le, chunks := binary.LittleEndian, (len(p)-layoutHead)/chunkSize
-	for _, m := range l.Members {
-		p = append(le.AppendUint64(append(p, m.Disk.UUID[:]...), uint64(m.Admitted)), flagBits(m.In, m.Joining))
+	for _, m := range l.Replicas {
+		p = append(le.AppendUint64(append(p, m.Disk.UUID[:]...), uint64(m.Admitted)), flagBits(m.In, m.Resyncing))
 	}
 	if p = append(append(p, l.Name...), l.Description...); len(p) > MaxLayoutSize {
 		return nil, errLayoutSize
@@ -79,9 +79,9 @@ func (l *Layout) Encode() ([]byte, error) {
 	le.PutUint64(p[60:], uint64(l.CacheEpoch))
 	le.PutUint64(p[68:], uint64(l.Size))
 	le.PutUint32(p[76:], uint32(chunks))
-	le.PutUint32(p[80:], uint32(l.TargetRun))
+	le.PutUint32(p[80:], uint32(l.TargetGroup))
 	le.PutUint16(p[84:], numbers[l.Target])
-	le.PutUint16(p[86:], uint16(len(l.Members)))
+	le.PutUint16(p[86:], uint16(len(l.Replicas)))
 	le.PutUint16(p[88:], uint16(len(l.Name)))
 	le.PutUint16(p[90:], uint16(len(l.Description)))
 	p[92] = flagBits(l.Snapshot, l.Encrypted)
@@ -91,19 +91,19 @@ func (l *Layout) Encode() ([]byte, error) {
 
 var errLayoutSize = fmt.Errorf("layout record: %w: it exceeds %d bytes; use a cluster with larger extents", ErrTooLarge, MaxLayoutSize)
 
-func appendChunks(p []byte, runs []LayoutRun, numbers map[DiskID]uint16) ([]byte, error) {
+func appendChunks(p []byte, groups []LayoutGroup, numbers map[DiskID]uint16) ([]byte, error) {
 	le := binary.LittleEndian
-	for i, r := range runs {
-		if i > 0 && r.Index <= runs[i-1].Index || r.Index >= maxRuns || len(r.Disks) == 0 || len(r.Disks) > disksPerRun {
+	for i, r := range groups {
+		if i > 0 && r.Index <= groups[i-1].Index || r.Index >= maxGroups || len(r.Disks) == 0 || len(r.Disks) > disksPerGroup {
 			return nil, fmt.Errorf("layout record: %w: extent group %d is out of order, or has %d disks", ErrInvalid, r.Index, len(r.Disks))
 		}
-		if i == 0 || r.Index/runsPerChunk != runs[i-1].Index/runsPerChunk {
+		if i == 0 || r.Index/groupsPerChunk != groups[i-1].Index/groupsPerChunk {
 			if len(p) > MaxLayoutSize {
 				return nil, errLayoutSize
 			}
-			p = append(le.AppendUint32(p, uint32(r.Index/runsPerChunk)), make([]byte, chunkSize-4)...)
+			p = append(le.AppendUint32(p, uint32(r.Index/groupsPerChunk)), make([]byte, chunkSize-4)...)
 		}
-		entry := p[len(p)-chunkSize+4+int(r.Index%runsPerChunk)*disksPerRun*2:]
+		entry := p[len(p)-chunkSize+4+int(r.Index%groupsPerChunk)*disksPerGroup*2:]
 		for k, d := range r.Disks {
 			if numbers[d] == 0 || slices.Contains(r.Disks[:k], d) {
 				return nil, fmt.Errorf("layout record: %w: disk %s of extent group %d is repeated, or no member", ErrInvalid, d, r.Index)
@@ -136,54 +136,54 @@ func DecodeLayout(p []byte) (*Layout, error) {
 	l := &Layout{
 		Volume: VolumeID{UUID(p[20:36])}, Generation: Generation(le.Uint64(p[36:])), Serial: le.Uint64(p[44:]),
 		Version: Version(le.Uint64(p[52:])), CacheEpoch: CacheEpoch(le.Uint64(p[60:])), Size: int64(le.Uint64(p[68:])),
-		TargetRun: RunIndex(le.Uint32(p[80:])), LayoutLabel: LayoutLabel{Snapshot: p[92]&1 != 0, Encrypted: p[92]&2 != 0},
+		TargetGroup: GroupIndex(le.Uint32(p[80:])), LayoutLabel: LayoutLabel{Snapshot: p[92]&1 != 0, Encrypted: p[92]&2 != 0},
 	}
-	members := layoutHead + int64(le.Uint32(p[76:]))*chunkSize
-	name := members + int64(le.Uint16(p[86:]))*memberSize
+	replicas := layoutHead + int64(le.Uint32(p[76:]))*chunkSize
+	name := replicas + int64(le.Uint16(p[86:]))*replicaSize
 	description := name + int64(le.Uint16(p[88:]))
 	if description+int64(le.Uint16(p[90:])) != n || description-name > maxLayoutName || n-description > MaxLayoutDescription ||
 		ValidateSize(l.Size) != nil {
 		return nil, errLayoutMalformed
 	}
 	l.Name, l.Description = string(p[name:description]), string(p[description:n])
-	if !l.decodeMembers(p[members:name], int(le.Uint16(p[84:]))) || !l.decodeChunks(p[layoutHead:members]) {
+	if !l.decodeReplicas(p[replicas:name], int(le.Uint16(p[84:]))) || !l.decodeChunks(p[layoutHead:replicas]) {
 		return nil, errLayoutMalformed
 	}
 	return l, nil
 }
 
-func (l *Layout) decodeMembers(p []byte, target int) (ok bool) {
+func (l *Layout) decodeReplicas(p []byte, target int) (ok bool) {
 	seen := map[DiskID]bool{}
-	for m := range slices.Chunk(p, memberSize) {
+	for m := range slices.Chunk(p, replicaSize) {
 		disk := DiskID{UUID(m[:16])}
 		if seen[disk] || disk.IsZero() {
 			return false
 		}
 		seen[disk] = true
-		l.Members = append(l.Members, LayoutMember{
-			Disk: disk, Admitted: Generation(binary.LittleEndian.Uint64(m[16:])), In: m[24]&1 != 0, Joining: m[24]&2 != 0,
+		l.Replicas = append(l.Replicas, LayoutReplica{
+			Disk: disk, Admitted: Generation(binary.LittleEndian.Uint64(m[16:])), In: m[24]&1 != 0, Resyncing: m[24]&2 != 0,
 		})
 	}
-	if target > len(l.Members) || len(l.Members) == math.MaxUint16 {
+	if target > len(l.Replicas) || len(l.Replicas) == math.MaxUint16 {
 		return false
 	}
 	if target > 0 {
-		l.Target = l.Members[target-1].Disk
+		l.Target = l.Replicas[target-1].Disk
 	}
 	return true
 }
 
 func (l *Layout) decodeChunks(p []byte) (ok bool) {
-	type entry = [disksPerRun * 2]byte
+	type entry = [disksPerGroup * 2]byte
 	placements := map[entry][]DiskID{} // groups on the same disks share one slice
 	var next uint32
 	for chunk := range slices.Chunk(p, chunkSize) {
 		number := binary.LittleEndian.Uint32(chunk)
-		if number < next || number >= maxRuns/runsPerChunk {
+		if number < next || number >= maxGroups/groupsPerChunk {
 			return false
 		}
 		next = number + 1
-		for i := range runsPerChunk {
+		for i := range groupsPerChunk {
 			e := entry(chunk[4+i*len(entry{}):])
 			if e == (entry{}) {
 				continue
@@ -193,7 +193,7 @@ func (l *Layout) decodeChunks(p []byte) (ok bool) {
 					return false
 				}
 			}
-			l.Runs = append(l.Runs, LayoutRun{Index: RunIndex(number)*runsPerChunk + RunIndex(i), Disks: placements[e]})
+			l.ExtentGroups = append(l.ExtentGroups, LayoutGroup{Index: GroupIndex(number)*groupsPerChunk + GroupIndex(i), Disks: placements[e]})
 		}
 	}
 	return true
@@ -204,10 +204,10 @@ func (l *Layout) decodePlacement(entry []byte) (disks []DiskID) {
 	for field := range slices.Chunk(entry, 2) {
 		switch n := int(binary.LittleEndian.Uint16(field)); {
 		case n == 0:
-		case n > len(l.Members) || slices.Contains(disks, l.Members[n-1].Disk):
+		case n > len(l.Replicas) || slices.Contains(disks, l.Replicas[n-1].Disk):
 			return nil
 		default:
-			disks = append(disks, l.Members[n-1].Disk)
+			disks = append(disks, l.Replicas[n-1].Disk)
 		}
 	}
 	return slices.Clip(disks)

@@ -22,10 +22,10 @@ func disks(letters string) (list []DiskID) {
 func layoutOf(serial uint64, out string, placements ...string) *Layout {
 	l := &Layout{Volume: VolumeID{UUID{1}}, Generation: 5, Serial: serial, Size: 1 << 40}
 	for i, p := range placements {
-		l.Runs = append(l.Runs, LayoutRun{Index: RunIndex(i), Disks: disks(p)})
+		l.ExtentGroups = append(l.ExtentGroups, LayoutGroup{Index: GroupIndex(i), Disks: disks(p)})
 		for _, d := range disks(p) {
-			if l.Member(d).Disk.IsZero() {
-				l.Members = append(l.Members, LayoutMember{Disk: d, In: !slices.Contains(disks(out), d), Admitted: 5})
+			if l.Replica(d).Disk.IsZero() {
+				l.Replicas = append(l.Replicas, LayoutReplica{Disk: d, In: !slices.Contains(disks(out), d), Admitted: 5})
 			}
 		}
 	}
@@ -36,7 +36,7 @@ func richLayout() *Layout {
 	l := layoutOf(9, "c", "abc", "d", "ba")
 	l.Generation, l.Version, l.CacheEpoch = 1<<40, 1<<41, 3
 	l.LayoutLabel = LayoutLabel{Name: "db", Snapshot: true, Encrypted: true, Description: "\x00\xff"}
-	l.Members[2].Joining, l.Runs[2].Index, l.Target, l.TargetRun = true, maxRuns-1, disks("a")[0], 1
+	l.Replicas[2].Resyncing, l.ExtentGroups[2].Index, l.Target, l.TargetGroup = true, maxGroups-1, disks("a")[0], 1
 	return l
 }
 
@@ -75,14 +75,14 @@ func TestLayoutLimits(t *testing.T) {
 		change func(*Layout)
 		want   error
 	}{
-		"unordered groups": {func(l *Layout) { slices.Reverse(l.Runs) }, ErrInvalid},
-		"unknown disk":     {func(l *Layout) { l.Runs[0].Disks = disks("z") }, ErrInvalid},
-		"four replicas":    {func(l *Layout) { l.Runs[0].Disks = disks("abcd") }, ErrInvalid},
+		"unordered groups": {func(l *Layout) { slices.Reverse(l.ExtentGroups) }, ErrInvalid},
+		"unknown disk":     {func(l *Layout) { l.ExtentGroups[0].Disks = disks("z") }, ErrInvalid},
+		"four replicas":    {func(l *Layout) { l.ExtentGroups[0].Disks = disks("abcd") }, ErrInvalid},
 		"long description": {func(l *Layout) { l.Description = strings.Repeat("x", MaxLayoutDescription+1) }, ErrTooLarge},
 		"scattered groups": {func(l *Layout) {
-			l.Runs = nil
-			for i := range RunIndex(MaxLayoutSize/chunkSize + 1) {
-				l.Runs = append(l.Runs, LayoutRun{Index: i * runsPerChunk, Disks: disks("a")})
+			l.ExtentGroups = nil
+			for i := range GroupIndex(MaxLayoutSize/chunkSize + 1) {
+				l.ExtentGroups = append(l.ExtentGroups, LayoutGroup{Index: i * groupsPerChunk, Disks: disks("a")})
 			}
 		}, ErrTooLarge},
 	} {

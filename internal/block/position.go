@@ -4,14 +4,14 @@ import "fmt"
 
 // Fixed by the format; see server/image/DESIGN.md.
 const (
-	// ExtentsPerRun is the size of an extent group: consecutive extents placed together.
-	ExtentsPerRun = 16
-	// MarksPerExtent is the number of dirty-bit regions per extent: one per MiB at 64 MiB.
-	MarksPerExtent = 64
+	// ExtentsPerGroup is the size of an extent group: consecutive extents placed together.
+	ExtentsPerGroup = 16
+	// RegionsPerExtent is the number of dirty-bit regions per extent: one per MiB at 64 MiB.
+	RegionsPerExtent = 64
 	// DefaultExtentSize is the extent size in bytes, unless another is chosen at bootstrap.
 	DefaultExtentSize = 64 << 20
 	// MinExtentSize lets tests cross many extents cheaply: one 4 KiB block per dirty bit.
-	MinExtentSize = MarksPerExtent * 4096
+	MinExtentSize = RegionsPerExtent * 4096
 	// MaxExtentSize bounds the data that one index record covers.
 	MaxExtentSize = 1 << 30
 	// MaxVolumeSize is the largest volume, in bytes.
@@ -27,15 +27,15 @@ const (
 	MaxPayload = 32 << 20
 )
 
-// ExtentIndex numbers a volume's extents from 0, and RunIndex its extent groups.
+// ExtentIndex numbers a volume's extents from 0, and GroupIndex its extent groups.
 type (
 	ExtentIndex uint32
-	RunIndex    uint32
+	GroupIndex  uint32
 )
 
-// ExtentMarks holds the dirty bits of one extent: bit i covers the i-th of its MarksPerExtent
+// DirtyExtent holds the dirty bits of one extent: bit i covers the i-th of its RegionsPerExtent
 // regions.
-type ExtentMarks struct {
+type DirtyExtent struct {
 	Extent  ExtentIndex
 	Regions uint64
 }
@@ -56,14 +56,14 @@ func (g Geometry) Validate() error {
 // Extent is the extent that holds the byte at off.
 func (g Geometry) Extent(off int64) ExtentIndex { return ExtentIndex(off / g.ExtentSize) }
 
-// Run returns the extent group that holds the byte at off.
-func (g Geometry) Run(off int64) RunIndex { return RunIndex(off / g.RunSize()) }
+// ExtentGroup returns the extent group that holds the byte at off.
+func (g Geometry) ExtentGroup(off int64) GroupIndex { return GroupIndex(off / g.GroupSize()) }
 
-// RunSize returns the size of an extent group, in bytes.
-func (g Geometry) RunSize() int64 { return g.ExtentSize * ExtentsPerRun }
+// GroupSize returns the size of an extent group, in bytes.
+func (g Geometry) GroupSize() int64 { return g.ExtentSize * ExtentsPerGroup }
 
 // RegionSize returns the number of bytes that one dirty bit covers.
-func (g Geometry) RegionSize() int64 { return g.ExtentSize / MarksPerExtent }
+func (g Geometry) RegionSize() int64 { return g.ExtentSize / RegionsPerExtent }
 
 // Regions returns the mask of the regions of extent x that [off, off+length) overlaps. The range
 // must overlap the extent.
@@ -77,14 +77,14 @@ func (g Geometry) Regions(x ExtentIndex, off, length int64) uint64 {
 // Extents is how many extents a volume of size bytes has, the last one perhaps partial.
 func (g Geometry) Extents(size int64) int64 { return (size + g.ExtentSize - 1) / g.ExtentSize }
 
-// Runs returns the number of extent groups in a volume of size bytes.
-func (g Geometry) Runs(size int64) int64 { return (size + g.RunSize() - 1) / g.RunSize() }
+// ExtentGroups returns the number of extent groups in a volume of size bytes.
+func (g Geometry) ExtentGroups(size int64) int64 { return (size + g.GroupSize() - 1) / g.GroupSize() }
 
-// RunOf returns the extent group that an extent belongs to.
-func (e ExtentIndex) RunOf() RunIndex { return RunIndex(e / ExtentsPerRun) }
+// GroupOf returns the extent group that an extent belongs to.
+func (e ExtentIndex) GroupOf() GroupIndex { return GroupIndex(e / ExtentsPerGroup) }
 
 // First returns the first extent of an extent group.
-func (r RunIndex) First() ExtentIndex { return ExtentIndex(r) * ExtentsPerRun }
+func (r GroupIndex) First() ExtentIndex { return ExtentIndex(r) * ExtentsPerGroup }
 
 // ValidateSize returns ErrInvalid or ErrTooLarge unless size is one a volume can have.
 func ValidateSize(size int64) error {

@@ -29,15 +29,15 @@ type Standing uint8
 const (
 	Missing  Standing = iota // none of the group's disks is in the set
 	Unproven                 // the set has a replica, but a newer one may exist
-	Proven                   // every disk of RunProof.InSync holds every flushed write
+	Proven                   // every disk of GroupProof.InSync holds every flushed write
 )
 
 // String returns "missing", "unproven" or "proven".
 func (v Standing) String() string { return [...]string{"missing", "unproven", "proven"}[v] }
 
-// RunProof is the verdict on one allocated extent group. Groups may share their slices.
-type RunProof struct {
-	Index    RunIndex
+// GroupProof is the verdict on one allocated extent group. Groups may share their slices.
+type GroupProof struct {
+	Index    GroupIndex
 	Standing Standing
 	// InSync lists the disks of the set that are in sync by the newest layout and have the highest
 	// stamp among those. Stale lists the group's other disks in the set, which may lack flushed
@@ -51,8 +51,8 @@ type RunProof struct {
 // Proof says what a set of disks proves about a volume.
 type Proof struct {
 	// Layout is the newest record in the set. If it is nil, nothing is known about any range.
-	Layout *Layout
-	Runs   []RunProof // one for each of Layout.ExtentGroups
+	Layout       *Layout
+	ExtentGroups []GroupProof // one for each of Layout.ExtentGroups
 	// Complete means that every group is Proven, that no other group has a flushed write, and that
 	// none lies beyond Layout.Size. Otherwise the ranges outside ExtentGroups are of unproven age too.
 	Complete bool
@@ -76,16 +76,16 @@ func Prove(found []Evidence) Proof {
 	if l == nil {
 		return Proof{}
 	}
-	p := Proof{Layout: l, Runs: make([]RunProof, len(l.Runs)), Complete: len(l.Runs) > 0}
+	p := Proof{Layout: l, ExtentGroups: make([]GroupProof, len(l.ExtentGroups)), Complete: len(l.ExtentGroups) > 0}
 	p.Complete = p.Complete && !slices.ContainsFunc(found, l.contradictedBy)
-	for i, r := range l.Runs {
-		if i > 0 && slices.Equal(r.Disks, l.Runs[i-1].Disks) && r.Index != l.TargetRun && l.Runs[i-1].Index != l.TargetRun {
-			p.Runs[i] = p.Runs[i-1]
-			p.Runs[i].Index = r.Index
+	for i, r := range l.ExtentGroups {
+		if i > 0 && slices.Equal(r.Disks, l.ExtentGroups[i-1].Disks) && r.Index != l.TargetGroup && l.ExtentGroups[i-1].Index != l.TargetGroup {
+			p.ExtentGroups[i] = p.ExtentGroups[i-1]
+			p.ExtentGroups[i].Index = r.Index
 			continue
 		}
-		p.Runs[i] = proveRun(l, r, found)
-		p.Complete = p.Complete && p.Runs[i].Standing == Proven
+		p.ExtentGroups[i] = proveGroup(l, r, found)
+		p.Complete = p.Complete && p.ExtentGroups[i].Standing == Proven
 	}
 	return p
 }
@@ -93,18 +93,18 @@ func Prove(found []Evidence) Proof {
 // contradictedBy reports whether an in-sync replica knows of an extent group that l lacks, although l
 // is newer. Then l comes from metadata that was restored from a backup, without a recovery.
 func (l *Layout) contradictedBy(e Evidence) bool {
-	m := l.Member(e.Disk)
-	return m.In && e.Content >= m.Admitted && e.Layout != nil && slices.ContainsFunc(e.Layout.Runs, func(r LayoutRun) bool {
-		_, ok := slices.BinarySearchFunc(l.Runs, r.Index, func(o LayoutRun, i RunIndex) int { return cmp.Compare(o.Index, i) })
+	m := l.Replica(e.Disk)
+	return m.In && e.Content >= m.Admitted && e.Layout != nil && slices.ContainsFunc(e.Layout.ExtentGroups, func(r LayoutGroup) bool {
+		_, ok := slices.BinarySearchFunc(l.ExtentGroups, r.Index, func(o LayoutGroup, i GroupIndex) int { return cmp.Compare(o.Index, i) })
 		return !ok
 	})
 }
 
-// proveRun judges one extent group of the newest layout. found has the best disk first.
-func proveRun(l *Layout, r LayoutRun, found []Evidence) RunProof {
-	p := RunProof{Index: r.Index}
+// proveGroup judges one extent group of the newest layout. found has the best disk first.
+func proveGroup(l *Layout, r LayoutGroup, found []Evidence) GroupProof {
+	p := GroupProof{Index: r.Index}
 	inSync := func(e Evidence) bool {
-		m := l.Member(e.Disk)
+		m := l.Replica(e.Disk)
 		return slices.Contains(r.Disks, e.Disk) && m.In && e.Content >= m.Admitted
 	}
 	var newest Stamp
@@ -123,11 +123,11 @@ func proveRun(l *Layout, r LayoutRun, found []Evidence) RunProof {
 		}
 	}
 	for _, d := range r.Disks {
-		if m := l.Member(d); (m.In || m.Joining) && !testifies(m, found) {
+		if m := l.Replica(d); (m.In || m.Resyncing) && !testifies(m, found) {
 			p.Needs = append(p.Needs, d)
 		}
 	}
-	if !l.Target.IsZero() && l.TargetRun == r.Index && !testifies(l.Member(l.Target), found) {
+	if !l.Target.IsZero() && l.TargetGroup == r.Index && !testifies(l.Replica(l.Target), found) {
 		p.Needs = append(p.Needs, l.Target)
 	}
 	if len(p.InSync)+len(p.Needs) == 0 { // no primary writes such a layout
@@ -144,7 +144,7 @@ func proveRun(l *Layout, r LayoutRun, found []Evidence) RunProof {
 
 // testifies reports whether a replica is in the set, and would have a newer record if it had
 // acknowledged a write under a newer layout.
-func testifies(m LayoutMember, found []Evidence) bool {
+func testifies(m LayoutReplica, found []Evidence) bool {
 	return slices.ContainsFunc(found, func(e Evidence) bool {
 		return e.Disk == m.Disk && e.Layout != nil && e.Current && (!m.In || e.Content >= m.Admitted)
 	})

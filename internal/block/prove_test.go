@@ -29,7 +29,7 @@ func tell(p Proof) (text string) {
 		}
 		return s
 	}
-	for _, r := range p.Runs {
+	for _, r := range p.ExtentGroups {
 		text += fmt.Sprintf("%s %s/%s/%s; ", r.Standing, letters(r.InSync), letters(r.Stale), letters(r.Needs))
 	}
 	return text + fmt.Sprint("complete ", p.Complete)
@@ -38,9 +38,9 @@ func tell(p Proof) (text string) {
 func TestProve(t *testing.T) {
 	all, left, spread := layoutOf(1, "", "abc"), layoutOf(2, "c", "abc"), layoutOf(1, "", "ab", "cd")
 	joining, moving := layoutOf(3, "c", "abc"), layoutOf(2, "", "a", "a", "a")
-	joining.Members[2].Joining = true
-	moving.Target, moving.TargetRun = disks("b")[0], 1
-	moving.Members = append(moving.Members, LayoutMember{Disk: moving.Target})
+	joining.Replicas[2].Resyncing = true
+	moving.Target, moving.TargetGroup = disks("b")[0], 1
+	moving.Replicas = append(moving.Replicas, LayoutReplica{Disk: moving.Target})
 	reopened := layoutOf(1, "a", "abc")
 	reopened.Generation++
 	c := disks("c")[0]

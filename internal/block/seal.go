@@ -9,9 +9,9 @@ type Seal struct {
 	Admitted   Generation // in which the replica was last marked in; 0: never
 	// Heir means that the previous primary is known to be dead, so the replica need not wait for
 	// its read lease to expire.
-	Heir bool
-	Size int64      // of the volume, bytes; a larger image is left as it is
-	Born []RunIndex // the allocated, committed extent groups on this disk
+	Heir      bool
+	Size      int64        // of the volume, bytes; a larger image is left as it is
+	Allocated []GroupIndex // the allocated, committed extent groups on this disk
 	// Moved is the last generation in which extent groups migrated off this disk while it could not
 	// be notified, or 0 if none did.
 	Moved Generation
@@ -43,7 +43,7 @@ type Sealed struct {
 	Lost []ExtentIndex
 	// Unsettled lists, in order, the extent groups whose migration to or from this disk was
 	// interrupted. Settle must keep or remove them; those not in Seal.Allocated are leftovers.
-	Unsettled []RunIndex
+	Unsettled []GroupIndex
 	// Suspect means that a crash has left checksums untrusted, in regions whose behind bits are set.
 	Suspect bool
 	// Layouts means that Seal.Layouts was set, and that the replica can store layout records.
@@ -52,10 +52,10 @@ type Sealed struct {
 	Stamp Stamp
 }
 
-// PromiseTime is the length of a read lease, during which the replica answers no seal
+// LeaseTime is the length of a read lease, during which the replica answers no seal
 // of a higher generation. The replica counts from the request's arrival. The primary counts from
-// before it sent the request, and subtracts PromiseMargin for clock drift.
+// before it sent the request, and subtracts LeaseMargin for clock drift.
 const (
-	PromiseTime   = time.Second
-	PromiseMargin = PromiseTime / 20
+	LeaseTime   = time.Second
+	LeaseMargin = LeaseTime / 20
 )

@@ -313,27 +313,27 @@ func TestCancelledGrantEarnsNoQueue(t *testing.T) {
 }
 
 func TestStalledPeerIsEvictedOnlyForTheStarved(t *testing.T) {
-	const patience = (stallChecks + 1) * checkTime
+	const timeout = (stallChecks + 1) * checkTime
 	synctest.Test(t, func(t *testing.T) {
 		b := New(Minimum)
-		deaf, mute, slow, parked, empty := volume(t, b, "a"), volume(t, b, "b"), volume(t, b, "c"), volume(t, b, "d"), volume(t, b, "e")
-		hoard(&deaf.Replies, mib)
+		stalled, mute, slow, parked, empty := volume(t, b, "a"), volume(t, b, "b"), volume(t, b, "c"), volume(t, b, "d"), volume(t, b, "e")
+		hoard(&stalled.Replies, mib)
 		for _, c := range []*client{mute, slow, parked} {
 			hoard(&c.Payloads, mib)
 		}
-		deaf.Sending.Begin()
+		stalled.Sending.Begin()
 		mute.Receiving.Begin()
 		empty.Sending.Begin()
-		expect := func(when string, wantDeaf, wantMute bool) {
-			for range patience / time.Second * 2 {
+		expect := func(when string, wantStalled, wantMute bool) {
+			for range timeout / time.Second * 2 {
 				slow.Receiving.Begin()
 				time.Sleep(time.Second)
 			}
-			if deaf.evicted.Load() != wantDeaf || mute.evicted.Load() != wantMute || slow.evicted.Load() || parked.evicted.Load() || empty.evicted.Load() {
-				t.Errorf("%s: evicted are deaf %v, mute %v, or an innocent one", when, deaf.evicted.Load(), mute.evicted.Load())
+			if stalled.evicted.Load() != wantStalled || mute.evicted.Load() != wantMute || slow.evicted.Load() || parked.evicted.Load() || empty.evicted.Load() {
+				t.Errorf("%s: evicted are deaf %v, mute %v, or an innocent one", when, stalled.evicted.Load(), mute.evicted.Load())
 			}
 		}
-		ask(&deaf.Replies, mib)
+		ask(&stalled.Replies, mib)
 		expect("it waits for itself", false, false)
 		ask(&volume(t, b, "a").Replies, mib)
 		expect("another connection of its volume waits", true, false)

@@ -54,7 +54,7 @@ func TestCallIsTheSameInTheWorker(t *testing.T) {
 			t.Errorf("worker %t: before the release: %v", inWorker, err)
 		}
 		release()
-		testkit.Succeeds(t, patience, func() error { _, err := lockCall.Run(dir); return err })
+		testkit.Succeeds(t, timeout, func() error { _, err := lockCall.Run(dir); return err })
 		_, err := lockCall.Run(dir + "/missing")
 		if !errors.Is(err, os.ErrClosed) || !errors.Is(err, os.ErrNotExist) || errors.Is(err, os.ErrInvalid) {
 			t.Errorf("worker %t: wrong sentinels: %v", inWorker, err)

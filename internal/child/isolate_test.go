@@ -21,7 +21,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/tool"
 )
 
-const patience = time.Minute
+const timeout = time.Minute
 
 // With this variable, the test binary is a daemon that does the work of that name.
 const workVariable = "GABION_TEST_WORK"
@@ -125,7 +125,7 @@ func newCgroups(t *testing.T) (roots []string) {
 func removeCgroups(t *testing.T, dirs ...string) {
 	t.Helper()
 	for _, dir := range dirs {
-		testkit.Eventually(t, patience, dir+" can be removed", func() bool { return errors.Is(os.Remove(dir), os.ErrNotExist) })
+		testkit.Eventually(t, timeout, dir+" can be removed", func() bool { return errors.Is(os.Remove(dir), os.ErrNotExist) })
 	}
 }
 
@@ -149,7 +149,7 @@ func states(root string) (letters string) {
 func awaitStates(t *testing.T, root, what string, match func(letters string) bool) {
 	t.Helper()
 	matches := 0
-	testkit.Eventually(t, patience, what, func() bool {
+	testkit.Eventually(t, timeout, what, func() bool {
 		if matches++; !match(states(root)) {
 			matches = 0
 		}

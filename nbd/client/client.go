@@ -18,8 +18,8 @@ type Config struct {
 	// Follow. A negative value disables it. Follow extends it for calls that are slow everywhere.
 	Timeout time.Duration
 	Simple  bool // disables structured replies, and with them BlockStatus
-	// Patience limits how long Follow retries while no server accepts. The default is unlimited.
-	Patience time.Duration
+	// RetryTimeout limits how long Follow retries while no server accepts. The default is unlimited.
+	RetryTimeout time.Duration
 }
 
 func (c Config) withDefaults(timeout time.Duration) Config {

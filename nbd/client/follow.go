@@ -117,8 +117,8 @@ func (f *follower) connect(ctx context.Context) (*session, error) {
 				return nil, fmt.Errorf("nbd: %w: %w", block.ErrShutdown, context.Cause(ctx))
 			case errors.As(err, &refused) && !errors.Is(refused, block.ErrUnavailable):
 				return nil, err
-			case f.cfg.Patience > 0 && time.Since(began) > f.cfg.Patience:
-				return nil, fmt.Errorf("nbd: %w: no server opened the export within %v; last error: %w", block.ErrUnavailable, f.cfg.Patience, err)
+			case f.cfg.RetryTimeout > 0 && time.Since(began) > f.cfg.RetryTimeout:
+				return nil, fmt.Errorf("nbd: %w: no server opened the export within %v; last error: %w", block.ErrUnavailable, f.cfg.RetryTimeout, err)
 			}
 		}
 		wait.Sleep(ctx, delays.NextBackOff())

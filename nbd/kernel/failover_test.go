@@ -640,7 +640,7 @@ func TestDeafDriver(t *testing.T) {
 		m, stop := r.run()
 		defer stop()
 		v := r.volume()
-		r.f.Deaf = 1
+		r.f.Stalled = 1
 		r.f.Before("connect", func() { // a device manager reads the new device
 			go func() {
 				testkit.Eventually(t, slack, "a device", func() bool { places, _ := r.f.Places(); return len(places) == 1 })
@@ -656,7 +656,7 @@ func TestDeafDriver(t *testing.T) {
 		time.Sleep(time.Minute)
 		l.end(t, 100*time.Millisecond)
 
-		r.f.Deaf = 1
+		r.f.Stalled = 1
 		l = r.load(d.Index)
 		r.one.Kill()
 		time.Sleep(time.Second)

@@ -195,7 +195,7 @@ func TestIncompleteRecordIsNoStalledReceiver(t *testing.T) {
 func TestStalledReceiverUnderTLS(t *testing.T) {
 	bubble(t, withTLS(tlsWorld{tls: true}, func(t *testing.T, r *tlsRig) {
 		r.l.end(t, slack)
-		r.Change(func() { r.Deaf = 1 })
+		r.Change(func() { r.Stalled = 1 })
 		before := r.one.Sessions()
 		r.one.CloseOne(r.v)
 		testkit.Eventually(t, timer/2, "the stalled sockets are replaced", func() bool { return r.one.Sessions() == before+8 })

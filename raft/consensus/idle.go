@@ -17,8 +17,8 @@ const (
 	holdHeartbeat = 2
 	// holdAppend is how long an empty append to a settled follower waits.
 	holdAppend = 10
-	// patience is how long a non-voter keeps a silent leader.
-	patience = 4
+	// leaderSilence is how long a non-voter keeps a silent leader.
+	leaderSilence = 4
 )
 
 // isHeartbeat tells Raft's heartbeats from its appends, which may be empty too.
@@ -146,9 +146,9 @@ func (n *Node) patient() bool {
 	}
 }
 
-// patienceLeft is how much longer a non-voter keeps a leader that stays silent.
-func (n *Node) patienceLeft() time.Duration {
-	return patience*n.config.Timing.Election - time.Since(n.raft.LastContact())
+// timeLeft is how much longer a non-voter keeps a leader that stays silent.
+func (n *Node) timeLeft() time.Duration {
+	return leaderSilence*n.config.Timing.Election - time.Since(n.raft.LastContact())
 }
 
 // quietLeader returns the leader that Raft has forgotten between two slow heartbeats.
@@ -157,7 +157,7 @@ func (n *Node) quietLeader() (claim, bool) {
 	if c == nil {
 		return claim{}, false
 	}
-	return *c, c.term == n.raft.CurrentTerm() && n.patienceLeft() > 0 && n.stream.latest.Load() != nil && n.patient()
+	return *c, c.term == n.raft.CurrentTerm() && n.timeLeft() > 0 && n.stream.latest.Load() != nil && n.patient()
 }
 
 // signal wakes the goroutines that wait for an event. Its owner's mutex guards it.

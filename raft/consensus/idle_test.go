@@ -70,7 +70,7 @@ func prompt(t *testing.T, leader *Node) {
 	testkit.Check(t, leader.setTimeouts(leader.raft.ReloadableConfig().HeartbeatTimeout-time.Millisecond))
 }
 
-func awaitPatience(t *testing.T, leader *Node, name string) {
+func awaitTimeout(t *testing.T, leader *Node, name string) {
 	t.Helper()
 	prompt(t, leader)
 	waitUntil(t, name+" is patient", func() bool { return leader.followers.get(name).patient })
@@ -120,7 +120,7 @@ func TestIdleNonVoterGetsFewMessages(t *testing.T) {
 func TestReadsReachVotersOnly(t *testing.T) {
 	t.Parallel()
 	_, n := quietCluster(t, 3, timeless, timeless, timeless, timeless)
-	awaitPatience(t, n, "n4")
+	awaitTimeout(t, n, "n4")
 	read := func() {
 		if _, err := n.Read(t.Context()); err != nil {
 			t.Fatal(err)
@@ -171,7 +171,7 @@ func TestCommitsEndTheHolds(t *testing.T) {
 func TestRestartedFollowerLearnsTheCommitIndex(t *testing.T) {
 	t.Parallel()
 	c, n := quietCluster(t, 3, timeless, timeless, timeless, timeless)
-	awaitPatience(t, n, "n4")
+	awaitTimeout(t, n, "n4")
 	for name, notice := range map[string]func(){
 		"n2": func() { prompt(t, n) }, // the heartbeat fails on the old connection
 		"n4": func() { n.Attend("n4")() },
@@ -197,7 +197,7 @@ func TestIdleLeaderYieldsToANewerTerm(t *testing.T) {
 func TestHeldCallsDelayNoHandoverOrShutdown(t *testing.T) {
 	t.Parallel()
 	c, n := quietCluster(t, 3, timeless, timeless, timeless, timeless)
-	awaitPatience(t, n, "n4")
+	awaitTimeout(t, n, "n4")
 	prompt(t, n)
 	closed := make(chan error, 1)
 	go func() { closed <- n.Close() }()
@@ -208,7 +208,7 @@ func TestHeldCallsDelayNoHandoverOrShutdown(t *testing.T) {
 func TestPromotionFollowsAnAnswer(t *testing.T) {
 	t.Parallel()
 	c, n := quietCluster(t, 1, timeless, timeless)
-	awaitPatience(t, n, "n2")
+	awaitTimeout(t, n, "n2")
 	since, announce := n.followers.sent.Load(), n.logs.appending
 	n.logs.appending = func(last uint64) {
 		if n.followers.get("n2").accepted <= since {
@@ -226,7 +226,7 @@ func TestNonVoterKeepsAQuietLeader(t *testing.T) {
 	t.Parallel()
 	const brief = 20 * time.Millisecond
 	c, n := quietCluster(t, 1, timeless, Timing{Election: timeless.Election, Lease: brief}, Timing{Election: brief})
-	awaitPatience(t, n, "n2")
+	awaitTimeout(t, n, "n2")
 	waitUntil(t, "n3 is patient", func() bool { return n.followers.get("n3").patient })
 	awaitLeader(t, c.nodes["n3"], "") // its timeout expires
 

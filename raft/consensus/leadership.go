@@ -65,7 +65,7 @@ func (n *Node) observe() {
 		switch data := o.Data.(type) {
 		case hraft.LeaderObservation:
 			if data.LeaderID == "" {
-				time.AfterFunc(n.patienceLeft(), n.leadership.wake)
+				time.AfterFunc(n.timeLeft(), n.leadership.wake)
 			}
 			n.leadership.wake()
 		case hraft.RaftState:

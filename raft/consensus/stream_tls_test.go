@@ -71,7 +71,7 @@ func TestSwitchToTLSSendsHeldCalls(t *testing.T) {
 	t.Parallel()
 	policies := map[string]*tlstest.IdentityPolicy{}
 	_, n := quietClusterWith(t, func(c *Config) { policies[c.Node] = addGuard(t, c) }, 1, timeless, timeless)
-	awaitPatience(t, n, "n2")
+	awaitTimeout(t, n, "n2")
 	waitUntil(t, "an append is held", func() bool {
 		n.followers.mu.Lock()
 		defer n.followers.mu.Unlock()

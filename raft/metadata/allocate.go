@@ -11,14 +11,14 @@ import (
 	"github.com/gabion-storage/gabion/raft/placement"
 )
 
-// commitRuns records extent groups as allocated. Each is already durable on its in-sync disks, of
+// commitExtentGroups records extent groups as allocated. Each is already durable on its in-sync disks, of
 // which it needs at least one; the other disks receive it when they resync.
-func (d *draft) commitRuns(v *volume, c *metapb.CommitRuns) error {
-	if len(c.Runs) > maxRuns {
-		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.Runs), v.Name, maxRuns)
+func (d *draft) commitExtentGroups(v *volume, c *metapb.CommitExtentGroups) error {
+	if len(c.ExtentGroups) > maxExtentGroups {
+		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.ExtentGroups), v.Name, maxExtentGroups)
 	}
-	named := make(map[string]*metapb.Member, len(c.Members))
-	for _, m := range c.Members {
+	named := make(map[string]*metapb.Replica, len(c.Replicas))
+	for _, m := range c.Replicas {
 		if !isOut(m) {
 			if !admittedNow(v, m) {
 				return fmt.Errorf("%w: new member %s of volume %q is not admitted in generation %d",
@@ -30,34 +30,34 @@ func (d *draft) commitRuns(v *volume, c *metapb.CommitRuns) error {
 		}
 		named[m.DiskId] = m
 	}
-	last := block.RunIndex(d.Geometry().Runs(v.WantedSize) - 1)
-	for _, run := range c.Runs {
-		if block.RunIndex(run.Index) > last {
-			return fmt.Errorf("%w: volume %q has no extent group %d, the last is %d", block.ErrInvalid, v.Name, run.Index, last)
+	last := block.GroupIndex(d.Geometry().ExtentGroups(v.WantedSize) - 1)
+	for _, group := range c.ExtentGroups {
+		if block.GroupIndex(group.Index) > last {
+			return fmt.Errorf("%w: volume %q has no extent group %d, the last is %d", block.ErrInvalid, v.Name, group.Index, last)
 		}
-		if err := d.commitRun(v, run, named); err != nil {
+		if err := d.commitExtentGroup(v, group, named); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.Member) error {
-	index := block.RunIndex(run.Index)
-	r, err := d.replicas(v, run)
+func (d *draft) commitExtentGroup(v *volume, group *metapb.ExtentGroup, named map[string]*metapb.Replica) error {
+	index := block.GroupIndex(group.Index)
+	r, err := d.replicas(v, group)
 	if err != nil {
 		return err
 	}
-	if allocated, ok := v.runs.Get(index); ok {
+	if allocated, ok := v.extentGroups.Get(index); ok {
 		if allocated == r {
 			return nil
 		}
 		return fmt.Errorf("%w: extent group %d of volume %q is already allocated on %v, not on %v",
-			block.ErrStale, index, v.Name, d.run(index, allocated).Disks, run.Disks)
+			block.ErrStale, index, v.Name, d.extentGroup(index, allocated).Disks, group.Disks)
 	}
 	taken := false
-	for i, id := range run.Disks {
-		m := d.memberForRun(v, id, r[i], named[id])
+	for i, id := range group.Disks {
+		m := d.replicaForExtentGroup(v, id, r[i], named[id])
 		now := admittedNow(v, m)
 		if !now && (!isOut(m) || !d.rules.marksReplicasOut()) { // an in-sync replica must have all its groups
 			return fmt.Errorf("%w: disk %s of volume %q is not admitted in generation %d: place the extent group on another disk",
@@ -68,43 +68,43 @@ func (d *draft) commitRun(v *volume, run *metapb.Run, named map[string]*metapb.M
 	if !taken {
 		return fmt.Errorf("%w: all disks of extent group %d are marked out of volume %q: place it on other disks", block.ErrPrecondition, index, v.Name)
 	}
-	if v.runs.Len() == 0 || r.count() < int(v.Policy.Replicas) {
+	if v.extentGroups.Len() == 0 || r.count() < int(v.Policy.Replicas) {
 		v.setEffective(r.count(), v.Policy.Durability)
 	}
-	v.runs = v.runs.Set(index, r)
+	v.extentGroups = v.extentGroups.Set(index, r)
 	return nil
 }
 
 // checkWidth checks the number of an extent group's disks. It need not match the policy, which may have
 // changed since the group was placed.
-func (d *draft) checkWidth(v *volume, run *metapb.Run) error {
-	n := len(run.GetDisks())
+func (d *draft) checkWidth(v *volume, group *metapb.ExtentGroup) error {
+	n := len(group.GetDisks())
 	if n < 1 || n > placement.MaxReplicas || !d.rules.plansMoves() && n != int(v.Policy.Replicas) {
 		return fmt.Errorf("%w: extent group %d of volume %q is on %d disks, but its policy requires %d",
-			block.ErrInvalid, run.GetIndex(), v.Name, n, v.Wanted().Replicas)
+			block.ErrInvalid, group.GetIndex(), v.Name, n, v.Wanted().Replicas)
 	}
 	return nil
 }
 
 // replicas translates the disks of an extent group and checks that they are on distinct nodes.
 // Racks are the leader's choice: which of them have a node that is up is not part of the state.
-func (d *draft) replicas(v *volume, run *metapb.Run) (replicas, error) {
+func (d *draft) replicas(v *volume, group *metapb.ExtentGroup) (replicas, error) {
 	var r replicas
-	if err := d.checkWidth(v, run); err != nil {
+	if err := d.checkWidth(v, group); err != nil {
 		return r, err
 	}
 	nodes := make([]string, 0, len(r))
-	for i, text := range run.Disks {
+	for i, text := range group.Disks {
 		id, err := parseDisk(text)
 		if err != nil {
 			return r, err
 		}
 		disk, ok := d.disks.Get(id)
 		if !ok || disk.Node == "" {
-			return r, fmt.Errorf("%w: extent group %d of volume %q is on disk %s, which belongs to no node", block.ErrPrecondition, run.Index, v.Name, id)
+			return r, fmt.Errorf("%w: extent group %d of volume %q is on disk %s, which belongs to no node", block.ErrPrecondition, group.Index, v.Name, id)
 		}
 		if slices.Contains(nodes, disk.Node) {
-			return r, fmt.Errorf("%w: extent group %d of volume %q has two replicas on node %q", block.ErrInvalid, run.Index, v.Name, disk.Node)
+			return r, fmt.Errorf("%w: extent group %d of volume %q has two replicas on node %q", block.ErrInvalid, group.Index, v.Name, disk.Node)
 		}
 		nodes = append(nodes, disk.Node)
 		r[i] = disk.number
@@ -113,29 +113,29 @@ func (d *draft) replicas(v *volume, run *metapb.Run) (replicas, error) {
 }
 
 // admittedNow reports whether a replica is in sync and admitted in the current generation.
-func admittedNow(v *volume, m *metapb.Member) bool {
-	return m.State == metapb.Member_IN && m.AdmittedGeneration == v.grant.Generation
+func admittedNow(v *volume, m *metapb.Replica) bool {
+	return m.State == metapb.Replica_IN && m.AdmittedGeneration == v.grant.Generation
 }
 
-// memberForRun returns the replica record for a disk of a new extent group, creating it if
+// replicaForExtentGroup returns the replica record for a disk of a new extent group, creating it if
 // necessary: out if the primary never reached the disk, otherwise in, with the sealed incarnation.
 // If the command omits the disk, its registered incarnation is safe to use, because no write is
 // acknowledged on a disk before its first group is committed.
-func (d *draft) memberForRun(v *volume, id string, number diskNumber, named *metapb.Member) *metapb.Member {
-	m := v.member(id)
+func (d *draft) replicaForExtentGroup(v *volume, id string, number diskNumber, named *metapb.Replica) *metapb.Replica {
+	m := v.record(id)
 	if m != nil {
 		return m
 	}
 	switch {
 	case named == nil:
-		m = &metapb.Member{DiskId: id, State: metapb.Member_IN, AdmittedGeneration: v.grant.Generation,
+		m = &metapb.Replica{DiskId: id, State: metapb.Replica_IN, AdmittedGeneration: v.grant.Generation,
 			Incarnation: proto.CloneOf(d.Disk(d.numbered[number-1]).Incarnation)}
 	case isOut(named):
-		m = &metapb.Member{DiskId: id, State: metapb.Member_OUT}
+		m = &metapb.Replica{DiskId: id, State: metapb.Replica_OUT}
 	default:
 		m = record(named, 0)
 	}
-	v.setMember(m)
+	v.setReplica(m)
 	return m
 }
 
@@ -147,16 +147,16 @@ func (v *View) ReplicaSets(id block.VolumeID) (sets [][]string) {
 		return nil
 	}
 	moving := map[uint32]bool{}
-	for _, index := range v.activeMove(vol).GetRuns() {
+	for _, index := range v.activeMove(vol).GetExtentGroups() {
 		moving[index] = true
 	}
 	seen := map[replicas]bool{}
-	for index, r := range entries(vol.runs) {
+	for index, r := range entries(vol.extentGroups) {
 		if moving[uint32(index)] {
 			r, _ = v.afterMove(vol, vol.move, uint32(index)) // a stored move applies to all its extent groups
 		}
 		if !seen[r] {
-			seen[r], sets = true, append(sets, v.run(index, r).Disks)
+			seen[r], sets = true, append(sets, v.extentGroup(index, r).Disks)
 		}
 	}
 	return sets

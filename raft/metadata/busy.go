@@ -10,7 +10,7 @@ import (
 // It must depend on nothing but the volume, because only store updates the index.
 func (v *volume) busy() bool {
 	return v.move != nil || v.Share != nil || v.pending() || v.Loading() || v.Integrity.GetRunning() != nil || v.awaitsWriteThrough() ||
-		v.awaitsClaim() || slices.ContainsFunc(v.members, func(m *metapb.Member) bool { return isOut(m) || m.MovedGeneration > 0 })
+		v.awaitsClaim() || slices.ContainsFunc(v.records, func(m *metapb.Replica) bool { return isOut(m) || m.MovedGeneration > 0 })
 }
 
 // indexBusy brings a volume's entry in the index of busy volumes up to date.

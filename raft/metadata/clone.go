@@ -76,7 +76,7 @@ func (v *volume) placementDifferences(p *metapb.Policy, rack string) (differs di
 
 // checkClonable refuses a source with data only on failed disks.
 func (v *View) checkClonable(source *volume, r rules) error {
-	for _, m := range source.members {
+	for _, m := range source.records {
 		switch disk := v.diskOf(m); {
 		case isOut(m), disk.GetReflink(), !source.hasDataOn(v.number(m.DiskId)): // a failed disk reports no reflinks
 		case disk.GetState() != metapb.Disk_FAILED:
@@ -94,8 +94,8 @@ func (v *View) checkClonable(source *volume, r rules) error {
 // onWorkingDisks reports whether each extent group of a volume has an in-sync replica on a disk
 // that has not failed.
 func (v *View) onWorkingDisks(vol *volume) bool {
-	working := v.disksWhere(vol, func(m *metapb.Member) bool { return !isOut(m) && v.diskOf(m).GetState() != metapb.Disk_FAILED })
-	for _, r := range entries(vol.runs) {
+	working := v.disksWhere(vol, func(m *metapb.Replica) bool { return !isOut(m) && v.diskOf(m).GetState() != metapb.Disk_FAILED })
+	for _, r := range entries(vol.extentGroups) {
 		if r.among(working) == 0 {
 			return false
 		}
@@ -103,8 +103,8 @@ func (v *View) onWorkingDisks(vol *volume) bool {
 	return true
 }
 
-// MayCut returns ErrPrecondition, with a remedy, while a volume's disks prevent snapshots and clones.
-func (v *View) MayCut(id block.VolumeID) error {
+// MayClone returns ErrPrecondition, with a remedy, while a volume's disks prevent snapshots and clones.
+func (v *View) MayClone(id block.VolumeID) error {
 	return v.checkClonable(v.lookup(id), rules(v.Level()))
 }
 
@@ -129,7 +129,7 @@ func (d *draft) requestClone(source, v *volume) {
 		return
 	}
 	next := source.changed()
-	next.Cuts = append(next.Cuts, v.Id)
+	next.PendingClones = append(next.PendingClones, v.Id)
 	d.store(next)
 	d.emitVolume(CutRequested, next, next.grant.GetNode(), "snapshot or clone %q of volume %q was requested", v.Name, next.Name)
 }
@@ -147,13 +147,13 @@ func (d *draft) emitReady(v *volume) {
 	d.emitVolume(VolumeReady, v, v.grant.GetNode(), "snapshot or clone %q of volume %q is ready", v.Name, v.Source.VolumeName)
 }
 
-// takeCut gives a pending clone the current extent groups and replicas of its source v.
-func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
+// takeClone gives a pending clone the current extent groups and replicas of its source v.
+func (d *draft) takeClone(v *volume, c *metapb.TakeClone) error {
 	made, err := d.findClone(v, c.VolumeId)
 	if err != nil {
 		return err
 	}
-	if made == nil || !slices.Contains(v.Cuts, made.Id) {
+	if made == nil || !slices.Contains(v.PendingClones, made.Id) {
 		return fmt.Errorf("%w: volume %s is no longer being created from volume %q", block.ErrPrecondition, c.VolumeId, v.Name)
 	}
 	if now := made.grant.GetGeneration(); c.Generation <= now {
@@ -171,7 +171,7 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	if next.Format = v.Format; !next.reverting() {
 		next.Source.TakenAt, next.Source.Identical = d.time-min(max(c.Age, 0), d.time), c.Identical
 	}
-	next.runs, next.members, next.move = v.runs, nil, nil
+	next.extentGroups, next.records, next.move = v.extentGroups, nil, nil
 	next.recountReplicas()
 	// The source must have been complete at the request too: a scrub can finish between the
 	// cloning and this command without changing the version.
@@ -179,24 +179,24 @@ func (d *draft) takeCut(v *volume, c *metapb.TakeCut) error {
 	if v.placementDifferences(next.Wanted(), next.Rack) == nil { // it follows its source, to keep sharing blocks
 		next.move = v.move
 	}
-	for _, m := range v.members {
+	for _, m := range v.records {
 		if v.hasDataOn(d.number(m.DiskId)) {
-			next.members = append(next.members, cloneMember(m, c.Generation))
+			next.records = append(next.records, cloneReplica(m, c.Generation))
 		}
 	}
-	for _, m := range made.members { // data from an earlier attempt must be discarded
-		if now := next.member(m.DiskId); now == nil || isOut(now) {
-			next.setMember(&metapb.Member{DiskId: m.DiskId, State: metapb.Member_OUT, AdmittedGeneration: c.Generation, MovedGeneration: c.Generation})
+	for _, m := range made.records { // data from an earlier attempt must be discarded
+		if now := next.record(m.DiskId); now == nil || isOut(now) {
+			next.setReplica(&metapb.Replica{DiskId: m.DiskId, State: metapb.Replica_OUT, AdmittedGeneration: c.Generation, MovedGeneration: c.Generation})
 		}
 	}
 	d.store(next)
 	return nil
 }
 
-// cloneMember derives a clone's replica from the source's replica on the same disk. A replica that
+// cloneReplica derives a clone's replica from the source's replica on the same disk. A replica that
 // is marked out is not cloned, so it gets no incarnation: it was never in sync.
-func cloneMember(m *metapb.Member, generation uint64) *metapb.Member {
-	next := &metapb.Member{DiskId: m.DiskId, State: m.State, AdmittedGeneration: generation}
+func cloneReplica(m *metapb.Replica, generation uint64) *metapb.Replica {
+	next := &metapb.Replica{DiskId: m.DiskId, State: m.State, AdmittedGeneration: generation}
 	if !isOut(m) {
 		next.Incarnation = proto.CloneOf(m.Incarnation)
 	}
@@ -220,9 +220,9 @@ func (d *draft) findClone(v *volume, text string) (*volume, error) {
 	return made, nil
 }
 
-func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
+func (d *draft) finishClone(v *volume, c *metapb.FinishClone) error {
 	made, err := d.findClone(v, c.VolumeId)
-	if err != nil || made == nil || !slices.Contains(v.Cuts, made.Id) {
+	if err != nil || made == nil || !slices.Contains(v.PendingClones, made.Id) {
 		return err
 	}
 	if made.unserved() || made.group() != nil && made.group().Attempt == 0 {
@@ -242,7 +242,7 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 	}
 	next := made.changed()
 	next.Source.Pending = false
-	v.Cuts = without(v.Cuts, made.Id)
+	v.PendingClones = without(v.PendingClones, made.Id)
 	d.store(next)
 	d.emitReady(next)
 	return nil
@@ -250,10 +250,10 @@ func (d *draft) finishCut(v *volume, c *metapb.FinishCut) error {
 
 // checkClonedDisks refuses a pending clone of v that is on a disk which v has left.
 func (d *draft) checkClonedDisks(v, made *volume) error {
-	for _, m := range made.members {
+	for _, m := range made.records {
 		disk := d.diskOf(m)
 		// An operator may consider a disk empty once the source has left it.
-		if m.State == metapb.Member_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.hasDataOn(d.number(m.DiskId))) {
+		if m.State == metapb.Replica_IN && (disk.GetNode() == "" || placement.Leaves(disk) && !v.hasDataOn(d.number(m.DiskId))) {
 			return fmt.Errorf("%w: volume %q was cloned on disk %s, which volume %q has since left: the primary must clone it again", block.ErrPrecondition, made.Name, m.DiskId, v.Name)
 		}
 	}
@@ -268,7 +268,7 @@ func (d *draft) cancelClone(v *volume) {
 	id, _ := parseVolume(v.clonedFrom())
 	source, _ := d.volumes.Get(id) // a source cannot be deleted while a clone is pending
 	next := source.changed()
-	next.Cuts = without(next.Cuts, v.Id)
+	next.PendingClones = without(next.PendingClones, v.Id)
 	if next.Overwrite.GetSnapshotId() == v.Id {
 		next.cancelOverwrite()
 	}
@@ -282,7 +282,7 @@ func without(ids []string, id string) []string {
 
 // checkNoPendingClones returns an error that wraps sentinel if the volume has pending clones.
 func (d *draft) checkNoPendingClones(v *volume, sentinel error) error {
-	if len(v.Cuts) == 0 {
+	if len(v.PendingClones) == 0 {
 		return nil
 	}
 	var names []string
@@ -302,7 +302,7 @@ func (d *draft) checkNoPendingClones(v *volume, sentinel error) error {
 // pendingClones yields a volume's pending clones, oldest first.
 func (v *View) pendingClones(vol *volume) iter.Seq[*volume] {
 	return func(yield func(*volume) bool) {
-		for _, text := range vol.Cuts {
+		for _, text := range vol.PendingClones {
 			id, _ := parseVolume(text)
 			if made, ok := v.volumes.Get(id); ok && !yield(made) {
 				return

@@ -177,7 +177,7 @@ func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error 
 		return nil // its server has yet to learn of the removal
 	}
 	next.Swapping = false
-	KeepMarks(old.Disk, next)
+	KeepUnreported(old.Disk, next)
 	if known && old.Node != next.Node && old.Node != "" && !moved {
 		return fmt.Errorf("%w: disk %s at %q of node %q is already registered at %q of node %q, so one may be a copy of the other: "+
 			"if the disk was moved, stop the old node's server and wait until it counts as down (10 s), or restart that server without the disk",

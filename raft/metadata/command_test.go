@@ -154,23 +154,23 @@ func (s *script) fenced(verb string, a args) *metapb.FencedCommand {
 		Version: uint64(a.num("version", int(s.View().Volume(v).GetVersion())))}}
 	switch verb {
 	case "takeover":
-		f.Kind = &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{Members: a.members("members", generation), RaiseCacheEpoch: a.flag("raise")}}
+		f.Kind = &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{Replicas: a.replicas("members", generation), RaiseCacheEpoch: a.flag("raise")}}
 	case "commit":
-		f.Kind = &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: a.runs("runs"), Members: a.members("sealed", generation)}}
+		f.Kind = &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: a.extentGroups("runs"), Replicas: a.replicas("sealed", generation)}}
 	case "move":
-		f.Kind = &metapb.FencedCommand_MoveRun{MoveRun: &metapb.MoveRun{Run: a.runs("run")[0], Members: a.members("sealed", generation)}}
+		f.Kind = &metapb.FencedCommand_MoveExtentGroup{MoveExtentGroup: &metapb.MoveExtentGroup{ExtentGroup: a.extentGroups("run")[0], Replicas: a.replicas("sealed", generation)}}
 	case "drop":
-		f.Kind = &metapb.FencedCommand_DropReplica{DropReplica: &metapb.DropReplica{DiskId: a.id(1), Runs: a.indexes("runs")}}
+		f.Kind = &metapb.FencedCommand_DropReplica{DropReplica: &metapb.DropReplica{DiskId: a.id(1), ExtentGroups: a.indexes("runs")}}
 	case "confirm-write-through":
 		f.Kind = &metapb.FencedCommand_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
 	case "take-cut":
-		f.Kind = &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: a.id(1), Generation: uint64(a.num("as", 1)), Attempt: uint64(a.num("attempt", 0))}}
+		f.Kind = &metapb.FencedCommand_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: a.id(1), Generation: uint64(a.num("as", 1)), Attempt: uint64(a.num("attempt", 0))}}
 	case "finish-cut":
-		f.Kind = &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: a.id(1), FullDiskId: id(a.str("full", ""))}}
+		f.Kind = &metapb.FencedCommand_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: a.id(1), FullDiskId: id(a.str("full", ""))}}
 	case "leave":
-		f.Kind = &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: a.id(1), Restarted: a.flag("restarted"), Full: a.flag("full"), Least: uint32(a.num("least", 0))}}
+		f.Kind = &metapb.FencedCommand_MarkOut{MarkOut: &metapb.MarkOut{DiskId: a.id(1), Restarted: a.flag("restarted"), Full: a.flag("full"), Least: uint32(a.num("least", 0))}}
 	case "join":
-		f.Kind = &metapb.FencedCommand_Join{Join: &metapb.Join{Member: a.members("member", generation)[0]}}
+		f.Kind = &metapb.FencedCommand_MarkIn{MarkIn: &metapb.MarkIn{Replica: a.replicas("member", generation)[0]}}
 	case "confirm-size":
 		f.Kind = &metapb.FencedCommand_ConfirmSize{ConfirmSize: &metapb.ConfirmSize{Size: a.size("size", "0")}}
 	case "confirm-detach":
@@ -181,36 +181,36 @@ func (s *script) fenced(verb string, a args) *metapb.FencedCommand {
 	return f
 }
 
-// runs parses extent groups, written 0:d1:d2.
-func (a args) runs(key string) (runs []*metapb.Run) {
+// extentGroups parses extent groups, written 0:d1:d2.
+func (a args) extentGroups(key string) (groups []*metapb.ExtentGroup) {
 	for _, text := range a.list(key) {
 		parts := strings.Split(text, ":")
 		index, _ := strconv.Atoi(parts[0])
-		r := &metapb.Run{Index: uint32(index)}
+		r := &metapb.ExtentGroup{Index: uint32(index)}
 		for _, d := range parts[1:] {
 			r.Disks = append(r.Disks, id(d))
 		}
-		runs = append(runs, r)
+		groups = append(groups, r)
 	}
-	return runs
+	return groups
 }
 
 // replicas are written d1:in:boot/process/instance[:generation it was admitted in], or d1:out.
-func (a args) members(key string, generation int) []*metapb.Member {
-	var members []*metapb.Member
+func (a args) replicas(key string, generation int) []*metapb.Replica {
+	var replicas []*metapb.Replica
 	for _, text := range a.list(key) {
 		parts := strings.Split(text+":::", ":")
-		m := &metapb.Member{DiskId: id(parts[0]), AdmittedGeneration: uint64(generation)}
-		m.State = metapb.Member_State(metapb.Member_State_value[strings.ToUpper(parts[1])])
+		m := &metapb.Replica{DiskId: id(parts[0]), AdmittedGeneration: uint64(generation)}
+		m.State = metapb.Replica_State(metapb.Replica_State_value[strings.ToUpper(parts[1])])
 		if i := strings.Split(parts[2], "/"); len(i) == 3 {
 			m.Incarnation = &metapb.Incarnation{Boot: id(i[0]), Process: id(i[1]), Instance: id(i[2])}
 		}
 		if parts[3] != "" {
 			m.AdmittedGeneration, _ = strconv.ParseUint(parts[3], 10, 64)
 		}
-		members = append(members, m)
+		replicas = append(replicas, m)
 	}
-	return members
+	return replicas
 }
 
 // disks are written d1:capacity[:STATE[:available]].

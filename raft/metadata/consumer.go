@@ -115,7 +115,7 @@ func (v *volume) checkBlank(attachment string) error {
 	case a.Foreign:
 		return fmt.Errorf("%w: volume %q must not be formatted: it is also attached to node %q outside CSI, so it may hold data: detach it there first",
 			block.ErrPrecondition, v.Name, a.Node)
-	case v.Format == metapb.Volume_NONE && v.runs.Len() > 0:
+	case v.Format == metapb.Volume_NONE && v.extentGroups.Len() > 0:
 		return fmt.Errorf("%w: volume %q must not be formatted: it holds data that does not come from a recorded formatting",
 			block.ErrPrecondition, v.Name)
 	}

@@ -27,17 +27,17 @@ func (d *draft) declareLost(c *metapb.DeclareLost) (*metapb.Volume, error) {
 		return nil, err
 	}
 	next := v.changed()
-	next.members = nil
-	for _, m := range v.members {
+	next.records = nil
+	for _, m := range v.records {
 		if m = proto.CloneOf(m); slices.Contains(c.Disks, m.DiskId) {
-			m.State, m.Chosen = metapb.Member_IN, m.Chosen || m.State == metapb.Member_OUT || m.RolledBack
+			m.State, m.Chosen = metapb.Replica_IN, m.Chosen || m.State == metapb.Replica_OUT || m.RolledBack
 		} else {
-			m.State, m.Chosen = metapb.Member_OUT, false
+			m.State, m.Chosen = metapb.Replica_OUT, false
 		}
 		m.RolledBack = false
-		next.members = append(next.members, m)
+		next.records = append(next.records, m)
 	}
-	if slices.ContainsFunc(next.members, func(m *metapb.Member) bool { return m.Chosen }) {
+	if slices.ContainsFunc(next.records, func(m *metapb.Replica) bool { return m.Chosen }) {
 		d.distrustApplied(v)
 	}
 	next.CacheEpoch++
@@ -52,9 +52,9 @@ func (d *draft) declareLost(c *metapb.DeclareLost) (*metapb.Volume, error) {
 func (d *draft) checkChoice(v *volume, disks []string) (server *metapb.Node, err error) {
 	chosen := map[diskNumber]bool{}
 	for _, disk := range disks {
-		m := v.member(disk)
+		m := v.record(disk)
 		if m == nil {
-			return nil, noMember(v, disk)
+			return nil, noReplica(v, disk)
 		}
 		if m.AdmittedGeneration == 0 || isOut(m) && m.Incarnation == nil && v.clonedFrom() != "" {
 			return nil, fmt.Errorf("%w: disk %s never had an in-sync replica of volume %q", block.ErrPrecondition, disk, v.Name)
@@ -72,11 +72,11 @@ func (d *draft) checkChoice(v *volume, disks []string) (server *metapb.Node, err
 		return nil, fmt.Errorf("%w: no replica of volume %q was chosen to be kept", block.ErrInvalid, v.Name)
 	}
 	in := d.trustedDisks(v)
-	for index, r := range entries(v.runs) {
+	for index, r := range entries(v.extentGroups) {
 		switch n := r.among(chosen); {
 		case n == 0:
 			return nil, fmt.Errorf("%w: extent group %d of volume %q is on none of the chosen disks: also choose disk %s",
-				block.ErrPrecondition, index, v.Name, strings.Join(d.run(index, r).Disks, " or disk "))
+				block.ErrPrecondition, index, v.Name, strings.Join(d.extentGroup(index, r).Disks, " or disk "))
 		case n > 1 && slices.ContainsFunc(r[:], func(n diskNumber) bool { return chosen[n] && !in[n] }):
 			return nil, fmt.Errorf("%w: extent group %d of volume %q is on %d of the chosen disks, which may differ: choose one of them",
 				block.ErrPrecondition, index, v.Name, n)

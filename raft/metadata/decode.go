@@ -115,12 +115,12 @@ type loader struct {
 	v     *View
 	stage int // of the newest record; records come in rising stages
 
-	disks   *immutable.SortedMapBuilder[block.DiskID, disk]
-	volumes *immutable.SortedMapBuilder[block.VolumeID, *volume]
-	names   *immutable.SortedMapBuilder[string, block.VolumeID]
-	current *volume // whose extent groups come next
-	runs    *immutable.SortedMapBuilder[block.RunIndex, replicas]
-	lastRun int64
+	disks           *immutable.SortedMapBuilder[block.DiskID, disk]
+	volumes         *immutable.SortedMapBuilder[block.VolumeID, *volume]
+	names           *immutable.SortedMapBuilder[string, block.VolumeID]
+	current         *volume // whose extent groups come next
+	extentGroups    *immutable.SortedMapBuilder[block.GroupIndex, replicas]
+	lastExtentGroup int64
 }
 
 // The stages. A volume's extent groups belong to the stage of volumes.
@@ -167,8 +167,8 @@ func (l *loader) add(record *metapb.SnapshotRecord) error {
 		return l.addDisk(k.Disk)
 	case *metapb.SnapshotRecord_Volume:
 		return l.addVolume(k.Volume)
-	case *metapb.SnapshotRecord_Runs:
-		return l.addRuns(k.Runs)
+	case *metapb.SnapshotRecord_ExtentGroups:
+		return l.addExtentGroups(k.ExtentGroups)
 	case *metapb.SnapshotRecord_Tombstone:
 		id, err := parseVolume(k.Tombstone.VolumeId)
 		if err != nil {
@@ -230,7 +230,7 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 	if err != nil {
 		return corrupt("%v", err)
 	}
-	v := &volume{id: id, Volume: r.Volume, grant: r.Grant, members: r.Members, attachments: r.Attachments, move: r.Move}
+	v := &volume{id: id, Volume: r.Volume, grant: r.Grant, records: r.Replicas, attachments: r.Attachments, move: r.Move}
 	if _, ok := l.volumes.Get(id); ok {
 		return corrupt("volume %s is listed twice", id)
 	}
@@ -248,12 +248,12 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 	sums := draft{View: *l.v}
 	sums.account(v)
 	*l.v = sums.View
-	l.current, l.lastRun = v, -1
-	l.runs = immutable.NewSortedMapBuilder[block.RunIndex, replicas](byRun{})
+	l.current, l.lastExtentGroup = v, -1
+	l.extentGroups = immutable.NewSortedMapBuilder[block.GroupIndex, replicas](byExtentGroup{})
 	return l.enter(stageVolumes)
 }
 
-func (l *loader) addRuns(r *metapb.SnapshotRuns) error {
+func (l *loader) addExtentGroups(r *metapb.SnapshotExtentGroups) error {
 	if l.current == nil || l.stage != stageVolumes {
 		return corrupt("it has runs that belong to no volume")
 	}
@@ -262,10 +262,10 @@ func (l *loader) addRuns(r *metapb.SnapshotRuns) error {
 	}
 	width := len(r.Disk) / len(r.Index)
 	for i, index := range r.Index {
-		if int64(index) <= l.lastRun {
+		if int64(index) <= l.lastExtentGroup {
 			return corrupt("the runs of volume %q are out of order", l.current.Name)
 		}
-		l.lastRun = int64(index)
+		l.lastExtentGroup = int64(index)
 		var disks replicas
 		for j, number := range r.Disk[i*width : (i+1)*width] {
 			if number == 0 || int64(number) > int64(len(l.v.numbered)) {
@@ -273,14 +273,14 @@ func (l *loader) addRuns(r *metapb.SnapshotRuns) error {
 			}
 			disks[j] = diskNumber(number)
 		}
-		l.runs.Set(block.RunIndex(index), disks)
+		l.extentGroups.Set(block.GroupIndex(index), disks)
 	}
 	return nil
 }
 
 func (l *loader) endVolume() {
 	if l.current != nil {
-		l.current.runs = runsOf(l.runs.Map())
+		l.current.extentGroups = extentGroupsOf(l.extentGroups.Map())
 	}
 	l.current = nil
 }

@@ -24,7 +24,7 @@ func (d *draft) overwriteBlank(v *volume, c *metapb.OverwriteVolumeRequest) (*me
 			d.remove(s)
 		}
 	}
-	next := d.discardContent(d.lookup(v.id), &volume{Volume: &metapb.Volume{Format: metapb.Volume_NONE}, runs: newRuns()})
+	next := d.discardContent(d.lookup(v.id), &volume{Volume: &metapb.Volume{Format: metapb.Volume_NONE}, extentGroups: newExtentGroups()})
 	next.cancelOverwrite()
 	next.Revert = &metapb.Revert{SnapshotId: c.SnapshotId, FromVersion: v.Version, Generation: next.grant.Generation, RequestedAt: d.time}
 	next.Overwrite = &metapb.Overwrite{SnapshotId: c.SnapshotId, Running: true, Discarded: true, EarlierLoad: next.Load}
@@ -50,7 +50,7 @@ func (v *volume) mayDiscard() error {
 // unused ones that the cluster has taken for a backup or for the unfinished restore, and those that
 // a schedule is waiting for.
 func (d *draft) discardedWith(v, s *volume) bool {
-	if s.Source.VolumeId != v.Id || s.group() != nil || s.closed() || len(s.lastingUsers())+len(s.Cuts) > 0 {
+	if s.Source.VolumeId != v.Id || s.group() != nil || s.closed() || len(s.lastingUsers())+len(s.PendingClones) > 0 {
 		return false
 	}
 	return v.overwriting() && s.Id == v.Overwrite.SnapshotId || s.pending() && s.madeBySchedule() || d.Reclaimable(s.id)
@@ -63,9 +63,9 @@ func (d *draft) cancelOwnSnapshots(id block.VolumeID) {
 	if !d.rules.reclaimsSnapshots() {
 		return
 	}
-	for _, cut := range v.GetCuts() {
-		switch s := d.lookupText(cut); {
-		case cut != v.Overwrite.GetSnapshotId() && !s.madeBySchedule():
+	for _, clone := range v.GetPendingClones() {
+		switch s := d.lookupText(clone); {
+		case clone != v.Overwrite.GetSnapshotId() && !s.madeBySchedule():
 		case s.group() == nil:
 			d.remove(s)
 		default:

@@ -56,7 +56,7 @@ func TestDiscardRules(t *testing.T) {
 			}
 			l.once(discardOf(row.volume))
 			v := l.db()
-			if n := len(l.View().snapshotsOf(v)); !v.discarding() || v.runs.Len() > 0 || v.Overwrite.EarlierLoad != nil || n != row.snapshots {
+			if n := len(l.View().snapshotsOf(v)); !v.discarding() || v.extentGroups.Len() > 0 || v.Overwrite.EarlierLoad != nil || n != row.snapshots {
 				t.Errorf("the volume is %v, with %d snapshots", v.Volume, n)
 			}
 			l.rejects(l.loadStep(metapb.UpdateLoadRequest_PROGRESS), block.ErrStale)

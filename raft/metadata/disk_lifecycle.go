@@ -92,14 +92,14 @@ func inService(d *metapb.Disk) bool { return d.State != metapb.Disk_FAILED && !d
 // redundancy, a replica.
 func (v *View) dependents(d disk, redundancy bool) (names []string) {
 	for vol := range values(v.volumes) {
-		if vol.member(d.Id) == nil {
+		if vol.record(d.Id) == nil {
 			continue
 		}
 		survives := func(n diskNumber) bool {
 			other := v.Disk(v.numbered[n-1])
-			return n != d.number && inService(other) && !isOut(vol.member(other.Id))
+			return n != d.number && inService(other) && !isOut(vol.record(other.Id))
 		}
-		for _, r := range entries(vol.runs) {
+		for _, r := range entries(vol.extentGroups) {
 			on := r[:r.count()]
 			if slices.Contains(on, d.number) && (redundancy || !slices.ContainsFunc(on, survives)) {
 				names = append(names, vol.Name)

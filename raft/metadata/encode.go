@@ -20,9 +20,9 @@ const (
 	snapshotFormat = 1
 	headerSize     = len(snapshotMagic) + 4 + 4
 
-	runsPerRecord = 4096    // in one SnapshotRuns
-	maxRecord     = 8 << 20 // bytes; a record's parts are bounded far below
-	maxWindow     = 8 << 20 // bytes of zstd history that a reader is willing to keep
+	extentGroupsPerRecord = 4096    // in one SnapshotExtentGroups
+	maxRecord             = 8 << 20 // bytes; a record's parts are bounded far below
+	maxWindow             = 8 << 20 // bytes of zstd history that a reader is willing to keep
 )
 
 // Encode writes a state as a snapshot. It only reads v and blocks no other operation. The output
@@ -86,8 +86,8 @@ func (e *encoder) state(v *View) {
 	}
 	for vol := range values(v.volumes) {
 		e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Volume{Volume: &metapb.SnapshotVolume{
-			Volume: vol.Volume, Grant: vol.grant, Members: vol.members, Attachments: vol.attachments, Move: vol.move}}})
-		e.runs(vol.runs)
+			Volume: vol.Volume, Grant: vol.grant, Replicas: vol.records, Attachments: vol.attachments, Move: vol.move}}})
+		e.extentGroups(vol.extentGroups)
 	}
 	for id, index := range v.Tombstones() {
 		e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Tombstone{Tombstone: &metapb.SnapshotTombstone{
@@ -107,17 +107,17 @@ func (e *encoder) state(v *View) {
 	}
 }
 
-// runs writes extent groups in chunks, each with a uniform replica count.
-func (e *encoder) runs(m *runs) {
-	chunk, width := &metapb.SnapshotRuns{}, 0
+// extentGroups writes extent groups in chunks, each with a uniform replica count.
+func (e *encoder) extentGroups(m *extentGroups) {
+	chunk, width := &metapb.SnapshotExtentGroups{}, 0
 	flush := func() {
 		if len(chunk.Index) > 0 {
-			e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Runs{Runs: chunk}})
+			e.put(&metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_ExtentGroups{ExtentGroups: chunk}})
 		}
 		chunk.Index, chunk.Disk = chunk.Index[:0], chunk.Disk[:0]
 	}
 	for index, r := range entries(m) {
-		if n := r.count(); n != width || len(chunk.Index) == runsPerRecord {
+		if n := r.count(); n != width || len(chunk.Index) == extentGroupsPerRecord {
 			flush()
 			width = n
 		}

@@ -137,7 +137,7 @@ func TestRecordsOfNoState(t *testing.T) {
 	volume := &metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Volume{Volume: &metapb.SnapshotVolume{Volume: &metapb.Volume{
 		Id: v.Id, Name: v.Name, Size: v.Size, WantedSize: v.Size, Policy: v.Policy, Version: 1, CacheEpoch: 1}}}}
 	runs := func(index, disk []uint32) *metapb.SnapshotRecord {
-		return &metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Runs{Runs: &metapb.SnapshotRuns{Index: index, Disk: disk}}}
+		return &metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_ExtentGroups{ExtentGroups: &metapb.SnapshotExtentGroups{Index: index, Disk: disk}}}
 	}
 	tombstone := func(short string) *metapb.SnapshotRecord {
 		return &metapb.SnapshotRecord{Kind: &metapb.SnapshotRecord_Tombstone{Tombstone: &metapb.SnapshotTombstone{VolumeId: id(short), Index: 3}}}

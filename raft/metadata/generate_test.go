@@ -74,7 +74,7 @@ func (g *generator) any(c *metapb.Command, v *View) {
 		c.Kind = &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{Id: g.volumeID(v), Name: g.one("a", "b", "c", "d", "e"),
 			Size: g.size(), Policy: g.policy(), Rack: g.rack(v)}}
 	case k < 27 && levelOf(v) >= 8:
-		c.Kind = &metapb.Command_CreateVolume{CreateVolume: g.cut(v, vol)}
+		c.Kind = &metapb.Command_CreateVolume{CreateVolume: g.clone(v, vol)}
 	case k < 30:
 		c.Kind = &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: vol, Size: g.size()}}
 	case k < 34:
@@ -98,7 +98,7 @@ func (g *generator) any(c *metapb.Command, v *View) {
 		c.Kind = &metapb.Command_SetFormat{SetFormat: &metapb.SetFormat{VolumeId: vol, AttachmentId: g.attachment(v, vol),
 			Format: metapb.Volume_Format(g.IntN(4))}}
 	case k < 64 && levelOf(v) >= 7:
-		c.Kind = &metapb.Command_MarkDisks{MarkDisks: &metapb.MarkDisks{Mark: metapb.MarkDisks_Mark(g.IntN(4)), Disks: []string{g.memberDisk(v, volumeID(vol))}}}
+		c.Kind = &metapb.Command_MarkDisks{MarkDisks: &metapb.MarkDisks{Mark: metapb.MarkDisks_Mark(g.IntN(4)), Disks: []string{g.replicaDisk(v, volumeID(vol))}}}
 	case k < 64:
 		c.Kind = &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: &metapb.Event{Type: "SomethingHappened", VolumeId: vol}}}
 	default:
@@ -106,8 +106,8 @@ func (g *generator) any(c *metapb.Command, v *View) {
 	}
 }
 
-// cut usually clones an existing volume, with that volume's settings.
-func (g *generator) cut(v *View, source string) *metapb.CreateVolume {
+// clone usually clones an existing volume, with that volume's settings.
+func (g *generator) clone(v *View, source string) *metapb.CreateVolume {
 	c := &metapb.CreateVolume{Id: g.volumeID(v), Name: g.one("a", "b", "c", "d", "e", "f", "g"), Policy: g.policy(), Source: source, Snapshot: g.IntN(2) > 0}
 	if of := v.Volume(volumeID(source)); of != nil && !g.seldom() {
 		c.Policy, c.Rack = of.Wanted(), of.Rack
@@ -121,8 +121,8 @@ func (g *generator) cut(v *View, source string) *metapb.CreateVolume {
 
 // made usually returns a pending clone.
 func (g *generator) made(v *View, source block.VolumeID) (id string, generation uint64) {
-	if cuts := v.Map(source).GetCuts(); len(cuts) > 0 && !g.seldom() {
-		c := cuts[g.IntN(len(cuts))]
+	if clones := v.Map(source).GetPendingClones(); len(clones) > 0 && !g.seldom() {
+		c := clones[g.IntN(len(clones))]
 		return c.Volume.Id, c.Generation + uint64(g.IntN(4))
 	}
 	return g.volume(v), uint64(g.IntN(4))
@@ -153,16 +153,16 @@ func introducedAt(c *metapb.Command) uint32 {
 	f, v, a := c.GetFenced(), c.GetCreateVolume(), c.GetAttachVolume().GetAttachment()
 	switch {
 	case c.GetPlanMoves() != nil, c.GetSetPolicy() != nil, c.GetSetRebalance() != nil, c.GetRecordOutage() != nil, v.GetConverge(),
-		f.GetDropReplica() != nil, f.GetConfirmWriteThrough() != nil, f.GetLeave().GetFull(), usesChecksums(c), usesLoads(c),
+		f.GetDropReplica() != nil, f.GetConfirmWriteThrough() != nil, f.GetMarkOut().GetFull(), usesChecksums(c), usesLoads(c),
 		a.GetShared(), a.GetSoleWriter(), v.GetPolicy().GetEncrypted():
 		return 9
-	case v.GetSource() != "", f.GetTakeCut() != nil, f.GetFinishCut() != nil:
+	case v.GetSource() != "", f.GetTakeClone() != nil, f.GetFinishClone() != nil:
 		return 8
-	case c.GetMarkDisks() != nil, f.GetMoveRun() != nil:
+	case c.GetMarkDisks() != nil, f.GetMoveExtentGroup() != nil:
 		return 7
 	case c.GetDeclareLost() != nil, a.GetDevice():
 		return 6
-	case f.GetLeave() != nil, f.GetJoin() != nil, slices.ContainsFunc(f.GetCommitRuns().GetMembers(), isOut):
+	case f.GetMarkOut() != nil, f.GetMarkIn() != nil, slices.ContainsFunc(f.GetCommitExtentGroups().GetReplicas(), isOut):
 		return 5
 	case c.GetRemoveNode() != nil, c.GetPutNode().GetNode().GetDirectory() != "":
 		return 4
@@ -268,27 +268,27 @@ func (g *generator) fenced(v *View, vol string) *metapb.FencedCommand {
 	case k >= 16 && levelOf(v) >= 8:
 		made, generation := g.made(v, key)
 		if k < 18 {
-			f.Kind = &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: made, Generation: generation}}
+			f.Kind = &metapb.FencedCommand_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: made, Generation: generation}}
 		} else {
-			f.Kind = &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: made}}
+			f.Kind = &metapb.FencedCommand_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: made}}
 		}
 	case k < 3 || k < 9 && !grant.GetOpened():
-		f.Kind = &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{Members: g.members(v, key, grant.GetGeneration()), RaiseCacheEpoch: g.seldom()}}
+		f.Kind = &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{Replicas: g.replicas(v, key, grant.GetGeneration()), RaiseCacheEpoch: g.seldom()}}
 	case k < 8:
-		f.Kind = &metapb.FencedCommand_CommitRuns{CommitRuns: g.runs(v, now, grant.GetGeneration())}
+		f.Kind = &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: g.extentGroups(v, now, grant.GetGeneration())}
 	case k < 9:
 		sizes := []int64{now.GetSize(), now.GetWantedSize(), now.GetWantedSize(), g.size()}
 		f.Kind = &metapb.FencedCommand_ConfirmSize{ConfirmSize: &metapb.ConfirmSize{Size: sizes[g.IntN(len(sizes))]}}
 	case k < 11:
-		f.Kind = &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: g.memberDisk(v, key), Restarted: g.seldom(), Full: g.seldom(), Least: uint32(g.IntN(3))}}
+		f.Kind = &metapb.FencedCommand_MarkOut{MarkOut: &metapb.MarkOut{DiskId: g.replicaDisk(v, key), Restarted: g.seldom(), Full: g.seldom(), Least: uint32(g.IntN(3))}}
 	case k < 13:
-		m := g.member(g.memberDisk(v, key), grant.GetGeneration())
+		m := g.replica(g.replicaDisk(v, key), grant.GetGeneration())
 		if g.seldom() {
-			m.State = metapb.Member_OUT
+			m.State = metapb.Replica_OUT
 		}
-		f.Kind = &metapb.FencedCommand_Join{Join: &metapb.Join{Member: m}}
+		f.Kind = &metapb.FencedCommand_MarkIn{MarkIn: &metapb.MarkIn{Replica: m}}
 	case k < 15 && levelOf(v) >= 7:
-		f.Kind = &metapb.FencedCommand_MoveRun{MoveRun: g.move(v, key, grant.GetGeneration())}
+		f.Kind = &metapb.FencedCommand_MoveExtentGroup{MoveExtentGroup: g.move(v, key, grant.GetGeneration())}
 	default:
 		f.Kind = &metapb.FencedCommand_ConfirmDetach{ConfirmDetach: &metapb.ConfirmDetach{AttachmentId: g.attachment(v, vol)}}
 	}
@@ -296,17 +296,17 @@ func (g *generator) fenced(v *View, vol string) *metapb.FencedCommand {
 }
 
 // move usually migrates an existing extent group to one other disk.
-func (g *generator) move(v *View, key block.VolumeID, generation uint64) *metapb.MoveRun {
-	c, disks := &metapb.MoveRun{Run: &metapb.Run{Index: uint32(g.IntN(4))}}, v.Disks()
-	for run := range v.Runs(key) {
-		if c.Run = run; g.IntN(2) == 0 {
+func (g *generator) move(v *View, key block.VolumeID, generation uint64) *metapb.MoveExtentGroup {
+	c, disks := &metapb.MoveExtentGroup{ExtentGroup: &metapb.ExtentGroup{Index: uint32(g.IntN(4))}}, v.Disks()
+	for group := range v.ExtentGroups(key) {
+		if c.ExtentGroup = group; g.IntN(2) == 0 {
 			break
 		}
 	}
-	for i := range c.Run.Disks {
+	for i := range c.ExtentGroup.Disks {
 		if to := disks[g.IntN(len(disks))].Id; i == 0 || g.seldom() {
-			if c.Run.Disks[i] = to; g.IntN(2) == 0 {
-				c.Members = append(c.Members, g.member(to, generation))
+			if c.ExtentGroup.Disks[i] = to; g.IntN(2) == 0 {
+				c.Replicas = append(c.Replicas, g.replica(to, generation))
 			}
 		}
 	}
@@ -319,34 +319,34 @@ func (g *generator) loss(v *View, vol string) *metapb.DeclareLost {
 		c.Version--
 	}
 	for range 1 + g.IntN(2) {
-		c.Disks = append(c.Disks, g.memberDisk(v, volumeID(vol)))
+		c.Disks = append(c.Disks, g.replicaDisk(v, volumeID(vol)))
 	}
 	return c
 }
 
-func (g *generator) members(v *View, key block.VolumeID, generation uint64) []*metapb.Member {
-	var members []*metapb.Member
-	for _, m := range v.Members(key) {
-		next := g.member(m.DiskId, generation)
+func (g *generator) replicas(v *View, key block.VolumeID, generation uint64) []*metapb.Replica {
+	var replicas []*metapb.Replica
+	for _, m := range v.ReplicaRecords(key) {
+		next := g.replica(m.DiskId, generation)
 		switch g.IntN(6) {
 		case 0:
-			next.State = metapb.Member_OUT
+			next.State = metapb.Replica_OUT
 		case 1:
 			next.State, next.AdmittedGeneration = m.State, m.AdmittedGeneration
 		}
 		if g.IntN(64) > 0 {
-			members = append(members, next)
+			replicas = append(replicas, next)
 		}
 	}
 	if g.seldom() {
-		members = append(members, g.member(id(fmt.Sprint("d", 2+g.IntN(7))), generation))
+		replicas = append(replicas, g.replica(id(fmt.Sprint("d", 2+g.IntN(7))), generation))
 	}
-	return members
+	return replicas
 }
 
-// memberDisk is mostly the disk of a replica.
-func (g *generator) memberDisk(v *View, key block.VolumeID) string {
-	if m := v.Members(key); len(m) > 0 && !g.seldom() {
+// replicaDisk is mostly the disk of a replica.
+func (g *generator) replicaDisk(v *View, key block.VolumeID) string {
+	if m := v.ReplicaRecords(key); len(m) > 0 && !g.seldom() {
 		return m[g.IntN(len(m))].DiskId
 	}
 	return id(fmt.Sprint("d", 2+g.IntN(7)))
@@ -356,30 +356,30 @@ func (g *generator) incarnation() *metapb.Incarnation {
 	return &metapb.Incarnation{Boot: id("b1"), Process: id("p1"), Instance: id(fmt.Sprint("i", 1+g.IntN(3)))}
 }
 
-func (g *generator) member(disk string, generation uint64) *metapb.Member {
-	return &metapb.Member{DiskId: disk, State: metapb.Member_IN, AdmittedGeneration: generation,
+func (g *generator) replica(disk string, generation uint64) *metapb.Replica {
+	return &metapb.Replica{DiskId: disk, State: metapb.Replica_IN, AdmittedGeneration: generation,
 		Incarnation: g.incarnation()}
 }
 
-func (g *generator) runs(v *View, vol *metapb.Volume, generation uint64) *metapb.CommitRuns {
-	c := &metapb.CommitRuns{}
+func (g *generator) extentGroups(v *View, vol *metapb.Volume, generation uint64) *metapb.CommitExtentGroups {
+	c := &metapb.CommitExtentGroups{}
 	disks := v.Disks()
 	for range g.IntN(4) {
-		run := &metapb.Run{Index: uint32(g.IntN(4))}
+		group := &metapb.ExtentGroup{Index: uint32(g.IntN(4))}
 		for range vol.GetPolicy().GetReplicas() {
 			if len(disks) > 0 {
-				run.Disks = append(run.Disks, disks[g.IntN(len(disks))].Id)
+				group.Disks = append(group.Disks, disks[g.IntN(len(disks))].Id)
 			}
 		}
-		if old := v.Run(volumeID(vol.GetId()), block.RunIndex(run.Index)); old != nil && !g.seldom() {
-			run.Disks = old.Disks
+		if old := v.ExtentGroup(volumeID(vol.GetId()), block.GroupIndex(group.Index)); old != nil && !g.seldom() {
+			group.Disks = old.Disks
 		}
-		c.Runs = append(c.Runs, run)
-		if g.seldom() && len(run.Disks) > 0 {
-			c.Members = append(c.Members, g.member(run.Disks[0], generation))
+		c.ExtentGroups = append(c.ExtentGroups, group)
+		if g.seldom() && len(group.Disks) > 0 {
+			c.Replicas = append(c.Replicas, g.replica(group.Disks[0], generation))
 		}
-		if levelOf(v) >= 5 && len(run.Disks) > 1 && g.IntN(3) == 0 {
-			c.Members = append(c.Members, &metapb.Member{DiskId: run.Disks[1], State: metapb.Member_OUT})
+		if levelOf(v) >= 5 && len(group.Disks) > 1 && g.IntN(3) == 0 {
+			c.Replicas = append(c.Replicas, &metapb.Replica{DiskId: group.Disks[1], State: metapb.Replica_OUT})
 		}
 	}
 	return c

@@ -169,7 +169,7 @@ func (d *draft) completeGroup(name string, held *volume) error {
 		next.Source.Pending, next.Source.TakenAt = false, takenAt
 		next.group().Attempt, next.group().Finished = 0, false
 		d.store(next)
-		if source.Cuts = without(source.Cuts, m.Id); source != held {
+		if source.PendingClones = without(source.PendingClones, m.Id); source != held {
 			d.store(source)
 		}
 		d.emitReady(next)

@@ -66,16 +66,16 @@ func (s *checked) open(short string) {
 	s.t.Helper()
 	s.must(&metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{VolumeId: id(short), Node: "n1", Process: "p1"}}})
 	s.must(fenced(s.View(), short, &metapb.FencedCommand{Kind: &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{
-		Members: []*metapb.Member{{DiskId: id("d1"), State: metapb.Member_IN, AdmittedGeneration: s.View().Grant(volumeID(short)).Generation,
+		Replicas: []*metapb.Replica{{DiskId: id("d1"), State: metapb.Replica_IN, AdmittedGeneration: s.View().Grant(volumeID(short)).Generation,
 			Incarnation: &metapb.Incarnation{Boot: id("b1"), Process: id("p1"), Instance: id("i1")}}}}}}))
 }
 
 func allocation(v *View, short string, from, count int) *metapb.Command {
-	c := &metapb.CommitRuns{}
+	c := &metapb.CommitExtentGroups{}
 	for i := range count {
-		c.Runs = append(c.Runs, &metapb.Run{Index: uint32(from + i), Disks: []string{id("d1")}})
+		c.ExtentGroups = append(c.ExtentGroups, &metapb.ExtentGroup{Index: uint32(from + i), Disks: []string{id("d1")}})
 	}
-	return fenced(v, short, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: c}})
+	return fenced(v, short, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: c}})
 }
 
 // TestB126StateDependsOnTheLogOnly replays one log of 10,000 entries on three
@@ -155,7 +155,7 @@ func TestH81NewerCommandOlderVoter(t *testing.T) {
 		"extra field at the top":    withUnknown(top, top),
 		"extra field in the kind":   withUnknown(inside, inside.GetCreateVolume()),
 		"extra field in an object":  withUnknown(policy, policy.GetCreateVolume().Policy),
-		"extra field in a list":     withUnknown(nested, nested.GetFenced().GetCommitRuns().Runs[1]),
+		"extra field in a list":     withUnknown(nested, nested.GetFenced().GetCommitExtentGroups().ExtentGroups[1]),
 		"unknown enum value":        enum,
 		"nil":                       nil,
 	} {
@@ -227,7 +227,7 @@ func TestH66BirthNotCommitted(t *testing.T) {
 	late := allocation(s.View(), "v1", 0, 1)
 	s.open("v1")
 	elsewhere := allocation(s.View(), "v1", 0, 1)
-	elsewhere.GetFenced().GetCommitRuns().Runs[0].Disks = []string{id("d2")}
+	elsewhere.GetFenced().GetCommitExtentGroups().ExtentGroups[0].Disks = []string{id("d2")}
 	for _, first := range []bool{true, false} {
 		if r := s.apply(proto.CloneOf(late)); !errors.Is(r.Err, block.ErrStale) {
 			t.Fatalf("the late commit: %+v", r)
@@ -236,7 +236,7 @@ func TestH66BirthNotCommitted(t *testing.T) {
 			s.must(elsewhere)
 		}
 	}
-	if got := s.View().Run(volumeID("v1"), 0).Disks[0]; got != id("d2") {
+	if got := s.View().ExtentGroup(volumeID("v1"), 0).Disks[0]; got != id("d2") {
 		t.Errorf("the run is on %s", named(got))
 	}
 }
@@ -252,25 +252,25 @@ func TestH82OneCommandPerVolumeAndDisk(t *testing.T) {
 	c.GetCreateVolume().Policy.Replicas = 2
 	s.must(c)
 	s.open("v1")
-	const runs = 1024
-	for from := 0; from < runs; from += maxRuns {
-		c := allocation(s.View(), "v1", from, maxRuns)
-		for _, run := range c.GetFenced().GetCommitRuns().Runs {
-			run.Disks = append(run.Disks, id("d2"))
+	const groups = 1024
+	for from := 0; from < groups; from += maxExtentGroups {
+		c := allocation(s.View(), "v1", from, maxExtentGroups)
+		for _, group := range c.GetFenced().GetCommitExtentGroups().ExtentGroups {
+			group.Disks = append(group.Disks, id("d2"))
 		}
 		s.must(c)
 	}
-	leave := fenced(s.View(), "v1", &metapb.FencedCommand{Kind: &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: id("d2"), Least: 1}}})
+	leave := fenced(s.View(), "v1", &metapb.FencedCommand{Kind: &metapb.FencedCommand_MarkOut{MarkOut: &metapb.MarkOut{DiskId: id("d2"), Least: 1}}})
 	leave.Level = 5
-	if r := s.must(leave); len(r.Events) != 1 || s.View().RunCount(volumeID("v1")) != runs {
-		t.Errorf("%d events, %d runs", len(r.Events), s.View().RunCount(volumeID("v1")))
+	if r := s.must(leave); len(r.Events) != 1 || s.View().ExtentGroupCount(volumeID("v1")) != groups {
+		t.Errorf("%d events, %d runs", len(r.Events), s.View().ExtentGroupCount(volumeID("v1")))
 	}
 	for v := range s.View().Degraded() {
 		if v.Name != "large" {
 			t.Errorf("%v is degraded", v)
 		}
 	}
-	if m := s.View().Members(volumeID("v1")); len(m) != 2 || m[0].State != metapb.Member_IN || m[1].State != metapb.Member_OUT {
+	if m := s.View().ReplicaRecords(volumeID("v1")); len(m) != 2 || m[0].State != metapb.Replica_IN || m[1].State != metapb.Replica_OUT {
 		t.Errorf("members %v", m)
 	}
 }
@@ -406,7 +406,7 @@ func TestB055LargestVolume(t *testing.T) {
 	if err := Encode(&b, s.View()); err != nil || b.Len() > 4096 {
 		t.Errorf("a snapshot of it takes %d bytes: %v", b.Len(), err)
 	}
-	if s.View().BornExtents(volumeID("v1")) != 0 {
+	if s.View().AllocatedExtents(volumeID("v1")) != 0 {
 		t.Error("something is born")
 	}
 }

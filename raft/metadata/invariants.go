@@ -68,8 +68,8 @@ func checkDisks(v *View) error {
 		if err := checkCorruption(d.Disk); err != nil {
 			return err
 		}
-		if d.Runs != 0 {
-			return broken("disk %s has a stored run count of %d", id, d.Runs)
+		if d.ExtentGroups != 0 {
+			return broken("disk %s has a stored run count of %d", id, d.ExtentGroups)
 		}
 		if v.Node(d.Node) == nil && (d.Node != "" || d.State != metapb.Disk_FAILED) {
 			return broken("disk %s is on node %q, which is not registered", id, d.Node)
@@ -109,7 +109,7 @@ func checkVolumes(v *View) error {
 	case !sameTree(sums.busy, v.busy):
 		return broken("the index of busy volumes does not match the volumes")
 	case sums.totals.demand != v.totals.demand || !sameTree(sums.totals.pinned, v.totals.pinned) || !sameTree(sums.totals.typed, v.totals.typed):
-		return broken("the provisioned total is %v, but the volumes add up to %v", v.Promises(), sums.Promises())
+		return broken("the provisioned total is %v, but the volumes add up to %v", v.ProvisionedSizes(), sums.ProvisionedSizes())
 	case sums.totals.attachments != v.totals.attachments || !sameTree(sums.totals.attachedAt, v.totals.attachedAt):
 		return broken("the attachment count is %d, but the volumes have %d, or the counts per node differ", v.totals.attachments, sums.totals.attachments)
 	}
@@ -118,7 +118,7 @@ func checkVolumes(v *View) error {
 
 func checkWholeVolume(v *View, vol *volume) error {
 	for _, check := range []func(*View, *volume) error{
-		checkVolume, checkNoPendingClones, checkRevert, checkAttachments, checkSharing, checkShare, checkMembers, checkRuns, checkPolicies,
+		checkVolume, checkNoPendingClones, checkRevert, checkAttachments, checkSharing, checkShare, checkReplicas, checkExtentGroups, checkPolicies,
 		checkFamily, checkGroup, checkMove, checkIntegrity, checkLoad, checkRecovery, checkDeletion, checkClaimState, checkOverwrite, checkReclaim,
 	} {
 		if err := check(v, vol); err != nil {
@@ -146,7 +146,7 @@ func checkVolume(v *View, vol *volume) error {
 	case vol.unserved() && vol.Size != vol.WantedSize:
 		return broken("volume %q has no primary and waits for its growth", vol.Name)
 	case g != nil && (g.Generation == 0 || g.Generation >= vol.Version),
-		g != nil && g.Node == "" && (g.Opened || g.Process != "" || len(vol.members) > 0 && !vol.closed()):
+		g != nil && g.Node == "" && (g.Opened || g.Process != "" || len(vol.records) > 0 && !vol.closed()):
 		return broken("volume %q at version %d has generation %d on node %q", vol.Name, vol.Version, g.Generation, g.Node)
 	}
 	return nil
@@ -157,10 +157,10 @@ func checkNoPendingClones(v *View, vol *volume) error {
 	if vol.Snapshot && (vol.Source == nil || vol.Size != vol.WantedSize) {
 		return broken("snapshot %q has no source, or grows", vol.Name)
 	}
-	for i, text := range vol.Cuts {
+	for i, text := range vol.PendingClones {
 		id, err := parseVolume(text)
 		made, ok := v.volumes.Get(id)
-		if err != nil || !ok || !made.pending() || made.clonedFrom() != vol.Id || slices.Contains(vol.Cuts[:i], text) {
+		if err != nil || !ok || !made.pending() || made.clonedFrom() != vol.Id || slices.Contains(vol.PendingClones[:i], text) {
 			return broken("volume %s is not a pending clone of volume %q, or is listed twice", text, vol.Name)
 		}
 	}
@@ -170,9 +170,9 @@ func checkNoPendingClones(v *View, vol *volume) error {
 	id, err := parseVolume(vol.clonedFrom())
 	source, ok := v.volumes.Get(id)
 	switch {
-	case err != nil || !ok || source.pending() || !slices.Contains(source.Cuts, vol.Id):
+	case err != nil || !ok || source.pending() || !slices.Contains(source.PendingClones, vol.Id):
 		return broken("volume %q is a pending clone of volume %s, which does not list it", vol.Name, vol.clonedFrom())
-	case vol.grant.GetOpened(), len(vol.attachments) > 0, len(vol.Cuts) > 0, vol.Size < source.WantedSize:
+	case vol.grant.GetOpened(), len(vol.attachments) > 0, len(vol.PendingClones) > 0, vol.Size < source.WantedSize:
 		return broken("volume %q is pending, but is in use or smaller than its source %q", vol.Name, source.Name)
 	}
 	return nil
@@ -224,25 +224,25 @@ func checkSharing(v *View, vol *volume) error {
 	return nil
 }
 
-func checkMembers(v *View, vol *volume) error {
-	for i, m := range vol.members {
+func checkReplicas(v *View, vol *volume) error {
+	for i, m := range vol.records {
 		id, err := parseDisk(m.DiskId)
 		if err != nil {
 			return broken("%v", err)
 		}
 		switch {
-		case i > 0 && vol.members[i-1].DiskId >= m.DiskId:
+		case i > 0 && vol.records[i-1].DiskId >= m.DiskId:
 			return broken("the members of volume %q are not in order at %s", vol.Name, id)
 		case v.Disk(id) == nil:
 			return broken("member %s of volume %q is not a registered disk", id, vol.Name)
-		case m.State != metapb.Member_IN && m.State != metapb.Member_OUT:
+		case m.State != metapb.Replica_IN && m.State != metapb.Replica_OUT:
 			return broken("member %s of volume %q is %s", id, vol.Name, m.State)
-		case m.Chosen && m.State != metapb.Member_IN:
+		case m.Chosen && m.State != metapb.Replica_IN:
 			return broken("member %s of volume %q was chosen and is %s", id, vol.Name, m.State)
 		case m.Leaving, m.Leftover, m.Full, m.MovedGeneration > vol.grant.GetGeneration():
 			return broken("member %s of volume %q had runs moved in generation %d of %d", id, vol.Name, m.MovedGeneration, vol.grant.GetGeneration())
 		case m.AdmittedGeneration > vol.grant.GetGeneration(),
-			m.AdmittedGeneration == 0 && (m.State == metapb.Member_IN || m.Incarnation != nil):
+			m.AdmittedGeneration == 0 && (m.State == metapb.Replica_IN || m.Incarnation != nil):
 			return broken("member %s of volume %q is %s, admitted in generation %d of %d",
 				id, vol.Name, m.State, m.AdmittedGeneration, vol.grant.GetGeneration())
 		}
@@ -250,10 +250,10 @@ func checkMembers(v *View, vol *volume) error {
 	return nil
 }
 
-func checkRuns(v *View, vol *volume) error {
-	members := v.disksIn(vol)
-	all := v.Geometry().Runs(vol.WantedSize)
-	for index, r := range entries(vol.runs) {
+func checkExtentGroups(v *View, vol *volume) error {
+	replicas := v.disksIn(vol)
+	all := v.Geometry().ExtentGroups(vol.WantedSize)
+	for index, r := range entries(vol.extentGroups) {
 		if int64(index) >= all {
 			return broken("volume %q has run %d of %d", vol.Name, index, all)
 		}
@@ -262,7 +262,7 @@ func checkRuns(v *View, vol *volume) error {
 		}
 		someIn := false
 		for i, n := range r[:r.count()] {
-			in, known := members[n]
+			in, known := replicas[n]
 			if !known || slices.Contains(r[:i], n) {
 				return broken("run %d of volume %q is on disk number %d, which is not a member or is listed twice", index, vol.Name, n)
 			}
@@ -284,7 +284,7 @@ func checkPolicies(v *View, vol *volume) error {
 	implied.recountReplicas()
 	switch {
 	case !proto.Equal(implied.Policy, vol.Policy), !proto.Equal(implied.WantedPolicy, vol.WantedPolicy),
-		vol.awaitsWriteThrough() && (vol.Policy.Durability != metapb.Policy_FLUSH || vol.runs.Len() == 0):
+		vol.awaitsWriteThrough() && (vol.Policy.Durability != metapb.Policy_FLUSH || vol.extentGroups.Len() == 0):
 		return broken("volume %q with %d replicas has the policy %v and wants %v", vol.Name, vol.fewestReplicas(), vol.Policy, vol.WantedPolicy)
 	}
 	return nil
@@ -302,7 +302,7 @@ func checkMove(v *View, vol *volume) error {
 	if err := validateMove(vol.move); err != nil {
 		return broken("volume %q: %v", vol.Name, err)
 	}
-	for _, index := range vol.move.GetRuns() {
+	for _, index := range vol.move.GetExtentGroups() {
 		if _, ok := v.afterMove(vol, vol.move, index); !ok {
 			return broken("the move of volume %q does not apply to run %d", vol.Name, index)
 		}

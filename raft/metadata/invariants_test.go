@@ -31,7 +31,7 @@ func alter(v *View, change func(*volume)) *View {
 	next := *old
 	next.Volume = proto.CloneOf(old.Volume)
 	next.grant = proto.CloneOf(old.grant)
-	next.members = []*metapb.Member{proto.CloneOf(old.members[0])}
+	next.records = []*metapb.Replica{proto.CloneOf(old.records[0])}
 	next.attachments = []*metapb.Attachment{proto.CloneOf(old.attachments[0])}
 	change(&next)
 	w.volumes = v.volumes.Set(volumeID("v1"), &next)
@@ -76,22 +76,22 @@ func TestCheckSeesWhatIsBroken(t *testing.T) {
 		"another's attachment":    alter(good, func(v *volume) { v.attachments[0].VolumeId = id("v3") }),
 		"another token's digest":  alter(good, func(v *volume) { v.attachments[0].Token = []byte("fedcba9876543210") }),
 		"nobody to revoke": alter(good, func(v *volume) {
-			v.grant, v.runs, v.members, v.Size, v.attachments[0].Revoking = nil, newRuns(), nil, v.WantedSize, true
+			v.grant, v.extentGroups, v.records, v.Size, v.attachments[0].Revoking = nil, newExtentGroups(), nil, v.WantedSize, true
 		}),
-		"growth without a grant": alter(good, func(v *volume) { v.grant, v.runs, v.members, v.Size = nil, newRuns(), nil, 1<<30 }),
+		"growth without a grant": alter(good, func(v *volume) { v.grant, v.extentGroups, v.records, v.Size = nil, newExtentGroups(), nil, 1<<30 }),
 		"a member that is no disk": alter(good, func(v *volume) {
-			v.members[0].DiskId = id("d9")
+			v.records[0].DiskId = id("d9")
 		}),
-		"what is only told":                   alter(good, func(v *volume) { v.members[0].Leaving = true }),
-		"a member without state":              alter(good, func(v *volume) { v.members[0].State = 0 }),
-		"a member from ahead":                 alter(good, func(v *volume) { v.members[0].AdmittedGeneration = 9 }),
-		"a member in that was never admitted": alter(good, func(v *volume) { v.members[0].AdmittedGeneration = 0 }),
-		"members out of order":                alter(good, func(v *volume) { v.members = append(v.members, v.members[0]) }),
-		"no member in":                        alter(good, func(v *volume) { v.members[0].State = metapb.Member_OUT }),
-		"a run without members":               alter(good, func(v *volume) { v.members = nil }),
-		"a run beyond the end":                alter(good, func(v *volume) { v.runs = v.runs.Set(8, replicas{1}) }),
-		"a run on nothing":                    alter(good, func(v *volume) { v.runs = v.runs.Set(2, replicas{}) }),
-		"a run on a disk twice":               alter(good, func(v *volume) { v.Policy.Replicas = 2; v.runs = newRuns().Set(0, replicas{1, 1}) }),
+		"what is only told":                   alter(good, func(v *volume) { v.records[0].Leaving = true }),
+		"a member without state":              alter(good, func(v *volume) { v.records[0].State = 0 }),
+		"a member from ahead":                 alter(good, func(v *volume) { v.records[0].AdmittedGeneration = 9 }),
+		"a member in that was never admitted": alter(good, func(v *volume) { v.records[0].AdmittedGeneration = 0 }),
+		"members out of order":                alter(good, func(v *volume) { v.records = append(v.records, v.records[0]) }),
+		"no member in":                        alter(good, func(v *volume) { v.records[0].State = metapb.Replica_OUT }),
+		"a run without members":               alter(good, func(v *volume) { v.records = nil }),
+		"a run beyond the end":                alter(good, func(v *volume) { v.extentGroups = v.extentGroups.Set(8, replicas{1}) }),
+		"a run on nothing":                    alter(good, func(v *volume) { v.extentGroups = v.extentGroups.Set(2, replicas{}) }),
+		"a run on a disk twice":               alter(good, func(v *volume) { v.Policy.Replicas = 2; v.extentGroups = newExtentGroups().Set(0, replicas{1, 1}) }),
 	} {
 		if err := Check(v); err == nil || !strings.Contains(err.Error(), "broken invariant") {
 			t.Errorf("%s: %v", name, err)
@@ -121,14 +121,14 @@ func TestCheckTransitionSeesWhatWentBackwards(t *testing.T) {
 		"size":                   alter(good, func(v *volume) { v.Size -= 4096; v.Version++ }),
 		"wanted":                 alter(good, func(v *volume) { v.WantedSize -= 4096; v.Version++ }),
 		"closed":                 alter(good, func(v *volume) { v.grant.Opened = false; v.Version++ }),
-		"member gone":            alter(good, func(v *volume) { v.members = nil; v.Version++ }),
-		"member of before":       alter(good, func(v *volume) { v.members[0].AdmittedGeneration--; v.Version++ }),
-		"unversioned member":     alter(good, func(v *volume) { v.members[0].State = metapb.Member_OUT }),
+		"member gone":            alter(good, func(v *volume) { v.records = nil; v.Version++ }),
+		"member of before":       alter(good, func(v *volume) { v.records[0].AdmittedGeneration--; v.Version++ }),
+		"unversioned member":     alter(good, func(v *volume) { v.records[0].State = metapb.Replica_OUT }),
 		"unversioned attachment": alter(good, func(v *volume) { v.attachments = nil }),
-		"unversioned birth":      alter(good, func(v *volume) { v.runs = v.runs.Set(5, replicas{1}) }),
-		"unborn again":           alter(good, func(v *volume) { v.runs = newRuns(); v.Version++ }),
-		"moved run":              alter(good, func(v *volume) { v.runs = v.runs.Set(0, replicas{1, 1}); v.Version++ }),
-		"born on one node twice": alter(good, func(v *volume) { v.runs = v.runs.Set(5, replicas{1, 1}); v.Version++ }),
+		"unversioned birth":      alter(good, func(v *volume) { v.extentGroups = v.extentGroups.Set(5, replicas{1}) }),
+		"unborn again":           alter(good, func(v *volume) { v.extentGroups = newExtentGroups(); v.Version++ }),
+		"moved run":              alter(good, func(v *volume) { v.extentGroups = v.extentGroups.Set(0, replicas{1, 1}); v.Version++ }),
+		"born on one node twice": alter(good, func(v *volume) { v.extentGroups = v.extentGroups.Set(5, replicas{1, 1}); v.Version++ }),
 	} {
 		if err := checkTransition(good, v); err == nil {
 			t.Errorf("%s: nothing was seen", name)
@@ -140,8 +140,8 @@ func TestCheckTransitionSeesWhatWentBackwards(t *testing.T) {
 // recorded for the old disk.
 func TestCheckTransitionSeesWrongMoves(t *testing.T) {
 	s := prepared(t)
-	member := func(disk string) *metapb.Member {
-		return &metapb.Member{DiskId: id(disk), State: metapb.Member_IN, AdmittedGeneration: 1, Incarnation: &metapb.Incarnation{Boot: id("b1"), Process: id("p1"), Instance: id("i1")}}
+	replica := func(disk string) *metapb.Replica {
+		return &metapb.Replica{DiskId: id(disk), State: metapb.Replica_IN, AdmittedGeneration: 1, Incarnation: &metapb.Incarnation{Boot: id("b1"), Process: id("p1"), Instance: id("i1")}}
 	}
 	for i, disk := range []string{"d1", "d2", "d3"} {
 		s.must(&metapb.Command{Level: Level, Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{
@@ -152,29 +152,29 @@ func TestCheckTransitionSeesWrongMoves(t *testing.T) {
 	c.GetCreateVolume().Policy.Replicas, c.GetCreateVolume().Policy.Durability = 2, metapb.Policy_FLUSH
 	s.must(c)
 	s.open("v1")
-	s.must(fenced(s.View(), "v1", &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{
-		Runs: []*metapb.Run{{Index: 0, Disks: []string{id("d1"), id("d2")}}, {Index: 1, Disks: []string{id("d1"), id("d2")}}}, Members: []*metapb.Member{member("d2")}}}}))
+	s.must(fenced(s.View(), "v1", &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{
+		ExtentGroups: []*metapb.ExtentGroup{{Index: 0, Disks: []string{id("d1"), id("d2")}}, {Index: 1, Disks: []string{id("d1"), id("d2")}}}, Replicas: []*metapb.Replica{replica("d2")}}}}))
 	from := s.View()
-	move := fenced(from, "v1", &metapb.FencedCommand{Kind: &metapb.FencedCommand_MoveRun{MoveRun: &metapb.MoveRun{
-		Run: &metapb.Run{Index: 0, Disks: []string{id("d3"), id("d2")}}, Members: []*metapb.Member{member("d3")}}}})
+	move := fenced(from, "v1", &metapb.FencedCommand{Kind: &metapb.FencedCommand_MoveExtentGroup{MoveExtentGroup: &metapb.MoveExtentGroup{
+		ExtentGroup: &metapb.ExtentGroup{Index: 0, Disks: []string{id("d3"), id("d2")}}, Replicas: []*metapb.Replica{replica("d3")}}}})
 	move.Level = Level
 	s.must(move) // checked, and right
 	good, _ := s.View().volumes.Get(volumeID("v1"))
 	for name, change := range map[string]func(v *volume){
-		"two at once":               func(v *volume) { v.runs = v.runs.Set(1, replicas{3, 2}) },
-		"two disks at once":         func(v *volume) { v.runs = v.runs.Set(0, replicas{3, 1}) },
-		"nothing left over":         func(v *volume) { v.members[0].MovedGeneration = 0 },
-		"to one that is out":        func(v *volume) { v.members[2].State = metapb.Member_OUT },
-		"to one of an older grant":  func(v *volume) { v.members[2].AdmittedGeneration = 0 },
-		"dropped below the policy":  func(v *volume) { v.runs = v.runs.Set(0, replicas{2}) },
+		"two at once":               func(v *volume) { v.extentGroups = v.extentGroups.Set(1, replicas{3, 2}) },
+		"two disks at once":         func(v *volume) { v.extentGroups = v.extentGroups.Set(0, replicas{3, 1}) },
+		"nothing left over":         func(v *volume) { v.records[0].MovedGeneration = 0 },
+		"to one that is out":        func(v *volume) { v.records[2].State = metapb.Replica_OUT },
+		"to one of an older grant":  func(v *volume) { v.records[2].AdmittedGeneration = 0 },
+		"dropped below the policy":  func(v *volume) { v.extentGroups = v.extentGroups.Set(0, replicas{2}) },
 		"unconfirmed write-through": func(v *volume) { v.Policy.Durability = metapb.Policy_WRITE_THROUGH },
-		"to no member":              func(v *volume) { v.members = v.members[:2] },
+		"to no member":              func(v *volume) { v.records = v.records[:2] },
 		"at the same version":       func(v *volume) { v.Version-- },
 	} {
 		w, next := *s.View(), *good
-		next.Volume, next.members = proto.CloneOf(good.Volume), nil
-		for _, m := range good.members {
-			next.members = append(next.members, proto.CloneOf(m))
+		next.Volume, next.records = proto.CloneOf(good.Volume), nil
+		for _, m := range good.records {
+			next.records = append(next.records, proto.CloneOf(m))
 		}
 		change(&next)
 		w.volumes = w.volumes.Set(volumeID("v1"), &next)
@@ -193,7 +193,7 @@ func TestH77OldMap(t *testing.T) {
 		t.Errorf("the old map changed: %v", g)
 	}
 	m := s.View().Map(volumeID("v1"))
-	if m.Index != s.next || m.Grant.Generation != 2 || len(m.Runs) != 2 || m.Volume.Version != old.Volume(volumeID("v1")).Version+2 {
+	if m.Index != s.next || m.Grant.Generation != 2 || len(m.ExtentGroups) != 2 || m.Volume.Version != old.Volume(volumeID("v1")).Version+2 {
 		t.Errorf("the new map is %v", m)
 	}
 	if s.View().Map(volumeID("v2")) != nil {
@@ -218,15 +218,15 @@ func TestCheckSeesBrokenCuts(t *testing.T) {
 		return &w
 	}
 	for name, v := range map[string]*View{
-		"the source does not know":   alter(good, func(v *volume) { v.Cuts = nil }),
-		"it is to be made twice":     alter(good, func(v *volume) { v.Cuts = append(v.Cuts, v.Cuts[0]) }),
-		"another is to be made":      alter(good, func(v *volume) { v.Cuts = append(v.Cuts, id("v3")) }),
+		"the source does not know":   alter(good, func(v *volume) { v.PendingClones = nil }),
+		"it is to be made twice":     alter(good, func(v *volume) { v.PendingClones = append(v.PendingClones, v.PendingClones[0]) }),
+		"another is to be made":      alter(good, func(v *volume) { v.PendingClones = append(v.PendingClones, id("v3")) }),
 		"it is done, and to be made": made(func(v *volume) { v.Source.Pending = false }),
 		"it has no source":           made(func(v *volume) { v.Source = nil }),
 		"it is its own ancestor":     made(func(v *volume) { v.Family = v.Id }),
 		"it wants what it has":       made(func(v *volume) { v.WantedPolicy = v.Policy }),
 		"it moves what it lacks": made(func(v *volume) {
-			v.move = &metapb.Move{FromDisk: id("d1"), Runs: []uint32{0}, Reason: metapb.Move_POLICY}
+			v.move = &metapb.Move{FromDisk: id("d1"), ExtentGroups: []uint32{0}, Reason: metapb.Move_POLICY}
 		}),
 		"it grows":      made(func(v *volume) { v.WantedSize *= 2 }),
 		"it is smaller": made(func(v *volume) { v.Size, v.WantedSize = 1<<20, 1<<20 }),

@@ -13,15 +13,15 @@ type Layout struct {
 	ID, Family block.VolumeID
 	Volume     *metapb.Volume
 	Grant      *metapb.Grant
-	Move       *metapb.Move     // paused or not; nil: none
-	Members    []*metapb.Member // by disk id, without the derived flags; some may hold no data
-	Sets       []ReplicaSet     // in order of their first extent groups
+	Move       *metapb.Move      // paused or not; nil: none
+	Replicas   []*metapb.Replica // by disk id, without the derived flags; some may hold no data
+	Sets       []ReplicaSet      // in order of their first extent groups
 }
 
 // ReplicaSet is the extent groups of one volume that are on the same disks.
 type ReplicaSet struct {
-	Disks []string // ids, in the order that the first group has them
-	Runs  []uint32 // ascending
+	Disks        []string // ids, in the order that the first group has them
+	ExtentGroups []uint32 // ascending
 }
 
 // Layouts yields the layouts of all volumes that have data, by id, except pending clones and
@@ -34,7 +34,7 @@ func (v *View) Layouts() iter.Seq[Layout] {
 		}
 		diskID := func(n diskNumber) string { return ids[n] }
 		for vol := range values(v.volumes) {
-			if vol.runs.Len() > 0 && !vol.pending() && !vol.closed() && !yield(v.layout(vol, diskID)) {
+			if vol.extentGroups.Len() > 0 && !vol.pending() && !vol.closed() && !yield(v.layout(vol, diskID)) {
 				return
 			}
 		}
@@ -55,11 +55,11 @@ func (v *View) Layout(id block.VolumeID) Layout {
 // data. It is much cheaper than Layout.
 func (v *View) Intact(id block.VolumeID) (disks []string, intact bool) {
 	vol, ok := v.volumes.Get(id)
-	if !ok || slices.ContainsFunc(vol.members, func(m *metapb.Member) bool { return isOut(m) && vol.hasDataOn(v.number(m.DiskId)) }) {
+	if !ok || slices.ContainsFunc(vol.records, func(m *metapb.Replica) bool { return isOut(m) && vol.hasDataOn(v.number(m.DiskId)) }) {
 		return nil, false
 	}
 	wanted, holds := int(vol.Wanted().GetReplicas()), map[diskNumber]bool{}
-	for _, r := range entries(vol.runs) {
+	for _, r := range entries(vol.extentGroups) {
 		if r.count() != wanted {
 			return nil, false
 		}
@@ -74,9 +74,9 @@ func (v *View) Intact(id block.VolumeID) (disks []string, intact bool) {
 }
 
 func (v *View) layout(vol *volume, diskID func(diskNumber) string) Layout {
-	l := Layout{ID: vol.id, Family: v.family(vol), Volume: vol.Volume, Grant: vol.grant, Move: vol.ordered(), Members: vol.members}
+	l := Layout{ID: vol.id, Family: v.family(vol), Volume: vol.Volume, Grant: vol.grant, Move: vol.ordered(), Replicas: vol.records}
 	positions := map[replicas]int{}
-	for index, r := range entries(vol.runs) {
+	for index, r := range entries(vol.extentGroups) {
 		sorted := r
 		slices.Sort(sorted[:])
 		i, seen := positions[sorted]
@@ -88,7 +88,7 @@ func (v *View) layout(vol *volume, diskID func(diskNumber) string) Layout {
 			i = len(l.Sets)
 			positions[sorted], l.Sets = i, append(l.Sets, ReplicaSet{Disks: disks})
 		}
-		l.Sets[i].Runs = append(l.Sets[i].Runs, uint32(index))
+		l.Sets[i].ExtentGroups = append(l.Sets[i].ExtentGroups, uint32(index))
 	}
 	return l
 }

@@ -53,39 +53,39 @@ func (d *draft) markDisks(c *metapb.MarkDisks) error {
 	return nil
 }
 
-// KeepMarks copies Drained, Lost, AssignedType and Corruption, which reports do not carry, from the
+// KeepUnreported copies Drained, Lost, AssignedType and Corruption, which reports do not carry, from the
 // stored disk to the reported one. It clears Lost unless the disk is reported as failed.
-func KeepMarks(old, reported *metapb.Disk) {
-	reported.Drained, reported.Lost, reported.Runs = old.GetDrained(), old.GetLost() && reported.State == metapb.Disk_FAILED, 0
+func KeepUnreported(old, reported *metapb.Disk) {
+	reported.Drained, reported.Lost, reported.ExtentGroups = old.GetDrained(), old.GetLost() && reported.State == metapb.Disk_FAILED, 0
 	reported.AssignedType, reported.Corruption, reported.Errors = old.GetAssignedType(), old.GetCorruption(), nil
 }
 
-// moveRun replaces one disk of an extent group, or adds one. The new disk is admitted in the current
+// moveExtentGroup replaces one disk of an extent group, or adds one. The new disk is admitted in the current
 // generation, so redundancy never drops, whether or not the volume's move ordered this.
-func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
-	index := block.RunIndex(c.GetRun().GetIndex())
-	was, allocated := v.runs.Get(index)
+func (d *draft) moveExtentGroup(v *volume, c *metapb.MoveExtentGroup) error {
+	index := block.GroupIndex(c.GetExtentGroup().GetIndex())
+	was, allocated := v.extentGroups.Get(index)
 	if !allocated {
 		return fmt.Errorf("%w: extent group %d of volume %q is not allocated, so it cannot move", block.ErrPrecondition, index, v.Name)
 	}
-	next, err := d.numbers(v, c.Run)
+	next, err := d.numbers(v, c.ExtentGroup)
 	if err != nil || next == was {
 		return err
 	}
 	place := was.difference(next)
 	if place < 0 || next[place] == 0 {
 		return fmt.Errorf("%w: extent group %d of volume %q cannot move from %v to %v: only one disk may be replaced or added at a time",
-			block.ErrInvalid, index, v.Name, d.run(index, was).Disks, c.Run.Disks)
+			block.ErrInvalid, index, v.Name, d.extentGroup(index, was).Disks, c.ExtentGroup.Disks)
 	}
-	if err := d.mayTake(v, was, next, place, c.Members); err != nil {
+	if err := d.mayTake(v, was, next, place, c.Replicas); err != nil {
 		return fmt.Errorf("extent group %d of volume %q: %w", index, v.Name, err)
 	}
-	v.runs = v.runs.Set(index, next)
-	v.raiseStamp(c.Run.Disks[place], c.Stamp)
+	v.extentGroups = v.extentGroups.Set(index, next)
+	v.raiseStamp(c.ExtentGroup.Disks[place], c.Stamp)
 	if from := was[place]; from == 0 {
 		v.recountReplicas()
 	} else {
-		left := v.member(d.numbered[from-1].String())
+		left := v.record(d.numbered[from-1].String())
 		v.recordLeftover(left)
 		if !v.hasDataOn(from) {
 			d.emit(&metapb.Event{Type: CopyMoved, VolumeId: v.Id, VolumeName: v.Name, Node: d.diskOf(left).GetNode(), DiskId: left.DiskId},
@@ -98,25 +98,25 @@ func (d *draft) moveRun(v *volume, c *metapb.MoveRun) error {
 
 // recordLeftover records that a replica's disk has data of extent groups that left it, until the
 // primary confirms its deletion.
-func (v *volume) recordLeftover(m *metapb.Member) {
+func (v *volume) recordLeftover(m *metapb.Replica) {
 	m = proto.CloneOf(m)
 	m.MovedGeneration = v.grant.Generation
-	v.setMember(m)
+	v.setReplica(m)
 }
 
 // numbers translates the disks of an extent group.
-func (d *draft) numbers(v *volume, run *metapb.Run) (r replicas, err error) {
-	if err := d.checkWidth(v, run); err != nil {
+func (d *draft) numbers(v *volume, group *metapb.ExtentGroup) (r replicas, err error) {
+	if err := d.checkWidth(v, group); err != nil {
 		return r, err
 	}
-	for i, text := range run.Disks {
+	for i, text := range group.Disks {
 		id, err := parseDisk(text)
 		if err != nil {
 			return r, err
 		}
 		disk, ok := d.disks.Get(id)
 		if !ok {
-			return r, fmt.Errorf("%w: extent group %d of volume %q is on disk %s, which is not registered", block.ErrNotFound, run.Index, v.Name, id)
+			return r, fmt.Errorf("%w: extent group %d of volume %q is on disk %s, which is not registered", block.ErrNotFound, group.Index, v.Name, id)
 		}
 		r[i] = disk.number
 	}
@@ -149,7 +149,7 @@ func (r replicas) without(disk diskNumber) (rest replicas) {
 // mayTake refuses the target of a move unless its node has no other replica of the extent group and
 // it is admitted in the current generation. A disk without groups of the volume cannot have missed
 // writes, so it is admitted as sealed. The group's other disks may be orphaned.
-func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*metapb.Member) error {
+func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*metapb.Replica) error {
 	id := d.numbered[next[place]-1]
 	node := d.Disk(id).Node
 	if node == "" {
@@ -160,14 +160,14 @@ func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*meta
 			return fmt.Errorf("%w: with disk %s it would have two replicas on node %q", block.ErrInvalid, id, node)
 		}
 	}
-	m := v.member(id.String())
-	i := slices.IndexFunc(sealed, func(s *metapb.Member) bool { return s.GetDiskId() == id.String() })
+	m := v.record(id.String())
+	i := slices.IndexFunc(sealed, func(s *metapb.Replica) bool { return s.GetDiskId() == id.String() })
 	if i >= 0 && !v.hasDataOn(next[place]) {
 		m = record(sealed[i], m.GetMovedGeneration())
 		if err := checkAdmission(v, m); err != nil {
 			return err
 		}
-		v.setMember(m)
+		v.setReplica(m)
 	}
 	if m == nil || !admittedNow(v, m) {
 		return fmt.Errorf("%w: disk %s is not admitted in generation %d", block.ErrPrecondition, id, v.grant.Generation)
@@ -176,7 +176,7 @@ func (d *draft) mayTake(v *volume, was, next replicas, place int, sealed []*meta
 }
 
 // record copies a replica record from a command, resetting the fields that a primary may not set.
-func record(m *metapb.Member, moved uint64) *metapb.Member {
+func record(m *metapb.Replica, moved uint64) *metapb.Replica {
 	m = proto.CloneOf(m)
 	m.MovedGeneration, m.Leaving, m.Leftover, m.Full, m.RolledBack = moved, false, false, false, false
 	return m
@@ -184,51 +184,51 @@ func record(m *metapb.Member, moved uint64) *metapb.Member {
 
 // hasDataOn reports whether a disk holds any extent group of a volume. A replica record without
 // groups does not count as a replica.
-func (v *volume) hasDataOn(on diskNumber) bool { return v.runs.perDisk[on] > 0 }
+func (v *volume) hasDataOn(on diskNumber) bool { return v.extentGroups.perDisk[on] > 0 }
 
 // behind reports whether a record is that of an out-of-sync replica.
-func (v *View) behind(vol *volume, m *metapb.Member) bool {
+func (v *View) behind(vol *volume, m *metapb.Replica) bool {
 	return isOut(m) && !vol.pending() && !vol.closed() && vol.hasDataOn(v.number(m.DiskId))
 }
 
-func (v *View) diskOf(m *metapb.Member) *metapb.Disk { return v.registered(m.DiskId).Disk }
+func (v *View) diskOf(m *metapb.Replica) *metapb.Disk { return v.registered(m.DiskId).Disk }
 
-// flaggedMembers returns a volume's replica records with the derived flags Leaving, Leftover and Full.
-func (v *View) flaggedMembers(vol *volume) []*metapb.Member {
-	members := slices.Clone(vol.members)
+// flaggedReplicas returns a volume's replica records with the derived flags Leaving, Leftover and Full.
+func (v *View) flaggedReplicas(vol *volume) []*metapb.Replica {
+	replicas := slices.Clone(vol.records)
 	if vol.pending() || vol.closed() { // no primary could act on the flags
-		return members
+		return replicas
 	}
-	for i, m := range members {
+	for i, m := range replicas {
 		d := v.diskOf(m)
 		leaving := placement.Leaves(d) && vol.hasDataOn(v.number(m.DiskId))
 		leftover := m.MovedGeneration > 0 && (inService(d) || !vol.openedSince(m.MovedGeneration))
 		full := filled(d)
 		if leaving || leftover || full {
-			members[i] = proto.CloneOf(m)
-			members[i].Leaving, members[i].Leftover, members[i].Full = leaving, leftover, full
+			replicas[i] = proto.CloneOf(m)
+			replicas[i].Leaving, replicas[i].Leftover, replicas[i].Full = leaving, leftover, full
 		}
 	}
-	return members
+	return replicas
 }
 
 // openedSince reports whether a primary has taken a volume over in a generation or a later one.
 // Until then, the layout records list a disk that lost its extent groups when that generation began.
 func (v *volume) openedSince(g uint64) bool {
-	return v.grant.GetOpened() || slices.ContainsFunc(v.members, func(m *metapb.Member) bool { return m.AdmittedGeneration >= g })
+	return v.grant.GetOpened() || slices.ContainsFunc(v.records, func(m *metapb.Replica) bool { return m.AdmittedGeneration >= g })
 }
 
 // filled reports whether a working disk is above its high-water mark.
 func filled(d *metapb.Disk) bool { return inService(d) && placement.AboveHighWater(d) }
 
-// Copies returns a volume's replicas: the records whose disks hold extent groups, sorted by disk
+// Replicas returns a volume's replicas: the records whose disks hold extent groups, sorted by disk
 // id, with the derived flags set.
-func (v *View) Copies(id block.VolumeID) []*metapb.Member {
+func (v *View) Replicas(id block.VolumeID) []*metapb.Replica {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
 		return nil
 	}
-	return slices.DeleteFunc(v.flaggedMembers(vol), func(m *metapb.Member) bool { return !vol.hasDataOn(v.number(m.DiskId)) })
+	return slices.DeleteFunc(v.flaggedReplicas(vol), func(m *metapb.Replica) bool { return !vol.hasDataOn(v.number(m.DiskId)) })
 }
 
 // Unsettled yields the volumes whose primaries have background work: a move, a scrub, extent groups
@@ -243,14 +243,14 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 			}
 		}
 		for id, vol := range entries(candidates) {
-			if !vol.busy() && !slices.ContainsFunc(vol.members, func(m *metapb.Member) bool { return leaving[m.DiskId] }) {
+			if !vol.busy() && !slices.ContainsFunc(vol.records, func(m *metapb.Replica) bool { return leaving[m.DiskId] }) {
 				continue
 			}
 			unopened := vol.grant != nil && !vol.grant.Opened
-			wanting := func(m *metapb.Member) bool {
+			wanting := func(m *metapb.Replica) bool {
 				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || inService(v.diskOf(m)))
 			}
-			works := v.activeMove(vol) != nil || vol.Integrity.GetRunning() != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.flaggedMembers(vol), wanting)
+			works := v.activeMove(vol) != nil || vol.Integrity.GetRunning() != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.flaggedReplicas(vol), wanting)
 			if works && !vol.closed() && !yield(id) {
 				return
 			}
@@ -262,7 +262,7 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 // scans all volumes.
 func (v *View) Granted(node, disk string) (ids []block.VolumeID) {
 	for id, vol := range entries(v.volumes) {
-		if vol.grant.GetNode() == node && !vol.pending() && vol.member(disk) != nil {
+		if vol.grant.GetNode() == node && !vol.pending() && vol.record(disk) != nil {
 			ids = append(ids, id)
 		}
 	}
@@ -271,8 +271,8 @@ func (v *View) Granted(node, disk string) (ids []block.VolumeID) {
 
 // Content summarises the data on a disk.
 type Content struct {
-	Runs    int64
-	Volumes []block.VolumeID // that own these extent groups, sorted
+	ExtentGroups int64
+	Volumes      []block.VolumeID // that own these extent groups, sorted
 }
 
 // Contents returns the content of each disk for which keep is true, by disk id. It scans all extent
@@ -289,14 +289,14 @@ func (v *View) Contents(keep func(*metapb.Disk) bool) map[string]Content {
 		return all
 	}
 	for id, vol := range entries(v.volumes) {
-		if vol.pending() || !slices.ContainsFunc(vol.members, func(m *metapb.Member) bool { return chosen[v.number(m.DiskId)] != "" }) {
+		if vol.pending() || !slices.ContainsFunc(vol.records, func(m *metapb.Replica) bool { return chosen[v.number(m.DiskId)] != "" }) {
 			continue
 		}
-		for _, r := range entries(vol.runs) {
+		for _, r := range entries(vol.extentGroups) {
 			for _, n := range r[:r.count()] {
 				if disk := chosen[n]; disk != "" {
 					c := all[disk]
-					if c.Runs++; len(c.Volumes) == 0 || c.Volumes[len(c.Volumes)-1] != id {
+					if c.ExtentGroups++; len(c.Volumes) == 0 || c.Volumes[len(c.Volumes)-1] != id {
 						c.Volumes = append(c.Volumes, id)
 					}
 					all[disk] = c

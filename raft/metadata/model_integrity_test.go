@@ -121,7 +121,7 @@ func (v *modelVolume) startScrub(manual bool, level uint32) error {
 		v.sums.manual = false
 		v.sums.scrubs++
 		v.sums.running, v.sums.offset, v.sums.lost, v.sums.partial = v.sums.scrubs, 0, 0, false
-		if len(v.runs) == 0 {
+		if len(v.extentGroups) == 0 {
 			v.sums.finish()
 		}
 	}

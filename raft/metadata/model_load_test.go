@@ -52,7 +52,7 @@ func (g *generator) load(c *metapb.Command, v *View) {
 	case k < 10:
 		c.Kind = &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{Id: vol.Id, Size: 2 << 20}}
 	case k < 11:
-		c.Kind = &metapb.Command_CreateVolume{CreateVolume: g.cut(v, vol.Id)}
+		c.Kind = &metapb.Command_CreateVolume{CreateVolume: g.clone(v, vol.Id)}
 	case k < 13:
 		c.Kind = &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{VolumeId: vol.Id, Node: "n1", Process: v.Node("n1").GetProcess()}}
 	case k < 17:

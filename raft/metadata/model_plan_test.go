@@ -29,7 +29,7 @@ func TestMovesAgainstModel(t *testing.T) {
 func (g *generator) planning(c *metapb.Command, v *View) {
 	vol := g.volume(v)
 	key := volumeID(vol)
-	generation, run := v.Grant(key).GetGeneration(), uint32(g.IntN(3))
+	generation, group := v.Grant(key).GetGeneration(), uint32(g.IntN(3))
 	f := &metapb.FencedCommand{}
 	c.Kind = fenced(v, vol, f).Kind
 	switch k := g.IntN(20); {
@@ -39,56 +39,56 @@ func (g *generator) planning(c *metapb.Command, v *View) {
 		g.any(c, v)
 	case generation == 0:
 		c.Kind = &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{VolumeId: vol, Node: "n1", Process: v.Node("n1").GetProcess()}}
-	case !v.Grant(key).Opened || v.RunCount(key) == 0 || k < 4:
+	case !v.Grant(key).Opened || v.ExtentGroupCount(key) == 0 || k < 4:
 		c.Kind = &metapb.Command_Fenced{Fenced: g.fenced(v, vol)}
 	case k < 5:
 		paused := g.IntN(3) == 0
 		c.Kind = &metapb.Command_SetRebalance{SetRebalance: &metapb.SetRebalance{Paused: &paused}}
 	case k < 6:
-		c.Kind = &metapb.Command_CreateVolume{CreateVolume: g.cut(v, vol)}
+		c.Kind = &metapb.Command_CreateVolume{CreateVolume: g.clone(v, vol)}
 	case k < 9:
 		changes := &metapb.Policy{Replicas: uint32(g.IntN(4)), Durability: metapb.Policy_Durability(g.IntN(3))}
 		c.Kind = &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{VolumeId: vol, Changes: changes}}
 	case k < 13:
 		e := &metapb.VolumeMove{VolumeId: vol}
 		if !g.seldom() {
-			e.Move = &metapb.Move{FromDisk: g.one("", g.memberDisk(v, key)), ToDisk: g.one("", id(fmt.Sprint("d", 2+g.IntN(7)))),
-				Runs: []uint32{run, (run + 1) % 3}, Reason: metapb.Move_Reason(1 + g.IntN(5))}
+			e.Move = &metapb.Move{FromDisk: g.one("", g.replicaDisk(v, key)), ToDisk: g.one("", id(fmt.Sprint("d", 2+g.IntN(7)))),
+				ExtentGroups: []uint32{group, (group + 1) % 3}, Reason: metapb.Move_Reason(1 + g.IntN(5))}
 		}
 		c.Kind = &metapb.Command_PlanMoves{PlanMoves: &metapb.PlanMoves{Moves: []*metapb.VolumeMove{e}}}
 	case k < 14:
 		f.Kind = &metapb.FencedCommand_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
 	case k < 18 && v.Map(key).Move.GetToDisk() != "":
 		m := v.Move(key)
-		f.Kind = &metapb.FencedCommand_MoveRun{MoveRun: &metapb.MoveRun{
-			Run: v.NextPlacement(key, block.RunIndex(m.Runs[0])), Members: []*metapb.Member{g.member(m.ToDisk, generation)}}}
+		f.Kind = &metapb.FencedCommand_MoveExtentGroup{MoveExtentGroup: &metapb.MoveExtentGroup{
+			ExtentGroup: v.NextPlacement(key, block.GroupIndex(m.ExtentGroups[0])), Replicas: []*metapb.Replica{g.replica(m.ToDisk, generation)}}}
 	default:
-		f.Kind = &metapb.FencedCommand_DropReplica{DropReplica: &metapb.DropReplica{DiskId: g.memberDisk(v, key), Runs: []uint32{run, 0}}}
+		f.Kind = &metapb.FencedCommand_DropReplica{DropReplica: &metapb.DropReplica{DiskId: g.replicaDisk(v, key), ExtentGroups: []uint32{group, 0}}}
 	}
 }
 
 // modelMove is a volume's move if it has extent groups.
 type modelMove struct {
-	from, to string
-	reason   metapb.Move_Reason
-	runs     []uint32
+	from, to     string
+	reason       metapb.Move_Reason
+	extentGroups []uint32
 }
 
-func (o modelMove) only(keep func(run uint32) bool) modelMove {
-	if o.runs = slices.DeleteFunc(slices.Clone(o.runs), func(run uint32) bool { return !keep(run) }); len(o.runs) == 0 {
+func (o modelMove) only(keep func(group uint32) bool) modelMove {
+	if o.extentGroups = slices.DeleteFunc(slices.Clone(o.extentGroups), func(group uint32) bool { return !keep(group) }); len(o.extentGroups) == 0 {
 		return modelMove{}
 	}
 	return o
 }
 
 func moveOf(m *metapb.Move) modelMove {
-	return modelMove{m.GetFromDisk(), m.GetToDisk(), m.GetReason(), m.GetRuns()}
+	return modelMove{m.GetFromDisk(), m.GetToDisk(), m.GetReason(), m.GetExtentGroups()}
 }
 
 // unfinished keeps the extent groups that a move would still change.
 func (v *modelVolume) unfinished(o modelMove) modelMove {
-	return o.only(func(run uint32) bool {
-		disks := strings.Fields(v.runs[run])
+	return o.only(func(group uint32) bool {
+		disks := strings.Fields(v.extentGroups[group])
 		surplus := len(disks) - int(v.replicas)
 		return len(disks) > 0 && !slices.Contains(disks, o.to) && (o.to != "" || surplus > 0) &&
 			(slices.Contains(disks, o.from) || o.from == "" && surplus < 0)
@@ -98,8 +98,8 @@ func (v *modelVolume) unfinished(o modelMove) modelMove {
 // possible also requires a target on a node of its own.
 func (m *model) possible(v *modelVolume, o modelMove) modelMove {
 	node := m.disks[o.to].node
-	return v.unfinished(o).only(func(run uint32) bool {
-		return o.to == "" || node != "" && !slices.ContainsFunc(strings.Fields(v.runs[run]), func(d string) bool { return d != o.from && m.disks[d].node == node })
+	return v.unfinished(o).only(func(group uint32) bool {
+		return o.to == "" || node != "" && !slices.ContainsFunc(strings.Fields(v.extentGroups[group]), func(d string) bool { return d != o.from && m.disks[d].node == node })
 	})
 }
 
@@ -108,7 +108,7 @@ func (m *model) plan(e *metapb.VolumeMove) error {
 		return block.ErrInvalid
 	}
 	v := m.volumes[e.VolumeId]
-	if next := m.possible(v, moveOf(e.Move)); (e.Move == nil || next.runs != nil) && fmt.Sprint(next) != fmt.Sprint(v.move) {
+	if next := m.possible(v, moveOf(e.Move)); (e.Move == nil || next.extentGroups != nil) && fmt.Sprint(next) != fmt.Sprint(v.move) {
 		v.move = next
 		v.version++
 	}
@@ -149,7 +149,7 @@ func (m *model) want(id string, replicas uint32, durability metapb.Policy_Durabi
 		return
 	}
 	if durability != v.durability {
-		v.unconfirmed = durability == metapb.Policy_WRITE_THROUGH && len(v.runs) > 0 && !v.snapshot
+		v.unconfirmed = durability == metapb.Policy_WRITE_THROUGH && len(v.extentGroups) > 0 && !v.snapshot
 	}
 	v.replicas, v.durability = replicas, durability
 	v.move = m.possible(v, v.move)
@@ -157,8 +157,8 @@ func (m *model) want(id string, replicas uint32, durability metapb.Policy_Durabi
 }
 
 func (v *modelVolume) confirmWriteThrough() error {
-	for d, member := range v.members {
-		if v.unconfirmed && member.in && member.admitted != v.generation && v.uses(d) {
+	for d, replica := range v.records {
+		if v.unconfirmed && replica.in && replica.admitted != v.generation && v.uses(d) {
 			return block.ErrPrecondition
 		}
 	}
@@ -170,34 +170,34 @@ func (v *modelVolume) confirmWriteThrough() error {
 }
 
 func (m *model) dropReplica(v *modelVolume, c *metapb.DropReplica) error {
-	dropped, ok := v.members[c.DiskId]
+	dropped, ok := v.records[c.DiskId]
 	if !ok {
 		return block.ErrInvalid
 	}
-	runs := maps.Clone(v.runs)
-	for _, run := range c.Runs {
-		if !strings.Contains(runs[run], c.DiskId) {
+	groups := maps.Clone(v.extentGroups)
+	for _, group := range c.ExtentGroups {
+		if !strings.Contains(groups[group], c.DiskId) {
 			continue
 		}
-		rest, good := strings.Fields(strings.Replace(runs[run], c.DiskId, "", 1)), 0
+		rest, good := strings.Fields(strings.Replace(groups[group], c.DiskId, "", 1)), 0
 		for _, d := range rest {
-			if v.members[d].in && v.members[d].admitted == v.generation && m.disks[d].state != metapb.Disk_FAILED && !m.disks[d].lost {
+			if v.records[d].in && v.records[d].admitted == v.generation && m.disks[d].state != metapb.Disk_FAILED && !m.disks[d].lost {
 				good++
 			}
 		}
 		if good < int(v.replicas) || dropped.in && good < len(rest) {
 			return block.ErrPrecondition
 		}
-		runs[run], dropped.moved = strings.Join(rest, " "), v.generation
+		groups[group], dropped.moved = strings.Join(rest, " "), v.generation
 	}
-	v.runs, v.members[c.DiskId] = runs, dropped
+	v.extentGroups, v.records[c.DiskId] = groups, dropped
 	return nil
 }
 
 // width is the effective number of replicas.
 func (v *modelVolume) width() int {
 	var widths []int
-	for _, disks := range v.runs {
+	for _, disks := range v.extentGroups {
 		widths = append(widths, len(strings.Fields(disks)))
 	}
 	if widths == nil {

@@ -67,7 +67,7 @@ func (v *modelVolume) admits(next modelAttachment) bool {
 		return n
 	}
 	writers := count(func(a modelAttachment) bool { return !a.readOnly })
-	mayFormat := v.format == metapb.Volume_STARTED || v.format == metapb.Volume_NONE && len(v.runs) == 0
+	mayFormat := v.format == metapb.Volume_STARTED || v.format == metapb.Volume_NONE && len(v.extentGroups) == 0
 	switch {
 	case writers == 0:
 		return count(func(a modelAttachment) bool { return a.alone }) == 0

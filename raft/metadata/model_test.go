@@ -101,8 +101,8 @@ type modelVolume struct {
 	generation   uint64
 	primary      string // empty: none, or it was removed
 	opened       bool
-	members      map[string]modelMember
-	runs         map[uint32]string          // disks, joined
+	records      map[string]modelReplica
+	extentGroups map[uint32]string          // disks, joined
 	attached     map[string]modelAttachment // by node
 	format       metapb.Volume_Format
 	oneRack      bool
@@ -121,7 +121,7 @@ type modelAttachment struct {
 	shared, sole                          bool
 }
 
-type modelMember struct {
+type modelReplica struct {
 	in       bool
 	admitted uint64
 	instance string
@@ -171,7 +171,7 @@ func (m *model) apply(c *metapb.Command) error {
 					return block.ErrInUse
 				}
 			}
-			if len(m.cuts(k.DeleteVolume.Id)) > 0 {
+			if len(m.clones(k.DeleteVolume.Id)) > 0 {
 				return block.ErrInUse
 			}
 			if v.pending {
@@ -223,7 +223,7 @@ func (m *model) mark(c *metapb.MarkDisks, now int64) error {
 
 func (m *model) removeNode(name string, level uint32) error {
 	for _, v := range m.volumes {
-		for id := range v.members {
+		for id := range v.records {
 			if !v.pending && m.disks[id].node == name && (level < 7 || v.uses(id)) {
 				return block.ErrInUse
 			}
@@ -232,8 +232,8 @@ func (m *model) removeNode(name string, level uint32) error {
 	delete(m.nodes, name)
 	delete(m.downSince, name)
 	for id, v := range m.volumes {
-		if v.primary == name && len(v.members) == 0 {
-			for _, made := range m.cuts(id) {
+		if v.primary == name && len(v.records) == 0 {
+			for _, made := range m.clones(id) {
 				made.pending, made.format = false, v.format
 				made.sums.complete = level >= 9 && !made.sums.off
 				made.version++
@@ -241,7 +241,7 @@ func (m *model) removeNode(name string, level uint32) error {
 		}
 	}
 	for _, v := range m.volumes {
-		if v.primary == name && len(v.members) == 0 {
+		if v.primary == name && len(v.records) == 0 {
 			v.generation++
 			v.version++
 			v.primary, v.opened, v.size = "", false, v.wanted
@@ -312,7 +312,7 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 		size = cmp.Or(size, source.wanted)
 	}
 	v := &modelVolume{name: c.Name, size: size, wanted: size, source: c.Source, snapshot: c.Snapshot, pending: c.Source != "", replicas: c.Policy.Replicas, version: 1, epoch: 1,
-		members: map[string]modelMember{}, runs: map[uint32]string{}, attached: map[string]modelAttachment{},
+		records: map[string]modelReplica{}, extentGroups: map[uint32]string{}, attached: map[string]modelAttachment{},
 		format: metapb.Volume_NONE, oneRack: oneRack, rack: c.Rack, durability: c.Policy.Durability, ancestor: c.Source, encrypted: c.Policy.GetEncrypted()}
 	if level >= 9 {
 		v.ancestor = m.family(c.Source)
@@ -368,21 +368,21 @@ func (m *model) checkClonable(source *modelVolume, c *metapb.CreateVolume, level
 		(c.Snapshot || !c.Converge) && (c.Policy.Replicas != source.replicas || (c.Policy.Access == metapb.Policy_SAME_RACK) != source.oneRack || c.Rack != source.rack):
 		return block.ErrInvalid
 	}
-	works := func(d string) bool { return source.members[d].in && m.disks[d].state != metapb.Disk_FAILED }
+	works := func(d string) bool { return source.records[d].in && m.disks[d].state != metapb.Disk_FAILED }
 	skipFailed := level >= 9
-	for _, disks := range source.runs {
+	for _, disks := range source.extentGroups {
 		skipFailed = skipFailed && slices.ContainsFunc(strings.Fields(disks), works)
 	}
-	for d, member := range source.members {
-		if member.in && source.uses(d) && !m.disks[d].reflink && (works(d) && level < 11 || !works(d) && !skipFailed) {
+	for d, replica := range source.records {
+		if replica.in && source.uses(d) && !m.disks[d].reflink && (works(d) && level < 11 || !works(d) && !skipFailed) {
 			return block.ErrPrecondition
 		}
 	}
 	return nil
 }
 
-// cuts returns a volume's pending clones.
-func (m *model) cuts(source string) (all []*modelVolume) {
+// clones returns a volume's pending clones.
+func (m *model) clones(source string) (all []*modelVolume) {
 	for _, v := range m.volumes {
 		if v.pending && v.source == source {
 			all = append(all, v)
@@ -391,25 +391,25 @@ func (m *model) cuts(source string) (all []*modelVolume) {
 	return all
 }
 
-func (m *model) takeCut(v *modelVolume, source string, c *metapb.TakeCut, level uint32) error {
+func (m *model) takeClone(v *modelVolume, source string, c *metapb.TakeClone, level uint32) error {
 	made := m.volumes[c.VolumeId]
 	if made == nil || !made.pending || made.source != source || c.Generation <= made.generation {
 		return block.ErrPrecondition
 	}
-	members := map[string]modelMember{}
-	for d := range made.members {
-		members[d] = modelMember{admitted: c.Generation, moved: c.Generation}
+	replicas := map[string]modelReplica{}
+	for d := range made.records {
+		replicas[d] = modelReplica{admitted: c.Generation, moved: c.Generation}
 	}
-	for d, member := range v.members {
-		switch _, before := made.members[d]; {
+	for d, replica := range v.records {
+		switch _, before := made.records[d]; {
 		case !v.uses(d):
-		case member.in:
-			members[d] = modelMember{true, c.Generation, member.instance, 0}
+		case replica.in:
+			replicas[d] = modelReplica{true, c.Generation, replica.instance, 0}
 		case !before:
-			members[d] = modelMember{admitted: c.Generation}
+			replicas[d] = modelReplica{admitted: c.Generation}
 		}
 	}
-	made.members, made.runs, made.format = members, maps.Clone(v.runs), v.format
+	made.records, made.extentGroups, made.format = replicas, maps.Clone(v.extentGroups), v.format
 	made.sums.complete = level >= 9 && made.sums.complete && v.sums.complete
 	made.move = v.move.only(func(uint32) bool {
 		return made.replicas == v.replicas && made.oneRack == v.oneRack && made.rack == v.rack
@@ -418,7 +418,7 @@ func (m *model) takeCut(v *modelVolume, source string, c *metapb.TakeCut, level 
 	return nil
 }
 
-func (m *model) finishCut(source, id string) error {
+func (m *model) finishClone(source, id string) error {
 	made := m.volumes[id]
 	switch {
 	case made == nil && m.dead[id]:
@@ -430,8 +430,8 @@ func (m *model) finishCut(source, id string) error {
 	case made.primary == "":
 		return block.ErrPrecondition
 	}
-	for d, member := range made.members {
-		if disk := m.disks[d]; member.in && (disk.node == "" || (disk.drained || disk.lost) && !m.volumes[source].uses(d)) {
+	for d, replica := range made.records {
+		if disk := m.disks[d]; replica.in && (disk.node == "" || (disk.drained || disk.lost) && !m.volumes[source].uses(d)) {
 			return block.ErrPrecondition
 		}
 	}
@@ -581,7 +581,7 @@ func (m *model) resize(c *metapb.ResizeVolume, level uint32) error {
 		return nil
 	case v.snapshot:
 		return block.ErrReadOnly
-	case len(m.cuts(c.Id)) > 0:
+	case len(m.clones(c.Id)) > 0:
 		return block.ErrUnavailable
 	case !m.mayGrow(v, c.Size-v.wanted, level):
 		return block.ErrNoSpace
@@ -706,7 +706,7 @@ func (m *model) setFormat(c *metapb.SetFormat) error {
 		return block.ErrInvalid
 	case c.Format == v.format:
 		return nil
-	case c.Format == metapb.Volume_STARTED && (v.format == metapb.Volume_DONE || a.foreign || len(v.runs) > 0):
+	case c.Format == metapb.Volume_STARTED && (v.format == metapb.Volume_DONE || a.foreign || len(v.extentGroups) > 0):
 		return block.ErrPrecondition
 	}
 	v.format = c.Format
@@ -728,8 +728,8 @@ func (m *model) grant(c *metapb.GrantPrimary, level uint32) error {
 	v.generation++
 	v.version++
 	v.opened, v.primary = false, c.Node
-	if level >= 9 && len(v.runs) > 0 {
-		maps.DeleteFunc(v.members, func(d string, member modelMember) bool { return member.moved == 0 && !v.uses(d) })
+	if level >= 9 && len(v.extentGroups) > 0 {
+		maps.DeleteFunc(v.records, func(d string, replica modelReplica) bool { return replica.moved == 0 && !v.uses(d) })
 	}
 	return nil
 }
@@ -745,21 +745,21 @@ func (m *model) declareLost(c *metapb.DeclareLost) error {
 		return block.ErrStale
 	}
 	for _, d := range c.Disks {
-		if member, ok := v.members[d]; !ok {
+		if replica, ok := v.records[d]; !ok {
 			return block.ErrInvalid
-		} else if member.admitted == 0 || !member.in && member.instance == "" || m.disks[d].node == "" {
+		} else if replica.admitted == 0 || !replica.in && replica.instance == "" || m.disks[d].node == "" {
 			return block.ErrPrecondition
 		}
 	}
-	for _, run := range v.runs {
-		chosen := slices.DeleteFunc(strings.Fields(run), func(d string) bool { return !slices.Contains(c.Disks, d) })
-		if len(chosen) == 0 || len(chosen) > 1 && slices.ContainsFunc(chosen, func(d string) bool { return !v.members[d].in }) {
+	for _, group := range v.extentGroups {
+		chosen := slices.DeleteFunc(strings.Fields(group), func(d string) bool { return !slices.Contains(c.Disks, d) })
+		if len(chosen) == 0 || len(chosen) > 1 && slices.ContainsFunc(chosen, func(d string) bool { return !v.records[d].in }) {
 			return block.ErrPrecondition
 		}
 	}
-	for d, member := range v.members {
-		member.in = slices.Contains(c.Disks, d)
-		v.members[d] = member
+	for d, replica := range v.records {
+		replica.in = slices.Contains(c.Disks, d)
+		v.records[d] = replica
 	}
 	v.generation++
 	v.version++
@@ -782,20 +782,20 @@ func (m *model) fenced(c *metapb.FencedCommand, level uint32) error {
 	}
 	var err error
 	switch k := c.Kind.(type) {
-	case *metapb.FencedCommand_TakeCut:
-		err = m.takeCut(v, c.Fence.VolumeId, k.TakeCut, level)
-	case *metapb.FencedCommand_FinishCut:
-		err = m.finishCut(c.Fence.VolumeId, k.FinishCut.VolumeId)
+	case *metapb.FencedCommand_TakeClone:
+		err = m.takeClone(v, c.Fence.VolumeId, k.TakeClone, level)
+	case *metapb.FencedCommand_FinishClone:
+		err = m.finishClone(c.Fence.VolumeId, k.FinishClone.VolumeId)
 	case *metapb.FencedCommand_Takeover:
 		err = m.takeover(v, k.Takeover)
-	case *metapb.FencedCommand_CommitRuns:
-		err = m.commit(v, k.CommitRuns, level)
-	case *metapb.FencedCommand_Leave:
-		err = v.leave(k.Leave)
-	case *metapb.FencedCommand_Join:
-		err = v.join(k.Join.Member)
-	case *metapb.FencedCommand_MoveRun:
-		err = m.move(v, k.MoveRun, level)
+	case *metapb.FencedCommand_CommitExtentGroups:
+		err = m.commit(v, k.CommitExtentGroups, level)
+	case *metapb.FencedCommand_MarkOut:
+		err = v.markOut(k.MarkOut)
+	case *metapb.FencedCommand_MarkIn:
+		err = v.markIn(k.MarkIn.Replica)
+	case *metapb.FencedCommand_MoveExtentGroup:
+		err = m.move(v, k.MoveExtentGroup, level)
 	case *metapb.FencedCommand_DropReplica:
 		err = m.dropReplica(v, k.DropReplica)
 	case *metapb.FencedCommand_ConfirmWriteThrough:
@@ -821,98 +821,98 @@ func (m *model) fenced(c *metapb.FencedCommand, level uint32) error {
 }
 
 func (m *model) takeover(v *modelVolume, c *metapb.Takeover) error {
-	next := map[string]modelMember{}
-	for _, mem := range c.Members {
+	next := map[string]modelReplica{}
+	for _, mem := range c.Replicas {
 		if _, ok := m.disks[mem.DiskId]; !ok {
 			return block.ErrNotFound
 		}
-		old, known := v.members[mem.DiskId]
-		now, in := mem.AdmittedGeneration == v.generation, mem.State == metapb.Member_IN
+		old, known := v.records[mem.DiskId]
+		now, in := mem.AdmittedGeneration == v.generation, mem.State == metapb.Replica_IN
 		switch {
 		case in && now && known && !old.in && v.uses(mem.DiskId):
 			return block.ErrPrecondition
 		case in && now:
-			next[mem.DiskId] = modelMember{true, v.generation, mem.Incarnation.Instance, old.moved}
+			next[mem.DiskId] = modelReplica{true, v.generation, mem.Incarnation.Instance, old.moved}
 		case !known, in && (!old.in || mem.AdmittedGeneration != old.admitted):
 			return block.ErrInvalid
 		default:
-			next[mem.DiskId] = modelMember{in, old.admitted, old.instance, old.moved}
+			next[mem.DiskId] = modelReplica{in, old.admitted, old.instance, old.moved}
 		}
 	}
-	if len(next) != len(c.Members) { // one twice
+	if len(next) != len(c.Replicas) { // one twice
 		return block.ErrInvalid
 	}
-	for id := range v.members {
+	for id := range v.records {
 		if _, ok := next[id]; !ok {
 			return block.ErrInvalid
 		}
 	}
-	for _, disks := range v.runs {
+	for _, disks := range v.extentGroups {
 		if !slices.ContainsFunc(strings.Fields(disks), func(d string) bool { return next[d].in }) {
 			return block.ErrPrecondition
 		}
 	}
-	v.members, v.opened = next, true
+	v.records, v.opened = next, true
 	if c.RaiseCacheEpoch {
 		v.epoch++
 	}
 	return nil
 }
 
-func (v *modelVolume) leave(c *metapb.Leave) error {
-	leaver, ok := v.members[c.DiskId]
+func (v *modelVolume) markOut(c *metapb.MarkOut) error {
+	leaver, ok := v.records[c.DiskId]
 	if !ok {
 		return block.ErrInvalid
 	}
 	if !leaver.in {
 		return nil
 	}
-	for _, run := range v.runs {
+	for _, group := range v.extentGroups {
 		var others uint32
-		for d := range strings.FieldsSeq(run) {
-			if d != c.DiskId && v.members[d].in {
+		for d := range strings.FieldsSeq(group) {
+			if d != c.DiskId && v.records[d].in {
 				others++
 			}
 		}
-		if strings.Contains(run, c.DiskId) && (others == 0 || others < c.Least || c.Full && others < 2) {
+		if strings.Contains(group, c.DiskId) && (others == 0 || others < c.Least || c.Full && others < 2) {
 			return block.ErrPrecondition
 		}
 	}
 	leaver.in = false
-	v.members[c.DiskId] = leaver
+	v.records[c.DiskId] = leaver
 	return nil
 }
 
-func (v *modelVolume) join(c *metapb.Member) error {
-	old, ok := v.members[c.DiskId]
+func (v *modelVolume) markIn(c *metapb.Replica) error {
+	old, ok := v.records[c.DiskId]
 	switch {
-	case !ok || c.State != metapb.Member_IN || c.AdmittedGeneration != v.generation:
+	case !ok || c.State != metapb.Replica_IN || c.AdmittedGeneration != v.generation:
 		return block.ErrInvalid
 	case old.in && old.instance != c.Incarnation.Instance:
 		return block.ErrPrecondition
 	}
-	v.members[c.DiskId] = modelMember{true, v.generation, c.Incarnation.Instance, 0}
+	v.records[c.DiskId] = modelReplica{true, v.generation, c.Incarnation.Instance, 0}
 	return nil
 }
 
 // uses reports whether any extent group is on a disk.
 func (v *modelVolume) uses(disk string) bool {
-	return slices.ContainsFunc(slices.Collect(maps.Values(v.runs)), func(d string) bool { return strings.Contains(d, disk) })
+	return slices.ContainsFunc(slices.Collect(maps.Values(v.extentGroups)), func(d string) bool { return strings.Contains(d, disk) })
 }
 
-func (m *model) move(v *modelVolume, c *metapb.MoveRun, level uint32) error {
-	was := strings.Fields(v.runs[c.Run.Index])
+func (m *model) move(v *modelVolume, c *metapb.MoveExtentGroup, level uint32) error {
+	was := strings.Fields(v.extentGroups[c.ExtentGroup.Index])
 	switch {
 	case len(was) == 0:
 		return block.ErrPrecondition
-	case len(c.Run.Disks) < len(was) || !v.allowsWidth(len(c.Run.Disks), level):
+	case len(c.ExtentGroup.Disks) < len(was) || !v.allowsWidth(len(c.ExtentGroup.Disks), level):
 		return block.ErrInvalid
-	case slices.Equal(was, c.Run.Disks):
+	case slices.Equal(was, c.ExtentGroup.Disks):
 		return nil
 	}
 	was = append(was, "") // the position of an added replica
 	var from, to string
-	for i, d := range c.Run.Disks {
+	for i, d := range c.ExtentGroup.Disks {
 		switch {
 		case d == was[i]:
 		case to != "":
@@ -930,34 +930,34 @@ func (m *model) move(v *modelVolume, c *metapb.MoveRun, level uint32) error {
 			return block.ErrInvalid
 		}
 	}
-	member, known := v.members[to]
-	for _, sealed := range c.Members {
+	replica, known := v.records[to]
+	for _, sealed := range c.Replicas {
 		if sealed.DiskId == to && !v.uses(to) {
-			member, known = modelMember{true, v.generation, sealed.Incarnation.Instance, member.moved}, true
+			replica, known = modelReplica{true, v.generation, sealed.Incarnation.Instance, replica.moved}, true
 			break
 		}
 	}
-	if !known || !member.in || member.admitted != v.generation {
+	if !known || !replica.in || replica.admitted != v.generation {
 		return block.ErrPrecondition
 	}
-	v.members[to] = member
-	if left, ok := v.members[from]; ok {
+	v.records[to] = replica
+	if left, ok := v.records[from]; ok {
 		left.moved = v.generation
-		v.members[from] = left
+		v.records[from] = left
 	}
-	v.runs[c.Run.Index] = strings.Join(c.Run.Disks, " ")
+	v.extentGroups[c.ExtentGroup.Index] = strings.Join(c.ExtentGroup.Disks, " ")
 	return nil
 }
 
-func (m *model) commit(v *modelVolume, c *metapb.CommitRuns, level uint32) error {
-	runs, members := maps.Clone(v.runs), maps.Clone(v.members)
-	named := map[string]modelMember{}
-	for _, mem := range c.Members {
-		if named[mem.DiskId] = (modelMember{}); mem.State == metapb.Member_IN {
-			named[mem.DiskId] = modelMember{true, v.generation, mem.Incarnation.Instance, 0}
+func (m *model) commit(v *modelVolume, c *metapb.CommitExtentGroups, level uint32) error {
+	groups, replicas := maps.Clone(v.extentGroups), maps.Clone(v.records)
+	named := map[string]modelReplica{}
+	for _, mem := range c.Replicas {
+		if named[mem.DiskId] = (modelReplica{}); mem.State == metapb.Replica_IN {
+			named[mem.DiskId] = modelReplica{true, v.generation, mem.Incarnation.Instance, 0}
 		}
 	}
-	for _, r := range c.Runs {
+	for _, r := range c.ExtentGroups {
 		last := (v.wanted - 1) / (16 * generatedExtent)
 		nodes := map[string]bool{}
 		for _, d := range r.Disks {
@@ -975,37 +975,37 @@ func (m *model) commit(v *modelVolume, c *metapb.CommitRuns, level uint32) error
 			return block.ErrPrecondition
 		case len(nodes) < len(r.Disks):
 			return block.ErrInvalid
-		case runs[r.Index] == disks:
+		case groups[r.Index] == disks:
 			continue
-		case runs[r.Index] != "":
+		case groups[r.Index] != "":
 			return block.ErrStale
 		}
 		took := 0
 		for _, d := range r.Disks {
-			if _, known := members[d]; !known {
+			if _, known := replicas[d]; !known {
 				var ok bool
-				if members[d], ok = named[d]; !ok {
-					members[d] = modelMember{true, v.generation, m.disks[d].instance, 0}
+				if replicas[d], ok = named[d]; !ok {
+					replicas[d] = modelReplica{true, v.generation, m.disks[d].instance, 0}
 				}
 			}
 			switch {
-			case members[d].in && members[d].admitted == v.generation:
+			case replicas[d].in && replicas[d].admitted == v.generation:
 				took++
-			case members[d].in || level < 5:
+			case replicas[d].in || level < 5:
 				return block.ErrPrecondition
 			}
 		}
 		if took == 0 {
 			return block.ErrPrecondition
 		}
-		runs[r.Index] = disks
+		groups[r.Index] = disks
 	}
-	v.runs, v.members = runs, members
+	v.extentGroups, v.records = groups, replicas
 	return nil
 }
 
 // firstFault handles an extent group that has both a disk of no node and two disks on one node.
-func (m *model) firstFault(r *metapb.Run) error {
+func (m *model) firstFault(r *metapb.ExtentGroup) error {
 	seen := map[string]bool{}
 	for _, d := range r.Disks {
 		node := m.disks[d].node
@@ -1024,12 +1024,12 @@ func (m *model) describe() string {
 	var lines []string
 	for id, v := range m.volumes {
 		parts := []string{m.describePlan(id), m.describeIntegrity(id), fmt.Sprint("load ", v.load)}
-		for d, mem := range v.members {
+		for d, mem := range v.records {
 			there := !v.pending && mem.moved > 0 && m.disks[d].state != metapb.Disk_FAILED && !m.disks[d].lost
 			leaves := !v.pending && (m.disks[d].drained || m.disks[d].lost) && v.uses(d)
 			parts = append(parts, fmt.Sprintf("member %s %t %d %s %d %t %t", d, mem.in, mem.admitted, mem.instance, mem.moved, there, leaves))
 		}
-		for i, disks := range v.runs {
+		for i, disks := range v.extentGroups {
 			parts = append(parts, fmt.Sprintf("run %d %s", i, disks))
 		}
 		for node, a := range v.attached {
@@ -1061,11 +1061,11 @@ func describe(view *View) string {
 		id := volumeID(v.Id)
 		parts := []string{describePlan(view, id), describeIntegrity(view, id), fmt.Sprint("load ", modelLoadOf(v.Load))}
 		m := view.Map(id)
-		for _, mem := range m.Members {
-			parts = append(parts, fmt.Sprintf("member %s %t %d %s %d %t %t", mem.DiskId, mem.State == metapb.Member_IN, mem.AdmittedGeneration, mem.Incarnation.GetInstance(),
+		for _, mem := range m.Replicas {
+			parts = append(parts, fmt.Sprintf("member %s %t %d %s %d %t %t", mem.DiskId, mem.State == metapb.Replica_IN, mem.AdmittedGeneration, mem.Incarnation.GetInstance(),
 				mem.MovedGeneration, mem.Leftover, mem.Leaving))
 		}
-		for _, r := range m.Runs {
+		for _, r := range m.ExtentGroups {
 			parts = append(parts, fmt.Sprintf("run %d %s", r.Index, strings.Join(r.Disks, " ")))
 		}
 		for _, a := range m.Attachments {

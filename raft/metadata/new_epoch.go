@@ -79,7 +79,7 @@ func (d *draft) close(v *volume, recorded bool) *volume {
 	for _, a := range v.attachments {
 		d.countAttachment(a.Node, -1)
 	}
-	next.attachments, next.Share, next.move, next.Cuts = nil, nil, nil, nil
+	next.attachments, next.Share, next.move, next.PendingClones = nil, nil, nil, nil
 	next.suspendLoad()
 	next.suspendRetention()
 	next.suspendDeletion()
@@ -98,9 +98,9 @@ func (d *draft) close(v *volume, recorded bool) *volume {
 	// Only a primary can grow the replicas, so a resize in progress must be requested again.
 	d.addProvisioned(next.Volume, v.Size-v.WantedSize)
 	next.WantedSize = v.Size
-	for index := range entries(v.runs) {
-		if int64(index) >= d.Geometry().Runs(v.Size) {
-			next.runs = next.runs.Delete(index)
+	for index := range entries(v.extentGroups) {
+		if int64(index) >= d.Geometry().ExtentGroups(v.Size) {
+			next.extentGroups = next.extentGroups.Delete(index)
 			next.recountReplicas()
 		}
 	}

@@ -123,7 +123,7 @@ func checkOverwrite(v *View, vol *volume) error {
 		return broken("volume %q has the overwrite %v and the load %v", vol.Name, o, vol.Load)
 	case o.Running && !o.Discarded && !vol.Load.Suspended && v.lookupText(o.SnapshotId).Volume == nil:
 		return broken("volume %q is being overwritten without a snapshot", vol.Name)
-	case o.Running && len(vol.Cuts) > 0 && len(vol.attachments) > 0:
+	case o.Running && len(vol.PendingClones) > 0 && len(vol.attachments) > 0:
 		return broken("volume %q is being overwritten before its snapshot is ready", vol.Name)
 	}
 	return nil

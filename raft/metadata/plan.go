@@ -15,20 +15,20 @@ import (
 
 // Limits on one PlanMoves command. A larger plan takes several commands.
 const (
-	MaxPlannedMoves = 1024    // entries
-	MaxPlannedRuns  = 1 << 18 // extent groups of all entries together
+	MaxPlannedMoves        = 1024    // entries
+	MaxPlannedExtentGroups = 1 << 18 // extent groups of all entries together
 )
 
 // planMoves stores the planner's orders. The planner saw an older state, so an entry that no longer
 // applies is skipped. Only a malformed entry refuses the command.
 func (d *draft) planMoves(c *metapb.PlanMoves) error {
-	runs := 0
+	groups := 0
 	for _, e := range c.Moves {
-		runs += len(e.GetMove().GetRuns())
+		groups += len(e.GetMove().GetExtentGroups())
 	}
-	if len(c.Moves) > MaxPlannedMoves || runs > MaxPlannedRuns {
+	if len(c.Moves) > MaxPlannedMoves || groups > MaxPlannedExtentGroups {
 		return fmt.Errorf("%w: %d moves of %d extent groups in one command; at most %d and %d are allowed",
-			block.ErrTooLarge, len(c.Moves), runs, MaxPlannedMoves, MaxPlannedRuns)
+			block.ErrTooLarge, len(c.Moves), groups, MaxPlannedMoves, MaxPlannedExtentGroups)
 	}
 	for _, e := range c.Moves {
 		id, err := parseVolume(e.GetVolumeId())
@@ -69,7 +69,7 @@ func validateMove(m *metapb.Move) error {
 		return fmt.Errorf("%w: a move needs a source disk, a target disk, or two that differ", block.ErrInvalid)
 	case m.Reason == metapb.Move_REASON_UNSPECIFIED || m.Bytes < 0:
 		return fmt.Errorf("%w: a move needs a reason, and its size must not be negative", block.ErrInvalid)
-	case len(m.Runs) == 0 || len(slices.Compact(slices.Sorted(slices.Values(m.Runs)))) != len(m.Runs):
+	case len(m.ExtentGroups) == 0 || len(slices.Compact(slices.Sorted(slices.Values(m.ExtentGroups)))) != len(m.ExtentGroups):
 		return fmt.Errorf("%w: a move must list at least one extent group, and each only once", block.ErrInvalid)
 	}
 	for _, text := range []string{m.FromDisk, m.ToDisk} {
@@ -83,7 +83,7 @@ func validateMove(m *metapb.Move) error {
 // applicable returns a copy of a move with only the extent groups that it can still change, or nil
 // if there are none.
 func (v *View) applicable(vol *volume, m *metapb.Move) *metapb.Move {
-	return withoutRuns(m, func(index uint32) bool {
+	return withoutExtentGroups(m, func(index uint32) bool {
 		next, ok := v.afterMove(vol, m, index)
 		return !ok || m.ToDisk != "" && !v.aloneOnNode(next, v.number(m.ToDisk))
 	})
@@ -93,7 +93,7 @@ func (v *View) applicable(vol *volume, m *metapb.Move) *metapb.Move {
 // applies to. The move ends with its last group.
 func (d *draft) pruneMove(v *volume, changed ...uint32) {
 	changed = slices.Sorted(slices.Values(changed))
-	left := withoutRuns(v.move, func(index uint32) bool {
+	left := withoutExtentGroups(v.move, func(index uint32) bool {
 		if _, found := slices.BinarySearch(changed, index); !found {
 			return false
 		}
@@ -106,12 +106,12 @@ func (d *draft) pruneMove(v *volume, changed ...uint32) {
 	v.move = left
 }
 
-func withoutRuns(m *metapb.Move, remove func(index uint32) bool) *metapb.Move {
+func withoutExtentGroups(m *metapb.Move, remove func(index uint32) bool) *metapb.Move {
 	if m == nil {
 		return nil
 	}
 	m = proto.CloneOf(m)
-	if m.Runs = slices.DeleteFunc(m.Runs, remove); len(m.Runs) == 0 {
+	if m.ExtentGroups = slices.DeleteFunc(m.ExtentGroups, remove); len(m.ExtentGroups) == 0 {
 		return nil
 	}
 	return m
@@ -120,7 +120,7 @@ func withoutRuns(m *metapb.Move, remove func(index uint32) bool) *metapb.Move {
 // afterMove returns the disks of an extent group once a move has changed it. ok is false if the
 // move does not apply to the group as it is now.
 func (v *View) afterMove(vol *volume, m *metapb.Move, index uint32) (next replicas, ok bool) {
-	r, allocated := vol.runs.Get(block.RunIndex(index))
+	r, allocated := vol.extentGroups.Get(block.GroupIndex(index))
 	from, to, wanted := v.number(m.FromDisk), v.number(m.ToDisk), int(vol.Wanted().Replicas)
 	switch {
 	case !allocated, m.FromDisk != "" && !r.has(from), m.ToDisk != "" && (to == 0 || r.has(to)):
@@ -231,11 +231,11 @@ func (v *View) Moves() iter.Seq2[block.VolumeID, *metapb.Move] {
 
 // NextPlacement returns an extent group as the volume's move will leave it, or nil unless a move
 // that is not paused lists the group.
-func (v *View) NextPlacement(id block.VolumeID, index block.RunIndex) *metapb.Run {
+func (v *View) NextPlacement(id block.VolumeID, index block.GroupIndex) *metapb.ExtentGroup {
 	vol := v.lookup(id)
-	if !slices.Contains(v.activeMove(vol).GetRuns(), uint32(index)) {
+	if !slices.Contains(v.activeMove(vol).GetExtentGroups(), uint32(index)) {
 		return nil
 	}
 	next, _ := v.afterMove(vol, vol.move, uint32(index)) // a stored move applies to all its extent groups
-	return v.run(index, next)
+	return v.extentGroup(index, next)
 }

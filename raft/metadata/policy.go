@@ -70,7 +70,7 @@ func (d *draft) checkPolicy(v *volume, wanted *metapb.Policy) error {
 	if v.Snapshot {
 		size = 0
 	}
-	return d.placementView().CheckCreate(others.Promises(), wanted, pinnedTo(wanted, v.Rack), size)
+	return d.placementView().CheckCreate(others.ProvisionedSizes(), wanted, pinnedTo(wanted, v.Rack), size)
 }
 
 // want stores a volume's wanted policy, and puts in effect what needs no work of its primary.
@@ -87,7 +87,7 @@ func (d *draft) want(v *volume, wanted *metapb.Policy) {
 	durability := wanted.Durability
 	// Without data there is nothing to sync, and the primary must read this version before it can
 	// allocate any.
-	if durability == metapb.Policy_WRITE_THROUGH && v.runs.Len() > 0 && !v.Snapshot {
+	if durability == metapb.Policy_WRITE_THROUGH && v.extentGroups.Len() > 0 && !v.Snapshot {
 		durability = v.Policy.Durability
 	}
 	next.setEffective(next.fewestReplicas(), durability)
@@ -117,11 +117,11 @@ func (v *volume) setEffective(replicas int, durability metapb.Policy_Durability)
 // fewestReplicas is the replica count of the extent group that has fewest; without groups, the
 // wanted count.
 func (v *volume) fewestReplicas() int {
-	if v.runs.Len() == 0 {
+	if v.extentGroups.Len() == 0 {
 		return int(v.Wanted().Replicas)
 	}
 	fewest := placement.MaxReplicas
-	for r := range values(v.runs) {
+	for r := range values(v.extentGroups) {
 		fewest = min(fewest, r.count())
 	}
 	return fewest
@@ -141,7 +141,7 @@ func (d *draft) confirmWriteThrough(v *volume) error {
 	if !v.awaitsWriteThrough() {
 		return nil
 	}
-	for _, m := range v.members {
+	for _, m := range v.records {
 		if !isOut(m) && !admittedNow(v, m) && v.hasDataOn(d.number(m.DiskId)) {
 			return fmt.Errorf("%w: disk %s of volume %q is not admitted in generation %d, so it may have unsynced writes",
 				block.ErrPrecondition, m.DiskId, v.Name, v.grant.Generation)
@@ -154,19 +154,19 @@ func (d *draft) confirmWriteThrough(v *volume) error {
 
 // dropReplica removes a disk from extent groups that have more replicas than the volume wants.
 func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
-	if len(c.Runs) > MaxPlannedRuns {
-		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.Runs), v.Name, MaxPlannedRuns)
+	if len(c.ExtentGroups) > MaxPlannedExtentGroups {
+		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, len(c.ExtentGroups), v.Name, MaxPlannedExtentGroups)
 	}
-	m := v.member(c.DiskId)
+	m := v.record(c.DiskId)
 	if m == nil {
-		return noMember(v, c.DiskId)
+		return noReplica(v, c.DiskId)
 	}
-	before, disk, admitted := v.runs, d.number(c.DiskId), d.admittedDisks(v)
+	before, disk, admitted := v.extentGroups, d.number(c.DiskId), d.admittedDisks(v)
 	for n := range admitted { // the primary may not have noticed a failure yet
 		admitted[n] = admitted[n] && inService(d.Disk(d.numbered[n-1]))
 	}
-	for _, index := range c.Runs {
-		r, _ := v.runs.Get(block.RunIndex(index))
+	for _, index := range c.ExtentGroups {
+		r, _ := v.extentGroups.Get(block.GroupIndex(index))
 		if !r.has(disk) {
 			continue
 		}
@@ -178,17 +178,17 @@ func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
 			return fmt.Errorf("%w: disk %s cannot be dropped from volume %q: extent group %d would have %d of the %d in-sync replicas it needs",
 				block.ErrPrecondition, c.DiskId, v.Name, index, have, needed)
 		}
-		v.runs = v.runs.Set(block.RunIndex(index), rest)
+		v.extentGroups = v.extentGroups.Set(block.GroupIndex(index), rest)
 	}
-	if v.runs != before {
+	if v.extentGroups != before {
 		v.recordLeftover(m)
 		v.recountReplicas()
-		d.pruneMove(v, c.Runs...)
+		d.pruneMove(v, c.ExtentGroups...)
 	}
 	return nil
 }
 
 // admittedDisks returns the disks of the replicas that are in sync and admitted in this generation.
 func (v *View) admittedDisks(vol *volume) map[diskNumber]bool {
-	return v.disksWhere(vol, func(m *metapb.Member) bool { return admittedNow(vol, m) })
+	return v.disksWhere(vol, func(m *metapb.Replica) bool { return admittedNow(vol, m) })
 }

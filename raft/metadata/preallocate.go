@@ -19,8 +19,8 @@ func (d *draft) indexPreallocated(v *volume) {
 	}
 }
 
-// lacksRuns reports whether a preallocated volume was written, and has extent groups to allocate.
-func (v *View) lacksRuns(vol *volume) bool {
-	n := int64(vol.runs.Len())
-	return vol.Preallocated() && !vol.deleted() && n > 0 && n < v.Geometry().Runs(vol.Size)
+// lacksExtentGroups reports whether a preallocated volume was written, and has extent groups to allocate.
+func (v *View) lacksExtentGroups(vol *volume) bool {
+	n := int64(vol.extentGroups.Len())
+	return vol.Preallocated() && !vol.deleted() && n > 0 && n < v.Geometry().ExtentGroups(vol.Size)
 }

@@ -28,7 +28,7 @@ func (d *draft) grantPrimary(c *metapb.GrantPrimary) (*metapb.Grant, error) {
 	next := v.changed()
 	next.grant = &metapb.Grant{Generation: v.grant.GetGeneration() + 1, Node: c.Node, Process: c.Process, Orderly: c.Resigned > 0}
 	next.grant.Pinned = v.grant.GetPinned() && v.grant.Node == c.Node
-	d.pruneMembers(next)
+	d.pruneReplicas(next)
 	d.store(next)
 	why := ""
 	if c.Why != "" {
@@ -75,22 +75,22 @@ func (d *draft) applyFenced(c *metapb.FencedCommand) (*metapb.Volume, error) {
 	switch k := c.GetKind().(type) {
 	case *metapb.FencedCommand_Takeover:
 		err = d.takeover(next, takeover)
-	case *metapb.FencedCommand_CommitRuns:
-		err = d.commitRuns(next, k.CommitRuns)
+	case *metapb.FencedCommand_CommitExtentGroups:
+		err = d.commitExtentGroups(next, k.CommitExtentGroups)
 	case *metapb.FencedCommand_ConfirmSize:
 		err = d.confirmSize(next, k.ConfirmSize.GetSize())
 	case *metapb.FencedCommand_ConfirmDetach:
 		err = d.confirmDetach(next, k.ConfirmDetach.GetAttachmentId())
-	case *metapb.FencedCommand_Leave:
-		err = d.leave(next, k.Leave)
-	case *metapb.FencedCommand_Join:
-		err = d.join(next, k.Join.GetMember())
-	case *metapb.FencedCommand_MoveRun:
-		err = d.moveRun(next, k.MoveRun)
-	case *metapb.FencedCommand_TakeCut:
-		err = d.takeCut(next, k.TakeCut)
-	case *metapb.FencedCommand_FinishCut:
-		err = d.finishCut(next, k.FinishCut)
+	case *metapb.FencedCommand_MarkOut:
+		err = d.markOut(next, k.MarkOut)
+	case *metapb.FencedCommand_MarkIn:
+		err = d.markIn(next, k.MarkIn.GetReplica())
+	case *metapb.FencedCommand_MoveExtentGroup:
+		err = d.moveExtentGroup(next, k.MoveExtentGroup)
+	case *metapb.FencedCommand_TakeClone:
+		err = d.takeClone(next, k.TakeClone)
+	case *metapb.FencedCommand_FinishClone:
+		err = d.finishClone(next, k.FinishClone)
 	case *metapb.FencedCommand_DropReplica:
 		err = d.dropReplica(next, k.DropReplica)
 	case *metapb.FencedCommand_ConfirmWriteThrough:
@@ -116,33 +116,33 @@ func (v *volume) checkFence(f *metapb.Fence) error {
 // takeover applies a whole takeover atomically: a primary that dies half-way must not leave a new
 // incarnation recorded without the matching rise of the cache epoch.
 func (d *draft) takeover(v *volume, c *metapb.Takeover) error {
-	members := make([]*metapb.Member, 0, len(c.Members))
-	for _, m := range c.Members {
+	replicas := make([]*metapb.Replica, 0, len(c.Replicas))
+	for _, m := range c.Replicas {
 		next, err := d.admit(v, m)
 		if err != nil {
 			return err
 		}
-		members = append(members, next)
+		replicas = append(replicas, next)
 	}
-	if err := sortMembers(v, members); err != nil {
+	if err := sortReplicas(v, replicas); err != nil {
 		return err
 	}
-	old, leaves := v.members, false
-	v.members = members
+	old, leaves := v.records, false
+	v.records = replicas
 	for _, m := range old {
-		now := v.member(m.DiskId)
+		now := v.record(m.DiskId)
 		if now == nil {
 			return fmt.Errorf("%w: the takeover of volume %q omits member %s", block.ErrInvalid, v.Name, m.DiskId)
 		}
-		if m.State == metapb.Member_IN && now.State == metapb.Member_OUT {
+		if m.State == metapb.Replica_IN && now.State == metapb.Replica_OUT {
 			leaves = true
 			if d.rules.marksReplicasOut() {
-				d.emitMember(MemberLeft, v, now, "when the primary opened the volume, the replica was unreachable or may have lost writes")
+				d.emitReplica(MemberLeft, v, now, "when the primary opened the volume, the replica was unreachable or may have lost writes")
 			}
 		}
 	}
 	if leaves {
-		if err := d.checkInMembers(v); err != nil {
+		if err := d.checkInReplicas(v); err != nil {
 			return err
 		}
 	}
@@ -160,7 +160,7 @@ func (d *draft) takeover(v *volume, c *metapb.Takeover) error {
 }
 
 // admit returns a replica's record after a takeover.
-func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
+func (d *draft) admit(v *volume, m *metapb.Replica) (*metapb.Replica, error) {
 	id, err := parseDisk(m.GetDiskId())
 	if err != nil {
 		return nil, err
@@ -168,12 +168,12 @@ func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
 	if d.Disk(id) == nil {
 		return nil, fmt.Errorf("%w: volume %q cannot have member %s: no such disk", block.ErrNotFound, v.Name, id)
 	}
-	old := v.member(m.DiskId)
+	old := v.record(m.DiskId)
 	next := record(m, old.GetMovedGeneration())
 	next.Stamp = max(next.Stamp, old.GetStamp())
 	switch now := m.AdmittedGeneration == v.grant.Generation; {
-	case m.State == metapb.Member_IN && now:
-		if old.GetState() == metapb.Member_OUT && v.hasDataOn(d.number(m.DiskId)) {
+	case m.State == metapb.Replica_IN && now:
+		if old.GetState() == metapb.Replica_OUT && v.hasDataOn(d.number(m.DiskId)) {
 			return nil, fmt.Errorf("%w: member %s of volume %q is marked out: it must resync before it is admitted",
 				block.ErrPrecondition, id, v.Name)
 		}
@@ -181,19 +181,19 @@ func (d *draft) admit(v *volume, m *metapb.Member) (*metapb.Member, error) {
 	case old == nil:
 		return nil, fmt.Errorf("%w: disk %s is not a member of volume %q and not admitted in generation %d",
 			block.ErrInvalid, id, v.Name, v.grant.Generation)
-	case m.State == metapb.Member_IN && (old.State != metapb.Member_IN || m.AdmittedGeneration != old.AdmittedGeneration):
+	case m.State == metapb.Replica_IN && (old.State != metapb.Replica_IN || m.AdmittedGeneration != old.AdmittedGeneration):
 		return nil, fmt.Errorf("%w: member %s of volume %q is neither admitted in generation %d nor as recorded (%s, admitted in %d)",
 			block.ErrInvalid, id, v.Name, v.grant.Generation, old.State, old.AdmittedGeneration)
-	case m.State == metapb.Member_STATE_UNSPECIFIED:
+	case m.State == metapb.Replica_STATE_UNSPECIFIED:
 		return nil, fmt.Errorf("%w: member %s of volume %q has no state", block.ErrInvalid, id, v.Name)
 	}
-	next.Incarnation, next.AdmittedGeneration, next.Chosen = old.Incarnation, old.AdmittedGeneration, old.Chosen && m.State == metapb.Member_IN
-	next.RolledBack = old.RolledBack && m.State == metapb.Member_IN
+	next.Incarnation, next.AdmittedGeneration, next.Chosen = old.Incarnation, old.AdmittedGeneration, old.Chosen && m.State == metapb.Replica_IN
+	next.RolledBack = old.RolledBack && m.State == metapb.Replica_IN
 	return next, nil
 }
 
 // checkAdmission refuses an admission without a valid incarnation.
-func checkAdmission(v *volume, m *metapb.Member) error {
+func checkAdmission(v *volume, m *metapb.Replica) error {
 	if m.GetIncarnation() == nil {
 		return fmt.Errorf("%w: member %s of volume %q is admitted without an incarnation", block.ErrInvalid, m.DiskId, v.Name)
 	}

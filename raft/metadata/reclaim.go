@@ -29,7 +29,7 @@ func (v *View) Reclaimable(id block.VolumeID) bool {
 func (v *volume) awaitsPurge() bool { return v.GetDeletion().GetPurgeAt() != 0 && !v.reverting() }
 
 func (v *volume) unusedSnapshot() bool {
-	return v.GetSnapshot() && !v.pending() && !v.closed() && len(v.lastingUsers())+len(v.Cuts) == 0
+	return v.GetSnapshot() && !v.pending() && !v.closed() && len(v.lastingUsers())+len(v.PendingClones) == 0
 }
 
 // lastingUsers omits the attachments that are being revoked. The replica that must confirm their
@@ -162,7 +162,7 @@ func (d *draft) withoutDisk(v *volume, from disk) (*volume, error) {
 	for n := range trusted { // no primary marks a failed disk out of an idle volume
 		trusted[n] = trusted[n] && d.Disk(d.numbered[n-1]).State != metapb.Disk_FAILED
 	}
-	for index, r := range entries(v.runs) {
+	for index, r := range entries(v.extentGroups) {
 		if !r.has(from.number) {
 			continue
 		}
@@ -170,11 +170,11 @@ func (d *draft) withoutDisk(v *volume, from disk) (*volume, error) {
 		if rest.among(trusted) == 0 {
 			return nil, fmt.Errorf("%w: extent group %d of %s %q is in sync on no other disk than %s", block.ErrStale, index, kindOf(v.Volume), v.Name, from.Id)
 		}
-		next.runs = next.runs.Set(index, rest)
+		next.extentGroups = next.extentGroups.Set(index, rest)
 	}
 	next.grant, next.move = d.regrant(next), nil
-	m := proto.CloneOf(v.member(from.Id))
-	m.State, m.Chosen, m.RolledBack = metapb.Member_OUT, false, false // no takeover waits for it
+	m := proto.CloneOf(v.record(from.Id))
+	m.State, m.Chosen, m.RolledBack = metapb.Replica_OUT, false, false // no takeover waits for it
 	next.recordLeftover(m)
 	next.recountReplicas()
 	return next, nil
@@ -182,8 +182,8 @@ func (d *draft) withoutDisk(v *volume, from disk) (*volume, error) {
 
 // trustedDisks returns the disks of the in-sync replicas that were not rolled back.
 func (v *View) trustedDisks(vol *volume) map[diskNumber]bool {
-	trusted := make(map[diskNumber]bool, len(vol.members))
-	for _, m := range vol.members {
+	trusted := make(map[diskNumber]bool, len(vol.records))
+	for _, m := range vol.records {
 		trusted[v.number(m.DiskId)] = !isOut(m) && !m.RolledBack
 	}
 	return trusted
@@ -194,7 +194,7 @@ func (v *View) trustedDisks(vol *volume) map[diskNumber]bool {
 func (v *View) regrant(vol *volume) *metapb.Grant {
 	g := &metapb.Grant{Generation: vol.grant.Generation + 1, Node: vol.grant.Node, Process: vol.grant.Process}
 	var fit []string
-	for _, m := range vol.members {
+	for _, m := range vol.records {
 		on := v.registered(m.DiskId)
 		if _, down := v.outages.Get(on.Node); !down && !isOut(m) && inService(on.Disk) && vol.hasDataOn(on.number) {
 			fit = append(fit, on.Node)

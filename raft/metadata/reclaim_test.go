@@ -67,7 +67,7 @@ func placements(v *View) string {
 	var list []string
 	for l := range v.Layouts() {
 		text := named(l.Volume.Id)
-		for r := range v.Runs(l.ID) {
+		for r := range v.ExtentGroups(l.ID) {
 			text += " "
 			for _, disk := range r.Disks {
 				text += named(disk)
@@ -129,7 +129,7 @@ func TestReclaimSnapshotRules(t *testing.T) {
 func TestReclaimReplicaRules(t *testing.T) {
 	const all = "v1 d1d2 d1d3; v3 d1d2; v4 d1d2 d1d3"
 	deleted := applying(softDeleteOf("v1"))
-	rolledBack := func(l revertLab) { l.edit("v1").member(id("d2")).RolledBack = true }
+	rolledBack := func(l revertLab) { l.edit("v1").record(id("d2")).RolledBack = true }
 	for name, c := range map[string]struct {
 		changes changes
 		disk    string
@@ -187,13 +187,13 @@ func TestReclaimFencesAndWakesThePrimary(t *testing.T) {
 			old := l.db()
 			after, r := l.View().step(l.View().Index()+1, reclaimOf("v1", c.disk))
 			now := after.lookup(old.id)
-			if g := now.grant; g.Node != c.primary || g.Generation <= old.grant.Generation || !isOut(now.member(id(c.disk))) || !after.Reclaimable(old.id) {
-				t.Errorf("the grant is %v, and the members are %v", g, now.members)
+			if g := now.grant; g.Node != c.primary || g.Generation <= old.grant.Generation || !isOut(now.record(id(c.disk))) || !after.Reclaimable(old.id) {
+				t.Errorf("the grant is %v, and the members are %v", g, now.records)
 			}
 			if e := r.Events; len(e) != 2 || e[0].Node != c.primary || e[0].Routine || e[1].VolumeId != id("v4") || !e[1].Routine {
 				t.Errorf("the events are %v", e)
 			}
-			if !slices.ContainsFunc(after.Map(old.id).Members, (*metapb.Member).GetLeftover) || now.Policy.Replicas != 1 || now.Wanted().Replicas != 2 {
+			if !slices.ContainsFunc(after.Map(old.id).Replicas, (*metapb.Replica).GetLeftover) || now.Policy.Replicas != 1 || now.Wanted().Replicas != 2 {
 				t.Errorf("the map is %v", after.Map(old.id))
 			}
 		})

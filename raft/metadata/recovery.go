@@ -82,7 +82,7 @@ func (d *draft) adopt(id block.VolumeID, c *metapb.RecoveryCommand_Adopt) error 
 	if err != nil {
 		return err
 	}
-	v := &volume{id: id, Volume: described, runs: newRuns()}
+	v := &volume{id: id, Volume: described, extentGroups: newExtentGroups()}
 	v.grant = &metapb.Grant{Generation: d.floor()}
 	v.Size, v.WantedSize, v.Version, v.CacheEpoch = c.Size, c.Size, d.floor()+1, d.floor()
 	v.Format, v.Recovery = metapb.Volume_NONE, &metapb.VolumeRecovery{}
@@ -138,7 +138,7 @@ func (d *draft) claimName(v *volume) error {
 func displacedName(v *metapb.Volume) string { return withSuffix(v.Name, "."+v.Id[:8]) }
 
 func checkRecovery(v *View, vol *volume) error {
-	if vol.closed() && (v.epoch == 0 || !vol.unserved() || vol.pending() || len(vol.attachments)+len(vol.Cuts) > 0 ||
+	if vol.closed() && (v.epoch == 0 || !vol.unserved() || vol.pending() || len(vol.attachments)+len(vol.PendingClones) > 0 ||
 		vol.move != nil || vol.Loading() && !vol.Load.Suspended || vol.Integrity.GetRunning() != nil) {
 		return broken("volume %q is closed in epoch %d, but in use", vol.Name, v.epoch)
 	}

@@ -27,7 +27,7 @@ func (d *draft) open(id block.VolumeID, c *metapb.RecoveryCommand_Open) error {
 		return err
 	}
 	next.setEffective(next.fewestReplicas(), next.Wanted().Durability) // the takeover syncs every replica
-	if next.runs.Len() > 0 {
+	if next.extentGroups.Len() > 0 {
 		next.Format = metapb.Volume_DONE
 	}
 	if c.Accepted && next.Source != nil {
@@ -41,7 +41,7 @@ func (d *draft) open(id block.VolumeID, c *metapb.RecoveryCommand_Open) error {
 			kindOf(v.Volume), v.Name, len(c.LostDisks))
 	}
 	d.emitVolume(VolumeRecovered, next, next.grant.Node, "%s %q is open again in generation %d", kindOf(v.Volume), v.Name, next.grant.Generation)
-	if v.Recovery.Unfinished && next.Revert != nil && next.runs.Len() == 0 {
+	if v.Recovery.Unfinished && next.Revert != nil && next.extentGroups.Len() == 0 {
 		_, err = d.revertVolume(&metapb.RevertVolume{VolumeId: next.Id, SnapshotId: next.Revert.SnapshotId, Version: next.Version})
 	}
 	return err
@@ -82,37 +82,37 @@ func (v *volume) redescribe(description []byte, r rules) error {
 // placeReplicas replaces the replica records and extent groups of a volume that is not stored yet,
 // and grants it to the node of its first in-sync replica.
 func (d *draft) placeReplicas(v *volume, c *metapb.RecoveryCommand_Open) error {
-	v.members, v.runs = nil, newRuns()
+	v.records, v.extentGroups = nil, newExtentGroups()
 	for _, r := range c.Replicas {
 		disk, err := d.knownDisk(r.GetDiskId())
 		if err != nil {
 			return err
 		}
-		v.setMember(recoveredMember(r, v.grant.Generation))
+		v.setReplica(recoveredReplica(r, v.grant.Generation))
 		if n := d.Node(disk.Node); r.In && v.unserved() && n != nil {
 			v.grant.Node, v.grant.Process = n.Name, n.Process
 		}
 	}
-	if len(v.members) > 0 && v.unserved() {
+	if len(v.records) > 0 && v.unserved() {
 		return fmt.Errorf("%w: no server has an in-sync replica of volume %q now", block.ErrUnavailable, v.Name)
 	}
 	for _, p := range c.Placements {
-		r, err := d.numbers(v, &metapb.Run{Disks: p.GetDisks()})
+		r, err := d.numbers(v, &metapb.ExtentGroup{Disks: p.GetDisks()})
 		if err != nil {
 			return err
 		}
-		for _, index := range p.Runs {
-			v.runs = v.runs.Set(block.RunIndex(index), r)
+		for _, index := range p.ExtentGroups {
+			v.extentGroups = v.extentGroups.Set(block.GroupIndex(index), r)
 		}
 	}
 	return nil
 }
 
-// recoveredMember has no incarnation, so the primary assumes that its host has rebooted.
-func recoveredMember(r *metapb.RecoveryCommand_Replica, generation uint64) *metapb.Member {
-	m := &metapb.Member{DiskId: r.DiskId, State: metapb.Member_OUT, AdmittedGeneration: r.Admitted, Chosen: r.Chosen}
+// recoveredReplica has no incarnation, so the primary assumes that its host has rebooted.
+func recoveredReplica(r *metapb.RecoveryCommand_Replica, generation uint64) *metapb.Replica {
+	m := &metapb.Replica{DiskId: r.DiskId, State: metapb.Replica_OUT, AdmittedGeneration: r.Admitted, Chosen: r.Chosen}
 	if r.In {
-		m.State = metapb.Member_IN
+		m.State = metapb.Replica_IN
 	}
 	if r.Distrusted { // its content is older than this, so it counts as rolled back
 		m.AdmittedGeneration = generation

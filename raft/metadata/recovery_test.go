@@ -45,7 +45,7 @@ func opening(v *View, short string, newer *metapb.Volume) *metapb.Command {
 	o := &metapb.RecoveryCommand_Open{
 		Version:    v.Volume(volumeID(short)).Version,
 		Replicas:   []*metapb.RecoveryCommand_Replica{{DiskId: id("d1"), In: true, Admitted: 1}},
-		Placements: []*metapb.RecoveryCommand_Placement{{Disks: []string{id("d1")}, Runs: []uint32{0}}},
+		Placements: []*metapb.RecoveryCommand_Placement{{Disks: []string{id("d1")}, ExtentGroups: []uint32{0}}},
 	}
 	if newer != nil {
 		o.Description = []byte(newer.Description())
@@ -82,7 +82,7 @@ func TestNewEpochFromRandomStates(t *testing.T) {
 				s.apply(c)
 				for id, was := range entries(first.volumes) {
 					now, ok := s.View().volumes.Get(id)
-					if ok && (!now.closed() || now.runs != was.runs || now.grant != was.grant || now.Size != was.Size ||
+					if ok && (!now.closed() || now.extentGroups != was.extentGroups || now.grant != was.grant || now.Size != was.Size ||
 						min(now.grant.Generation, now.Version, now.CacheEpoch) < 1<<epochShift) {
 						t.Fatalf("after %v, the closed volume is %v", c, now.Volume)
 					}
@@ -175,7 +175,7 @@ func TestRecoveredVolumeIsNotFormattedLoadedOrExpired(t *testing.T) {
 		t.Errorf("an outdated command: %v", r.Err)
 	}
 	beyond := opening(s.View(), "v1", newer)
-	beyond.GetRecovery().GetOpen().Placements[0].Runs[0] = 99
+	beyond.GetRecovery().GetOpen().Placements[0].ExtentGroups[0] = 99
 	if r := s.apply(beyond); !errors.Is(r.Err, block.ErrCorrupt) {
 		t.Errorf("an extent group beyond the size: %v", r.Err)
 	}

@@ -18,9 +18,9 @@ func (v *View) ServesResync(id block.VolumeID) bool {
 	newer := slices.DeleteFunc(v.wholeFamily(s), func(o *volume) bool {
 		return !o.Snapshot || o.pending() || o.Source.VolumeId != s.Source.VolumeId || o.takenAt() <= s.takenAt()
 	})
-	return slices.ContainsFunc(s.members, func(m *metapb.Member) bool {
-		has := func(o *volume) bool { return o.hasDataOn(v.number(m.DiskId)) && !o.member(m.DiskId).Missed() }
-		missed := func(o *volume) bool { return o.hasDataOn(v.number(m.DiskId)) && o.member(m.DiskId).Missed() }
+	return slices.ContainsFunc(s.records, func(m *metapb.Replica) bool {
+		has := func(o *volume) bool { return o.hasDataOn(v.number(m.DiskId)) && !o.record(m.DiskId).Missed() }
+		missed := func(o *volume) bool { return o.hasDataOn(v.number(m.DiskId)) && o.record(m.DiskId).Missed() }
 		return v.diskOf(m).GetState() != metapb.Disk_FAILED && has(s) && slices.ContainsFunc(newer, missed) && !slices.ContainsFunc(newer, has)
 	})
 }

@@ -14,8 +14,8 @@ import (
 func markingOut(missed bool, snapshots ...string) func(revertLab) {
 	return func(l revertLab) {
 		for _, s := range snapshots {
-			m := l.edit(s).member(id("d2"))
-			if m.State = metapb.Member_OUT; missed {
+			m := l.edit(s).record(id("d2"))
+			if m.State = metapb.Replica_OUT; missed {
 				m.Incarnation = nil
 			}
 		}
@@ -47,7 +47,7 @@ func TestRetentionKeepsTheReferenceOfAResync(t *testing.T) {
 		"the disk has failed":      {changes{markingOut(true, "v5"), disk(func(d *metapb.Disk) { d.State = metapb.Disk_FAILED })}, "", "v4 v3"},
 		"it has not expired":       {changes{markingOut(true, "v5"), func(l revertLab) { l.db().Policy.SnapshotKeep = 2 }}, "", "v3"},
 		"it is pending itself":     {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v4").Source.Pending = true }}, "v3", "v4"},
-		"the missed one has moved": {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v5").runs = l.edit("v2").runs }}, "", "v4 v3"},
+		"the missed one has moved": {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v5").extentGroups = l.edit("v2").extentGroups }}, "", "v4 v3"},
 		"it is already kept":       {changes{markingOut(true, "v5"), func(l revertLab) { l.edit("v4").Released = true }}, "", "v3"},
 		"the resync has ended":     {changes{func(l revertLab) { l.edit("v4").Released = true }}, "", "v4 v3"},
 		"level 11":                 {changes{markingOut(true, "v5"), func(l revertLab) { l.View().level = 11 }}, "", "v4 v3"},

@@ -131,8 +131,8 @@ func TestDropRulesSpareOtherGroups(t *testing.T) {
 	l.do("create v2 name=large replicas=2 size=2GiB", "grant v2", "takeover v2 members=(d1:in:b1/p1/i1, d2:in:b1/p1/i2, d3:in:b1/p1/i3)",
 		"commit v2 runs=(0:d1:d2:d3, 1:d1:d2:d3)", "drop v2 d3 runs=1")
 	for index, want := range []int{3, 2} {
-		if run, _ := l.View().lookupText(id("v2")).runs.Get(block.RunIndex(index)); run.count() != want {
-			t.Errorf("extent group %d has %d replicas, want %d", index, run.count(), want)
+		if group, _ := l.View().lookupText(id("v2")).extentGroups.Get(block.GroupIndex(index)); group.count() != want {
+			t.Errorf("extent group %d has %d replicas, want %d", index, group.count(), want)
 		}
 	}
 }
@@ -161,15 +161,15 @@ func TestDropRules(t *testing.T) {
 			l.do(fmt.Sprint("set v1 replicas=", c.wanted))
 			c.change(l)
 			l.refuses("drop v1 "+c.disk+" runs=0", c.err, "")
-			run, _ := l.db().runs.Get(0)
-			if m := l.db().member(id(c.disk)); run.count() != c.left || (m.GetMovedGeneration() > 0) != (c.left < 3) {
-				t.Errorf("%d replicas are left, want %d; the member is %v", run.count(), c.left, m)
+			group, _ := l.db().extentGroups.Get(0)
+			if m := l.db().record(id(c.disk)); group.count() != c.left || (m.GetMovedGeneration() > 0) != (c.left < 3) {
+				t.Errorf("%d replicas are left, want %d; the member is %v", group.count(), c.left, m)
 			}
 		})
 	}
 	l := newReplicaLab(t)
-	for runs, want := range map[int]error{MaxPlannedRuns: nil, MaxPlannedRuns + 1: block.ErrTooLarge} {
-		l.refuses("drop v1 d4 runs=(0"+strings.Repeat(", 0", runs-1)+")", want, "")
+	for groups, want := range map[int]error{MaxPlannedExtentGroups: nil, MaxPlannedExtentGroups + 1: block.ErrTooLarge} {
+		l.refuses("drop v1 d4 runs=(0"+strings.Repeat(", 0", groups-1)+")", want, "")
 	}
 }
 
@@ -195,23 +195,23 @@ func TestNodeRemovalConfirmsNoDetachOfAVolumeWithData(t *testing.T) {
 func TestDeclaredLossRules(t *testing.T) {
 	const never, differ = "never had an in-sync replica", "may differ"
 	for name, c := range map[string]struct {
-		member          *metapb.Member
+		replica         *metapb.Replica
 		clone, orphaned bool
 		chosen, refusal string
 	}{
-		"both are in sync":      {member: &metapb.Member{State: metapb.Member_IN, AdmittedGeneration: 1}, clone: true, chosen: "d1 d2"},
-		"one is out":            {member: &metapb.Member{State: metapb.Member_OUT, AdmittedGeneration: 1}, chosen: "d1 d2", refusal: differ},
-		"one is rolled back":    {member: &metapb.Member{State: metapb.Member_IN, AdmittedGeneration: 1, RolledBack: true}, chosen: "d1 d2", refusal: differ},
-		"it was never admitted": {member: &metapb.Member{State: metapb.Member_OUT}, chosen: "d2", refusal: never},
-		"it missed the cloning": {member: &metapb.Member{State: metapb.Member_OUT, AdmittedGeneration: 1}, clone: true, chosen: "d2", refusal: never},
-		"it left a clone later": {member: &metapb.Member{State: metapb.Member_OUT, AdmittedGeneration: 1, Incarnation: &metapb.Incarnation{}}, clone: true, chosen: "d2"},
-		"its disk has no node":  {member: &metapb.Member{State: metapb.Member_IN, AdmittedGeneration: 1}, orphaned: true, chosen: "d2", refusal: "belongs to no node"},
+		"both are in sync":      {replica: &metapb.Replica{State: metapb.Replica_IN, AdmittedGeneration: 1}, clone: true, chosen: "d1 d2"},
+		"one is out":            {replica: &metapb.Replica{State: metapb.Replica_OUT, AdmittedGeneration: 1}, chosen: "d1 d2", refusal: differ},
+		"one is rolled back":    {replica: &metapb.Replica{State: metapb.Replica_IN, AdmittedGeneration: 1, RolledBack: true}, chosen: "d1 d2", refusal: differ},
+		"it was never admitted": {replica: &metapb.Replica{State: metapb.Replica_OUT}, chosen: "d2", refusal: never},
+		"it missed the cloning": {replica: &metapb.Replica{State: metapb.Replica_OUT, AdmittedGeneration: 1}, clone: true, chosen: "d2", refusal: never},
+		"it left a clone later": {replica: &metapb.Replica{State: metapb.Replica_OUT, AdmittedGeneration: 1, Incarnation: &metapb.Incarnation{}}, clone: true, chosen: "d2"},
+		"its disk has no node":  {replica: &metapb.Replica{State: metapb.Replica_IN, AdmittedGeneration: 1}, orphaned: true, chosen: "d2", refusal: "belongs to no node"},
 	} {
 		l := newReplicaLab(t)
 		if c.orphaned {
 			l.once(removalOf("d2", true))
 		}
-		if c.member.DiskId, l.db().members[1] = id("d2"), c.member; c.clone {
+		if c.replica.DiskId, l.db().records[1] = id("d2"), c.replica; c.clone {
 			l.db().Source = &metapb.Source{VolumeId: id("v9")}
 		}
 		loss := &metapb.DeclareLost{VolumeId: id("v1"), Version: l.db().Version}

@@ -24,14 +24,14 @@ func (d *draft) removeNode(c *metapb.RemoveNode) error {
 	if old == nil {
 		return nil
 	}
-	if held := d.heldBy(c.Name, !d.rules.ignoresEmptyMembers()); len(held) > 0 {
+	if held := d.heldBy(c.Name, !d.rules.ignoresEmptyReplicas()); len(held) > 0 {
 		held, reclaimable := d.obstacles(held)
 		return reclaimable.mark(fmt.Errorf("%w: disks of node %q hold data of %s: move it with `gabion node drain %s`, which also works while the node is down; %s instead",
 			block.ErrInUse, c.Name, volumeList(held), text.ShellWord(c.Name), remedy.Readmit(c.Name)))
 	}
 	d.nodes, d.outages = d.nodes.Delete(c.Name), d.outages.Delete(c.Name)
 	for id := range entries(d.volumes) {
-		if v, _ := d.volumes.Get(id); v.grant.GetNode() == c.Name && len(v.members) == 0 { // reread: ending its source's grant may have changed it
+		if v, _ := d.volumes.Get(id); v.grant.GetNode() == c.Name && len(v.records) == 0 { // reread: ending its source's grant may have changed it
 			d.endGrant(v)
 		}
 	}
@@ -64,19 +64,19 @@ func (d *draft) endGrant(v *volume) {
 			continue
 		}
 		d.finishEmptyClone(next, made)
-		next.Cuts = without(next.Cuts, made.Id)
+		next.PendingClones = without(next.PendingClones, made.Id)
 	}
 	d.store(next)
 }
 
 // heldBy returns the names of the volumes that have extent groups on a node's disks. If members is
 // set, replica records without groups count too.
-func (v *View) heldBy(node string, members bool) (names []string) {
+func (v *View) heldBy(node string, countEmpty bool) (names []string) {
 	for vol := range values(v.volumes) {
-		holds := func(m *metapb.Member) bool {
-			return v.diskOf(m).GetNode() == node && (members || vol.hasDataOn(v.number(m.DiskId)))
+		holds := func(m *metapb.Replica) bool {
+			return v.diskOf(m).GetNode() == node && (countEmpty || vol.hasDataOn(v.number(m.DiskId)))
 		}
-		if !vol.pending() && slices.ContainsFunc(vol.members, holds) {
+		if !vol.pending() && slices.ContainsFunc(vol.records, holds) {
 			names = append(names, vol.Name)
 		}
 	}
@@ -86,7 +86,7 @@ func (v *View) heldBy(node string, members bool) (names []string) {
 // Holds reports whether any extent group is on a disk. It looks at all volumes.
 func (v *View) Holds(disk string) bool {
 	for vol := range values(v.volumes) {
-		if !vol.pending() && vol.member(disk) != nil && vol.hasDataOn(v.number(disk)) {
+		if !vol.pending() && vol.record(disk) != nil && vol.hasDataOn(v.number(disk)) {
 			return true
 		}
 	}

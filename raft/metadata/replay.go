@@ -27,8 +27,8 @@ func (r rules) marksReplicasOut() bool { return r >= 5 }
 // deletesWhileDetaching: a revoking attachment does not prevent a deletion.
 func (r rules) deletesWhileDetaching() bool { return r >= 6 }
 
-// ignoresEmptyMembers: a replica record without data does not prevent the removal of its node.
-func (r rules) ignoresEmptyMembers() bool { return r >= 7 }
+// ignoresEmptyReplicas: a replica record without data does not prevent the removal of its node.
+func (r rules) ignoresEmptyReplicas() bool { return r >= 7 }
 
 // plansMoves: an extent group may differ from the policy in its number of replicas, a grant forgets
 // empty replica records, a clone records its family, and a disk reports that it has room again.

@@ -60,7 +60,7 @@ func (v *volume) usable() error {
 
 // admits refuses every consumer but the loader until the volume is loaded.
 func (v *volume) admits(node string) error {
-	fenced := v.overwriting() && (len(v.Cuts) > 0 || v.Load.Permanent)
+	fenced := v.overwriting() && (len(v.PendingClones) > 0 || v.Load.Permanent)
 	if s := v.Standby(); v.Loading() && node == v.Load.Loader && !fenced && (s == nil || roundWrites(s)) {
 		return nil
 	}
@@ -207,7 +207,7 @@ func checkLoad(v *View, vol *volume) error {
 		return broken("volume %q of %d bytes has the malformed load %v", vol.Name, vol.Size, l)
 	case l.Standby != nil:
 		return checkStandby(v, vol)
-	case vol.Loading() && (len(vol.Cuts) > 0 && !vol.overwriting() || vol.Size != vol.WantedSize):
+	case vol.Loading() && (len(vol.PendingClones) > 0 && !vol.overwriting() || vol.Size != vol.WantedSize):
 		return broken("volume %q is being cloned or resized before it is loaded", vol.Name)
 	}
 	return nil

@@ -66,12 +66,12 @@ func (d *draft) revertVolume(c *metapb.RevertVolume) (*metapb.Volume, error) {
 		Generation: next.grant.Generation, RequestedAt: d.time, Pending: true,
 	}
 	d.emitVolume(RevertRequested, next, v.grant.GetNode(), "volume %q is being reverted to snapshot %q, which discards its later writes", v.Name, snapshot.Name)
-	if snapshot.runs.Len() == 0 { // there is nothing to clone
+	if snapshot.extentGroups.Len() == 0 { // there is nothing to clone
 		d.endRevert(next)
 		return d.store(next), nil
 	}
 	source := snapshot.changed()
-	source.Cuts = append(source.Cuts, v.Id)
+	source.PendingClones = append(source.PendingClones, v.Id)
 	d.store(source)
 	d.emitVolume(CutRequested, source, source.grant.GetNode(), "a clone of snapshot %q was requested to revert volume %q", source.Name, v.Name)
 	return d.store(next), nil
@@ -101,9 +101,9 @@ func (d *draft) discardContent(v, snapshot *volume) *volume {
 	next := v.changed()
 	g := v.grant.GetGeneration() + 1
 	next.grant = &metapb.Grant{Generation: g, Node: v.grant.GetNode(), Process: v.grant.GetProcess()}
-	next.runs, next.members, next.move = newRuns(), nil, nil
-	for _, m := range v.members {
-		next.members = append(next.members, &metapb.Member{DiskId: m.DiskId, State: metapb.Member_OUT, AdmittedGeneration: g, MovedGeneration: g})
+	next.extentGroups, next.records, next.move = newExtentGroups(), nil, nil
+	for _, m := range v.records {
+		next.records = append(next.records, &metapb.Replica{DiskId: m.DiskId, State: metapb.Replica_OUT, AdmittedGeneration: g, MovedGeneration: g})
 	}
 	next.CacheEpoch++
 	next.Size, next.Format = v.WantedSize, snapshot.Format
@@ -118,7 +118,7 @@ func (d *draft) discardContent(v, snapshot *volume) *volume {
 	if next.Integrity != nil {
 		next.Integrity.Damage = nil
 	}
-	d.setComplete(next, snapshot.runs.Len() == 0 || snapshot.Integrity.GetComplete())
+	d.setComplete(next, snapshot.extentGroups.Len() == 0 || snapshot.Integrity.GetComplete())
 	return next
 }
 
@@ -128,21 +128,21 @@ func (d *draft) endRevert(v *volume) {
 	d.emitVolume(VolumeReverted, v, v.grant.GetNode(), "volume %q was reverted to snapshot %q", v.Name, v.Revert.SnapshotName)
 }
 
-// finishRevert is finishCut for a reverting volume, which has no extent groups until an attempt has
+// finishRevert is finishClone for a reverting volume, which has no extent groups until an attempt has
 // started.
 func (d *draft) finishRevert(snapshot, v *volume, fullDisk string) error {
-	if v.runs.Len() == 0 {
+	if v.extentGroups.Len() == 0 {
 		return fmt.Errorf("%w: cloning has not started for volume %q", block.ErrPrecondition, v.Name)
 	}
 	next := v.changed()
 	if fullDisk != "" {
-		if err := d.leave(next, &metapb.Leave{DiskId: fullDisk, Full: true}); err != nil {
+		if err := d.markOut(next, &metapb.MarkOut{DiskId: fullDisk, Full: true}); err != nil {
 			return err
 		}
 		g := next.grant.Generation // like a disk that has missed the revert, it was never in sync
-		next.setMember(&metapb.Member{DiskId: fullDisk, State: metapb.Member_OUT, AdmittedGeneration: g, MovedGeneration: g})
+		next.setReplica(&metapb.Replica{DiskId: fullDisk, State: metapb.Replica_OUT, AdmittedGeneration: g, MovedGeneration: g})
 	}
-	snapshot.Cuts = without(snapshot.Cuts, v.Id)
+	snapshot.PendingClones = without(snapshot.PendingClones, v.Id)
 	d.endRevert(next)
 	d.store(next)
 	return nil

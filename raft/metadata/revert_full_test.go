@@ -17,7 +17,7 @@ func TestRevertMarksAFullDiskOutOnlyIfTwoReplicasRemain(t *testing.T) {
 	l.refuses("finish-cut v5 v6 full=d2", block.ErrInvalid, "only a revert")
 	l.do("finish-cut v5 v6", "grant v6", "takeover v6"+all, "revert v5 v6", "take-cut v6 v5 as=3", "finish-cut v6 v5 full=d2")
 	v, _ := l.View().volumes.Get(volumeID("v5"))
-	if v.reverting() || isOut(v.members[0]) || !isOut(v.members[1]) || v.members[1].Incarnation != nil {
-		t.Errorf("the revert is %v, with the members %v", v.Revert, v.members)
+	if v.reverting() || isOut(v.records[0]) || !isOut(v.records[1]) || v.records[1].Incarnation != nil {
+		t.Errorf("the revert is %v, with the members %v", v.Revert, v.records)
 	}
 }

@@ -93,10 +93,10 @@ func TestRevertKeepsTheVolumeAndReplacesItsData(t *testing.T) {
 
 	v := l.db()
 	if v.pending() || v.Source != nil || v.Size != 3<<30 || v.CacheEpoch != before.CacheEpoch+1 || v.Format != metapb.Volume_DONE ||
-		v.Policy.Durability != metapb.Policy_WRITE_THROUGH || v.Integrity.GetRunning() != nil || v.runs.Len() != 1 {
-		t.Errorf("the reverted volume is %v with %d runs", v.Volume, v.runs.Len())
+		v.Policy.Durability != metapb.Policy_WRITE_THROUGH || v.Integrity.GetRunning() != nil || v.extentGroups.Len() != 1 {
+		t.Errorf("the reverted volume is %v with %d runs", v.Volume, v.extentGroups.Len())
 	}
-	if m := v.member(id("d3")); !isOut(m) || m.MovedGeneration != 3 || !slices.Contains(slices.Collect(l.View().Unsettled()), v.id) {
+	if m := v.record(id("d3")); !isOut(m) || m.MovedGeneration != 3 || !slices.Contains(slices.Collect(l.View().Unsettled()), v.id) {
 		t.Errorf("no primary will clean the disk that the snapshot does not use: %v", m)
 	}
 	l.refuses("declare-lost v1 disks=(d1, d3)", block.ErrPrecondition, "never had an in-sync replica")
@@ -163,7 +163,7 @@ func TestRevertsKeepTheInvariants(t *testing.T) {
 			for range 100 {
 				was := l.db()
 				l.try(strings.ReplaceAll(lines[rng.IntN(len(lines))], "NEXT", fmt.Sprint(was.grant.Generation+1)))
-				if was.reverting() && !l.db().reverting() && l.db().runs.Len() > 0 {
+				if was.reverting() && !l.db().reverting() && l.db().extentGroups.Len() > 0 {
 					finished++
 				}
 			}

@@ -23,7 +23,7 @@ func (d *draft) isRoutine(e *metapb.Event) bool {
 	case Attached, DetachRequested, Detached:
 		return ofBackup && e.Node == BackupConsumer
 	case PrimaryGranted, PrimaryOpened: // a detached volume opens only to take the snapshot
-		return ofBackup || len(v.attachments) == 0 && len(v.GetCuts()) == 1 && v.Cuts[0] == v.Schedules.GetBackup().GetRunning().GetSnapshotId()
+		return ofBackup || len(v.attachments) == 0 && len(v.GetPendingClones()) == 1 && v.PendingClones[0] == v.Schedules.GetBackup().GetRunning().GetSnapshotId()
 	}
 	return false
 }

@@ -12,7 +12,7 @@ import (
 // A few hundred commands allocate 100,000 extent groups while a snapshot taken halfway is blocked
 // in its writer. The snapshot neither blocks Apply nor sees later changes.
 func TestH82ManyAtOnce(t *testing.T) {
-	const runs, volumes = 100_000, 4
+	const groups, volumes = 100_000, 4
 	s := prepared(t)
 	for i := range volumes {
 		s.must(create(fmt.Sprint("v", i+1), fmt.Sprint("pvc", i), 25_000<<30))
@@ -22,15 +22,15 @@ func TestH82ManyAtOnce(t *testing.T) {
 	r, w := io.Pipe()
 	var stuck *View
 	wrote := make(chan error, 1)
-	for from := 0; from < runs/volumes; from += maxRuns {
-		if from > runs/volumes/2 && stuck == nil {
+	for from := 0; from < groups/volumes; from += maxExtentGroups {
+		if from > groups/volumes/2 && stuck == nil {
 			stuck = state.View()
 			go func() { wrote <- Encode(w, stuck); w.Close() }()
 		}
 		for i := range volumes {
 			index++
 			commands++
-			c := allocation(state.View(), fmt.Sprint("v", i+1), from, min(maxRuns, runs/volumes-from))
+			c := allocation(state.View(), fmt.Sprint("v", i+1), from, min(maxExtentGroups, groups/volumes-from))
 			if res := state.Apply(index, c); res.Err != nil {
 				t.Fatal(res.Err)
 			}
@@ -40,34 +40,34 @@ func TestH82ManyAtOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range volumes {
-		if n := state.View().RunCount(volumeID(fmt.Sprint("v", i+1))); n != runs/volumes {
+		if n := state.View().ExtentGroupCount(volumeID(fmt.Sprint("v", i+1))); n != groups/volumes {
 			t.Errorf("%d runs are born", n)
 		}
 	}
-	if commands > runs/maxRuns+volumes {
-		t.Errorf("%d commands for %d runs", commands, runs)
+	if commands > groups/maxExtentGroups+volumes {
+		t.Errorf("%d commands for %d runs", commands, groups)
 	}
 	half, err := Decode(r)
 	if err != nil || <-wrote != nil {
 		t.Fatal(err)
 	}
-	if hashOf(half) != hashOf(stuck) || half.RunCount(volumeID("v1")) >= runs/volumes {
-		t.Errorf("the snapshot has %d runs", half.RunCount(volumeID("v1")))
+	if hashOf(half) != hashOf(stuck) || half.ExtentGroupCount(volumeID("v1")) >= groups/volumes {
+		t.Errorf("the snapshot has %d runs", half.ExtentGroupCount(volumeID("v1")))
 	}
 	// Deletion drops the extent groups without iterating over them.
 	if n := testing.AllocsPerRun(1, func() {
 		index++
 		state.Apply(index, remove("v1"))
 	}); n > 500 {
-		t.Errorf("deleting a volume of %d runs takes %.0f allocations", runs/volumes, n)
+		t.Errorf("deleting a volume of %d runs takes %.0f allocations", groups/volumes, n)
 	}
 }
 
-func large(b failer, runs int) *checked {
+func large(b failer, groups int) *checked {
 	s := prepared(b)
 	s.must(&metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: "n1", Disks: []*metapb.Disk{
 		{Id: id("d1"), Capacity: 1 << 48, State: metapb.Disk_ONLINE}}}}})
-	for i := range (runs + 49_999) / 50_000 {
+	for i := range (groups + 49_999) / 50_000 {
 		short := fmt.Sprint("v", i+1)
 		state := s.State
 		for _, c := range []*metapb.Command{create(short, short, block.MaxVolumeSize),
@@ -79,9 +79,9 @@ func large(b failer, runs int) *checked {
 		}
 		s.next++
 		state.Apply(s.next, fenced(state.View(), short, &metapb.FencedCommand{Kind: &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{}}}))
-		for from := 0; from < 50_000; from += maxRuns {
+		for from := 0; from < 50_000; from += maxExtentGroups {
 			s.next++
-			if r := state.Apply(s.next, allocation(state.View(), short, from, min(maxRuns, 50_000-from))); r.Err != nil {
+			if r := state.Apply(s.next, allocation(state.View(), short, from, min(maxExtentGroups, 50_000-from))); r.Err != nil {
 				b.Fatalf("%v", r.Err)
 			}
 		}
@@ -94,12 +94,12 @@ func BenchmarkBirth(b *testing.B) {
 	s := large(b, 200_000)
 	base, from := s.View(), 50_000
 	for b.Loop() {
-		if from += maxRuns; from+maxRuns > 65_536 {
+		if from += maxExtentGroups; from+maxExtentGroups > 65_536 {
 			s.Restore(base)
 			from = 50_000
 		}
 		s.next++
-		if r := s.Apply(s.next, allocation(s.View(), "v1", from, maxRuns)); r.Err != nil {
+		if r := s.Apply(s.next, allocation(s.View(), "v1", from, maxExtentGroups)); r.Err != nil {
 			b.Fatal(r.Err)
 		}
 	}

@@ -18,7 +18,7 @@ func (a args) planning(verb string, c *metapb.Command) {
 		for _, v := range a.positional() {
 			e := &metapb.VolumeMove{VolumeId: id(v), Version: uint64(a.num("version", 0))}
 			if verb == "plan" {
-				e.Move = &metapb.Move{FromDisk: id(a.str("from", "")), ToDisk: id(a.str("to", "")), Runs: a.indexes("runs"), Urgent: a.d.HasArg("urgent"),
+				e.Move = &metapb.Move{FromDisk: id(a.str("from", "")), ToDisk: id(a.str("to", "")), ExtentGroups: a.indexes("runs"), Urgent: a.d.HasArg("urgent"),
 					Reason: metapb.Move_Reason(metapb.Move_Reason_value[strings.ToUpper(a.str("reason", "policy"))])}
 			}
 			plan.Moves = append(plan.Moves, e)
@@ -61,8 +61,8 @@ func (s *script) showLayouts() string {
 		for _, d := range l.Volume.Policy.Differences(l.Volume.Wanted()) {
 			fmt.Fprintf(&b, ", %s %s->%s", d.Name, d.Actual, d.Requested)
 		}
-		for _, run := range l.Move.GetRuns() {
-			fmt.Fprintf(&b, ", %d goes to %v", run, v.NextPlacement(l.ID, block.RunIndex(run)).GetDisks())
+		for _, group := range l.Move.GetExtentGroups() {
+			fmt.Fprintf(&b, ", %d goes to %v", group, v.NextPlacement(l.ID, block.GroupIndex(group)).GetDisks())
 		}
 		if l.Move != v.Map(l.ID).Move {
 			b.WriteString(", paused")

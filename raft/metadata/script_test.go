@@ -74,7 +74,7 @@ func (s *script) run(t *testing.T, d *datadriven.TestData) string {
 			c = s.View().CapacityFor(a.policy(), a.str("rack", ""))
 		}
 		if a.flag("of-racks") {
-			c = s.View().placementView().CapacityOfRacks(s.View().Promises(), a.num("replicas", 1))
+			c = s.View().placementView().CapacityOfRacks(s.View().ProvisionedSizes(), a.num("replicas", 1))
 		}
 		return fmt.Sprintf("available %s, maximum %s\n", size(c.Available), size(c.MaximumVolumeSize))
 	case "history":
@@ -151,17 +151,17 @@ func (s *script) show(id string) string {
 	if from := vol.Source; from != nil {
 		fmt.Fprintf(&b, "made of %s %q at %d, pending %t, snapshot %t\n", from.VolumeId, from.VolumeName, from.TakenAt, from.Pending, vol.Snapshot)
 	}
-	for _, c := range s.View().Map(v).Cuts {
+	for _, c := range s.View().Map(v).PendingClones {
 		fmt.Fprintf(&b, "to be made: %s, last generation %d\n", c.Volume.Id, c.Generation)
 	}
-	for _, m := range s.View().Map(v).Members {
+	for _, m := range s.View().Map(v).Replicas {
 		i := m.Incarnation
 		fmt.Fprintf(&b, "member %s %s, admitted in %d as %s/%s/%s%s\n", m.DiskId, m.State, m.AdmittedGeneration, i.GetBoot(), i.GetProcess(), i.GetInstance(), showMoves(m))
 	}
-	for run := range s.View().Runs(v) {
-		fmt.Fprintf(&b, "run %d on %s\n", run.Index, strings.Join(run.Disks, " "))
+	for group := range s.View().ExtentGroups(v) {
+		fmt.Fprintf(&b, "run %d on %s\n", group.Index, strings.Join(group.Disks, " "))
 	}
-	if n := s.View().BornExtents(v); n > 0 {
+	if n := s.View().AllocatedExtents(v); n > 0 {
 		fmt.Fprintf(&b, "%d extents born\n", n)
 	}
 	for _, a := range s.View().Attachments(v) {
@@ -170,7 +170,7 @@ func (s *script) show(id string) string {
 	return b.String()
 }
 
-func showMoves(m *metapb.Member) (text string) {
+func showMoves(m *metapb.Replica) (text string) {
 	if m.MovedGeneration > 0 {
 		text += fmt.Sprintf(", moved away in %d", m.MovedGeneration)
 	}

@@ -75,7 +75,7 @@ func (d *draft) startScrub(c *metapb.StartScrub) (*metapb.Volume, error) {
 	state := next.ownIntegrity()
 	state.Scrubs, state.CancelledAt = state.Scrubs+1, 0
 	state.Running = &metapb.Scrub{Id: state.Scrubs, Manual: c.Manual, StartedAt: d.time, BytesTotal: d.allocatedBelow(v, v.Size)}
-	if v.runs.Len() == 0 {
+	if v.extentGroups.Len() == 0 {
 		d.finishScrub(next)
 	} else {
 		d.emitVolume(ScrubStarted, v, v.grant.GetNode(), "scrub %d of %s %q started", state.Scrubs, kind, v.Name)
@@ -210,8 +210,8 @@ func (d *draft) noteDamage(e *metapb.Event) {
 
 // allocatedBelow returns the bytes of a volume's allocated extent groups below an offset.
 func (v *View) allocatedBelow(vol *volume, offset int64) (bytes int64) {
-	size, end := v.Geometry().RunSize(), min(offset, vol.Size)
-	for index := range entries(vol.runs) {
+	size, end := v.Geometry().GroupSize(), min(offset, vol.Size)
+	for index := range entries(vol.extentGroups) {
 		left := end - int64(index)*size
 		if left <= 0 {
 			break
@@ -241,7 +241,7 @@ func checkIntegrity(v *View, vol *volume) error {
 	switch {
 	case !vol.Policy.WantsChecksums() && (state.GetComplete() || running != nil || state.GetDamage() != nil):
 		return broken("volume %q has no checksums, but its integrity record is %v", vol.Name, state)
-	case running != nil && (running.Id != state.Scrubs || running.Id <= state.Last.GetId() || vol.pending() || vol.runs.Len() == 0):
+	case running != nil && (running.Id != state.Scrubs || running.Id <= state.Last.GetId() || vol.pending() || vol.extentGroups.Len() == 0):
 		return broken("volume %q cannot be running scrub %d of %d", vol.Name, running.Id, state.Scrubs)
 	case max(state.GetLast().GetId(), state.GetDamage().GetScrub()) > state.GetScrubs():
 		return broken("the integrity record of volume %q names a scrub that has not started: %v", vol.Name, state)

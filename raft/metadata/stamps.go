@@ -27,7 +27,7 @@ func (d *draft) reportStamps(c *metapb.ReportStampsRequest) error {
 		next, changed := *v, false
 		for _, r := range report.GetReplicas() {
 			changed = next.raiseStamp(r.GetDiskId(), r.GetStamp()) || changed
-			if m := next.member(r.GetDiskId()); r.GetRolledBackVersion() == v.Version && m != nil && !isOut(m) && !m.RolledBack {
+			if m := next.record(r.GetDiskId()); r.GetRolledBackVersion() == v.Version && m != nil && !isOut(m) && !m.RolledBack {
 				d.markRolledBack(&next, m)
 				changed = true
 			}
@@ -41,27 +41,27 @@ func (d *draft) reportStamps(c *metapb.ReportStampsRequest) error {
 
 // raiseStamp raises the stamp of a replica, and reports whether that changed it.
 func (v *volume) raiseStamp(disk string, stamp uint64) bool {
-	m := v.member(disk)
+	m := v.record(disk)
 	if m == nil || m.Stamp >= stamp {
 		return false
 	}
 	m = proto.CloneOf(m)
 	m.Stamp = stamp
-	v.setMember(m)
+	v.setReplica(m)
 	return true
 }
 
-func (d *draft) markRolledBack(v *volume, m *metapb.Member) {
+func (d *draft) markRolledBack(v *volume, m *metapb.Replica) {
 	m = proto.CloneOf(m)
 	m.RolledBack = true
-	v.setMember(m)
+	v.setReplica(m)
 	node := d.diskOf(m).GetNode()
 	d.emit(&metapb.Event{Type: replicaRolledBack, VolumeId: v.Id, VolumeName: v.Name, Node: node, DiskId: m.DiskId},
 		"disk %s of node %q was rolled back to older content of volume %q, and no other replica can resync it", m.DiskId, node, v.Name)
 }
 
 // sameButForStamps compares two states of a replica record, except for what ReportStamps sets.
-func sameButForStamps(a, b *metapb.Member) bool {
+func sameButForStamps(a, b *metapb.Replica) bool {
 	b = proto.CloneOf(b)
 	b.Stamp, b.RolledBack = a.Stamp, a.RolledBack
 	return proto.Equal(a, b)

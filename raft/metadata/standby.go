@@ -203,7 +203,7 @@ func (d *draft) deleteRounds(v *volume, except string) {
 	d.routine = true
 	for _, s := range d.snapshotsOf(v) {
 		s, _ = d.volumes.Get(s.id) // an earlier deletion may have changed its family
-		if s.Source.VolumeId == v.Id && s.Id != except && len(s.attachments)+len(s.Cuts) == 0 {
+		if s.Source.VolumeId == v.Id && s.Id != except && len(s.attachments)+len(s.PendingClones) == 0 {
 			d.remove(s)
 		}
 	}

@@ -220,9 +220,9 @@ func TestStandbyAppliesAgainAfterALossInItsSnapshot(t *testing.T) {
 	d := &draft{View: *l.View().own()}
 	snapshot, _ := d.find(id("v2"))
 	snapshot = snapshot.annotated()
-	member := proto.CloneOf(snapshot.members[0])
-	member.RolledBack = true
-	snapshot.setMember(member)
+	replica := proto.CloneOf(snapshot.records[0])
+	replica.RolledBack = true
+	snapshot.setReplica(replica)
 	d.store(snapshot)
 	l.Restore(&d.View)
 	l.steps("declare-lost v2 disks=(d1)")

@@ -13,20 +13,20 @@ import (
 
 // The orders of the trees.
 type (
-	byString    struct{}
-	byRun       struct{}
-	byDisk      struct{}
-	byVolume    struct{}
-	byClaimant  struct{}
-	byDescent   struct{}
-	byDeletion  struct{}
-	byTypedRack struct{}
+	byString      struct{}
+	byExtentGroup struct{}
+	byDisk        struct{}
+	byVolume      struct{}
+	byClaimant    struct{}
+	byDescent     struct{}
+	byDeletion    struct{}
+	byTypedRack   struct{}
 )
 
-func (byString) Compare(a, b string) int         { return cmp.Compare(a, b) }
-func (byRun) Compare(a, b block.RunIndex) int    { return cmp.Compare(a, b) }
-func (byDisk) Compare(a, b block.DiskID) int     { return a.Compare(b.UUID) }
-func (byVolume) Compare(a, b block.VolumeID) int { return a.Compare(b.UUID) }
+func (byString) Compare(a, b string) int                { return cmp.Compare(a, b) }
+func (byExtentGroup) Compare(a, b block.GroupIndex) int { return cmp.Compare(a, b) }
+func (byDisk) Compare(a, b block.DiskID) int            { return a.Compare(b.UUID) }
+func (byVolume) Compare(a, b block.VolumeID) int        { return a.Compare(b.UUID) }
 
 func (byClaimant) Compare(a, b claimant) int {
 	return cmp.Or(cmp.Compare(a.claim, b.claim), a.volume.Compare(b.volume.UUID))

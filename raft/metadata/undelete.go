@@ -150,7 +150,7 @@ func (d *draft) purge(c *metapb.PurgeVolumeRequest) error {
 	for _, s := range snapshots {
 		switch s = d.lookup(s.id); { // an earlier removal may have changed it
 		case !s.automatic():
-		case c.WithSnapshots && (len(s.attachments)+len(s.Cuts) == 0 && !s.closed() || d.rules.reclaimsSnapshots() && s.unusedSnapshot()):
+		case c.WithSnapshots && (len(s.attachments)+len(s.PendingClones) == 0 && !s.closed() || d.rules.reclaimsSnapshots() && s.unusedSnapshot()):
 			d.removeAlone(s)
 		case s.Schedules.GetMadeBy() == snapshotSchedule:
 			orphan := s.annotated()
@@ -188,7 +188,7 @@ func checkDeletion(v *View, vol *volume) error {
 	case !vol.deleted() && vol.Binding == metapb.Volume_BINDING_UNSPECIFIED:
 	case vol.Snapshot:
 		return broken("snapshot %q is deleted or undeleted", vol.Name)
-	case vol.deleted() && (len(vol.Cuts) > 0 || vol.awaitsClaim()):
+	case vol.deleted() && (len(vol.PendingClones) > 0 || vol.awaitsClaim()):
 		return broken("the deleted volume %q is being cloned, or awaits its claim", vol.Name)
 	}
 	return nil

@@ -77,7 +77,7 @@ func TestDeletedVolumeIsUnusableUntilItIsUndeleted(t *testing.T) {
 	l.do("delete v1", "grant v1") // a repeated delete purges nothing, and a primary can repair it
 	l.once(undeleteOf("v1"))
 	l.rejects(purgeOf("v1", deletionTime), block.ErrStale)
-	if l.db().Name != "db" || l.View().Provisioned() != provisioned || l.db().runs.Len() != 2 {
+	if l.db().Name != "db" || l.View().Provisioned() != provisioned || l.db().extentGroups.Len() != 2 {
 		t.Fatalf("the undeleted volume is %v", l.db().Volume)
 	}
 	l.once(softDeleteOf("v1"))

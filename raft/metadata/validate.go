@@ -12,13 +12,13 @@ import (
 
 // Limits on the contents of a command, which keep the state encodable.
 const (
-	maxName     = 128  // bytes of a volume's or a rack's name
-	maxNodeName = 253  // bytes of a node's or a claim's name: a DNS name
-	maxText     = 1024 // bytes of an address, a path, a problem
-	minToken    = 16
-	maxToken    = 64
-	maxDisks    = 1024 // in one command
-	maxRuns     = 256  // in one command
+	maxName         = 128  // bytes of a volume's or a rack's name
+	maxNodeName     = 253  // bytes of a node's or a claim's name: a DNS name
+	maxText         = 1024 // bytes of an address, a path, a problem
+	minToken        = 16
+	maxToken        = 64
+	maxDisks        = 1024 // in one command
+	maxExtentGroups = 256  // in one command
 )
 
 // ValidateName returns ErrInvalid unless name is a valid volume name. As in CSI, that is 1 to 128

@@ -72,12 +72,12 @@ type replicas [placement.MaxReplicas]diskNumber
 // stores a modified copy.
 type volume struct {
 	*metapb.Volume
-	id          block.VolumeID
-	grant       *metapb.Grant        // nil: never granted; no node: the primary was removed
-	members     []*metapb.Member     // by disk id
-	attachments []*metapb.Attachment // by node
-	runs        *runs
-	move        *metapb.Move // nil: none; it applies to every extent group that it lists
+	id           block.VolumeID
+	grant        *metapb.Grant        // nil: never granted; no node: the primary was removed
+	records      []*metapb.Replica    // by disk id
+	attachments  []*metapb.Attachment // by node
+	extentGroups *extentGroups
+	move         *metapb.Move // nil: none; it applies to every extent group that it lists
 }
 
 // unserved reports whether a volume has no primary that could confirm anything:
@@ -197,14 +197,14 @@ func (v *View) AttachmentCount() int { return v.totals.attachments }
 // Grant is a volume's current grant, nil if it was never granted or is not live.
 func (v *View) Grant(id block.VolumeID) *metapb.Grant { return v.lookup(id).grant }
 
-// Members returns a volume's replica records by disk id, including those that no longer hold data.
+// ReplicaRecords returns a volume's replica records by disk id, including those that no longer hold data.
 // See also Replicas.
-func (v *View) Members(id block.VolumeID) []*metapb.Member { return v.lookup(id).members }
+func (v *View) ReplicaRecords(id block.VolumeID) []*metapb.Replica { return v.lookup(id).records }
 
 // Degraded yields the volumes with an out-of-sync replica, by id.
 func (v *View) Degraded() iter.Seq[*metapb.Volume] {
 	return matching(v.busy, func(vol *volume) bool {
-		return slices.ContainsFunc(vol.members, func(m *metapb.Member) bool { return v.behind(vol, m) })
+		return slices.ContainsFunc(vol.records, func(m *metapb.Replica) bool { return v.behind(vol, m) })
 	})
 }
 
@@ -251,62 +251,62 @@ func (v *View) KnowsRack(rack string) bool {
 	return false
 }
 
-// Run returns an extent group of a volume, or nil if it is not allocated.
-func (v *View) Run(id block.VolumeID, index block.RunIndex) *metapb.Run {
+// ExtentGroup returns an extent group of a volume, or nil if it is not allocated.
+func (v *View) ExtentGroup(id block.VolumeID, index block.GroupIndex) *metapb.ExtentGroup {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
 		return nil
 	}
-	if r, allocated := vol.runs.Get(index); allocated {
-		return v.run(index, r)
+	if r, allocated := vol.extentGroups.Get(index); allocated {
+		return v.extentGroup(index, r)
 	}
 	return nil
 }
 
-// Runs yields the allocated extent groups of a volume by index, building each on demand.
-func (v *View) Runs(id block.VolumeID) iter.Seq[*metapb.Run] {
-	return func(yield func(*metapb.Run) bool) {
+// ExtentGroups yields the allocated extent groups of a volume by index, building each on demand.
+func (v *View) ExtentGroups(id block.VolumeID) iter.Seq[*metapb.ExtentGroup] {
+	return func(yield func(*metapb.ExtentGroup) bool) {
 		vol, ok := v.volumes.Get(id)
 		if !ok {
 			return
 		}
-		for index, r := range entries(vol.runs) {
-			if !yield(v.run(index, r)) {
+		for index, r := range entries(vol.extentGroups) {
+			if !yield(v.extentGroup(index, r)) {
 				return
 			}
 		}
 	}
 }
 
-func (v *View) run(index block.RunIndex, r replicas) *metapb.Run {
-	run := &metapb.Run{Index: uint32(index), Disks: make([]string, 0, len(r))}
+func (v *View) extentGroup(index block.GroupIndex, r replicas) *metapb.ExtentGroup {
+	group := &metapb.ExtentGroup{Index: uint32(index), Disks: make([]string, 0, len(r))}
 	for _, n := range r {
 		if n != 0 {
-			run.Disks = append(run.Disks, v.numbered[n-1].String())
+			group.Disks = append(group.Disks, v.numbered[n-1].String())
 		}
 	}
-	return run
+	return group
 }
 
-// RunCount is the number of allocated extent groups of a volume.
-func (v *View) RunCount(id block.VolumeID) int {
+// ExtentGroupCount is the number of allocated extent groups of a volume.
+func (v *View) ExtentGroupCount(id block.VolumeID) int {
 	if vol, ok := v.volumes.Get(id); ok {
-		return vol.runs.Len()
+		return vol.extentGroups.Len()
 	}
 	return 0
 }
 
-// BornExtents is the number of extents in a volume's allocated extent groups.
-func (v *View) BornExtents(id block.VolumeID) int64 {
+// AllocatedExtents is the number of extents in a volume's allocated extent groups.
+func (v *View) AllocatedExtents(id block.VolumeID) int64 {
 	vol, ok := v.volumes.Get(id)
-	if !ok || vol.runs.Len() == 0 {
+	if !ok || vol.extentGroups.Len() == 0 {
 		return 0
 	}
 	g := v.Geometry()
-	allocated := int64(vol.runs.Len()) * block.ExtentsPerRun
-	last := g.Runs(vol.WantedSize) - 1
-	if _, ok := vol.runs.Get(block.RunIndex(last)); ok {
-		allocated -= (last+1)*block.ExtentsPerRun - g.Extents(vol.WantedSize)
+	allocated := int64(vol.extentGroups.Len()) * block.ExtentsPerGroup
+	last := g.ExtentGroups(vol.WantedSize) - 1
+	if _, ok := vol.extentGroups.Get(block.GroupIndex(last)); ok {
+		allocated -= (last+1)*block.ExtentsPerGroup - g.Extents(vol.WantedSize)
 	}
 	return allocated
 }
@@ -314,30 +314,30 @@ func (v *View) BornExtents(id block.VolumeID) int64 {
 // Map is the whole map of a volume, nil if it is not live. Its attachments
 // carry digests, never tokens.
 func (v *View) Map(id block.VolumeID) *metapb.VolumeMap {
-	return v.mapWith(id, slices.AppendSeq(make([]*metapb.Run, 0, v.RunCount(id)), v.Runs(id)))
+	return v.mapWith(id, slices.AppendSeq(make([]*metapb.ExtentGroup, 0, v.ExtentGroupCount(id)), v.ExtentGroups(id)))
 }
 
-// RunMap is Map without the other extent groups.
-func (v *View) RunMap(id block.VolumeID, index block.RunIndex) *metapb.VolumeMap {
-	if run := v.Run(id, index); run != nil {
-		return v.mapWith(id, []*metapb.Run{run})
+// ExtentGroupMap is Map without the other extent groups.
+func (v *View) ExtentGroupMap(id block.VolumeID, index block.GroupIndex) *metapb.VolumeMap {
+	if group := v.ExtentGroup(id, index); group != nil {
+		return v.mapWith(id, []*metapb.ExtentGroup{group})
 	}
 	return v.mapWith(id, nil)
 }
 
-func (v *View) mapWith(id block.VolumeID, listed []*metapb.Run) *metapb.VolumeMap {
+func (v *View) mapWith(id block.VolumeID, listed []*metapb.ExtentGroup) *metapb.VolumeMap {
 	vol, ok := v.volumes.Get(id)
 	if !ok {
 		return nil
 	}
-	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Members: v.flaggedMembers(vol), Move: v.activeMove(vol)}
-	m.Checksums, m.Runs, m.LacksRuns = vol.Policy.WantsChecksums(), listed, v.lacksRuns(vol)
+	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Replicas: v.flaggedReplicas(vol), Move: v.activeMove(vol)}
+	m.Checksums, m.ExtentGroups, m.LacksExtentGroups = vol.Policy.WantsChecksums(), listed, v.lacksExtentGroups(vol)
 	m.Planned, m.Stamps = true, true // a primary of 0.5.0 reads them
 	for _, a := range vol.attachments {
 		m.Attachments = append(m.Attachments, WithoutToken(a))
 	}
 	for made := range v.pendingClones(vol) {
-		m.Cuts = append(m.Cuts, &metapb.Cut{Volume: made.Volume, Generation: made.grant.GetGeneration(), MayMarkOut: made.reverting()})
+		m.PendingClones = append(m.PendingClones, &metapb.PendingClone{Volume: made.Volume, Generation: made.grant.GetGeneration(), MayMarkOut: made.reverting()})
 	}
 	return m
 }
@@ -362,11 +362,11 @@ func (v *View) Events(after uint64) (events []*metapb.Event, ok bool) {
 func (v *View) ForgottenEvents() uint64 { return v.events.forgotten }
 
 // Provisioned is the total size of all volumes in bytes, counting every replica.
-func (v *View) Provisioned() int64 { return v.Promises().Total() }
+func (v *View) Provisioned() int64 { return v.ProvisionedSizes().Total() }
 
-// Promises returns the provisioned sizes by replica count, rack and disk type.
-func (v *View) Promises() placement.Promises {
-	p := placement.Promises{Free: v.totals.demand, Racks: maps.Collect(entries(v.totals.pinned)), Types: map[string]placement.Promises{}}
+// ProvisionedSizes returns the provisioned sizes by replica count, rack and disk type.
+func (v *View) ProvisionedSizes() placement.Provisioned {
+	p := placement.Provisioned{Free: v.totals.demand, Racks: maps.Collect(entries(v.totals.pinned)), Types: map[string]placement.Provisioned{}}
 	for key, d := range entries(v.totals.typed) {
 		of, ok := p.Types[key.diskType]
 		if !ok {
@@ -385,7 +385,7 @@ func (v *View) Promises() placement.Promises {
 // CapacityFor is the space that can still be provisioned under a policy: in a rack or, if rack is
 // empty, wherever the policy allows.
 func (v *View) CapacityFor(p *metapb.Policy, rack string) placement.Capacity {
-	return v.placementView().CapacityFor(v.Promises(), p, rack)
+	return v.placementView().CapacityFor(v.ProvisionedSizes(), p, rack)
 }
 
 // RackOf is a volume's rack, placement.Request.Rack: the one it was created
@@ -394,7 +394,7 @@ func (v *View) RackOf(id block.VolumeID) string {
 	if rack := v.Volume(id).GetRack(); rack != "" {
 		return rack
 	}
-	for _, m := range v.Members(id) {
+	for _, m := range v.ReplicaRecords(id) {
 		if n := v.Node(v.diskOf(m).GetNode()); n != nil {
 			return n.Rack
 		}
@@ -402,6 +402,6 @@ func (v *View) RackOf(id block.VolumeID) string {
 	return ""
 }
 
-func (v *View) placementView() placement.Cell {
-	return placement.Cell{Nodes: v.Nodes(), Disks: v.Disks(), Overcommit: v.cluster.GetOvercommit()}
+func (v *View) placementView() placement.Cluster {
+	return placement.Cluster{Nodes: v.Nodes(), Disks: v.Disks(), Overcommit: v.cluster.GetOvercommit()}
 }

@@ -41,7 +41,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume, group *metapb.SnapshotGroup
 	if err != nil {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
-	v := &volume{id: id, runs: newRuns(), Volume: &metapb.Volume{
+	v := &volume{id: id, extentGroups: newExtentGroups(), Volume: &metapb.Volume{
 		Id: c.Id, Name: c.Name, Size: c.Size, WantedSize: c.Size, Policy: proto.CloneOf(c.Policy),
 		Version: 1, CacheEpoch: 1, CreatedAt: d.time, Rack: c.Rack, Format: metapb.Volume_NONE, Snapshot: c.Snapshot,
 		Claim: proto.CloneOf(c.Claim), Load: proto.CloneOf(c.Load), Created: d.logPosition(),
@@ -55,7 +55,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume, group *metapb.SnapshotGroup
 		}
 	}
 	if !v.Snapshot {
-		if err := d.placementView().CheckCreate(d.Promises(), v.Policy, pinnedTo(v.Policy, v.Rack), v.Size); err != nil {
+		if err := d.placementView().CheckCreate(d.ProvisionedSizes(), v.Policy, pinnedTo(v.Policy, v.Rack), v.Size); err != nil {
 			return nil, fmt.Errorf("volume %q: %w", v.Name, err)
 		}
 	}
@@ -183,7 +183,7 @@ func (d *draft) grow(v *volume, size int64) (*metapb.Volume, error) {
 	if d.rules.replacesHardware() { // the volume can allocate while a disk awaits its replacement
 		topology = topology.WithStandIn(v.Wanted(), rack)
 	}
-	if err := topology.CheckGrowth(d.Promises(), v.Wanted(), rack, more); err != nil {
+	if err := topology.CheckGrowth(d.ProvisionedSizes(), v.Wanted(), rack, more); err != nil {
 		return nil, fmt.Errorf("growing volume %q: %w", v.Name, err)
 	}
 	next := v.changed()

@@ -71,4 +71,4 @@ func OnePerNode(list []*Attachment) []*Attachment {
 
 // Missed reports whether a replica has never been in sync, like that of a snapshot which was taken while
 // its disk was out.
-func (x *Member) Missed() bool { return x.GetState() == Member_OUT && x.GetIncarnation() == nil }
+func (x *Replica) Missed() bool { return x.GetState() == Replica_OUT && x.GetIncarnation() == nil }

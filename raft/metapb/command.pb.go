@@ -1739,14 +1739,14 @@ type FencedCommand struct {
 	// Types that are valid to be assigned to Kind:
 	//
 	//	*FencedCommand_Takeover
-	//	*FencedCommand_CommitRuns
+	//	*FencedCommand_CommitExtentGroups
 	//	*FencedCommand_ConfirmSize
 	//	*FencedCommand_ConfirmDetach
-	//	*FencedCommand_Leave
-	//	*FencedCommand_Join
-	//	*FencedCommand_MoveRun
-	//	*FencedCommand_TakeCut
-	//	*FencedCommand_FinishCut
+	//	*FencedCommand_MarkOut
+	//	*FencedCommand_MarkIn
+	//	*FencedCommand_MoveExtentGroup
+	//	*FencedCommand_TakeClone
+	//	*FencedCommand_FinishClone
 	//	*FencedCommand_DropReplica
 	//	*FencedCommand_ConfirmWriteThrough
 	Kind          isFencedCommand_Kind `protobuf_oneof:"kind"`
@@ -1807,10 +1807,10 @@ func (x *FencedCommand) GetTakeover() *Takeover {
 	return nil
 }
 
-func (x *FencedCommand) GetCommitRuns() *CommitRuns {
+func (x *FencedCommand) GetCommitExtentGroups() *CommitExtentGroups {
 	if x != nil {
-		if x, ok := x.Kind.(*FencedCommand_CommitRuns); ok {
-			return x.CommitRuns
+		if x, ok := x.Kind.(*FencedCommand_CommitExtentGroups); ok {
+			return x.CommitExtentGroups
 		}
 	}
 	return nil
@@ -1834,46 +1834,46 @@ func (x *FencedCommand) GetConfirmDetach() *ConfirmDetach {
 	return nil
 }
 
-func (x *FencedCommand) GetLeave() *Leave {
+func (x *FencedCommand) GetMarkOut() *MarkOut {
 	if x != nil {
-		if x, ok := x.Kind.(*FencedCommand_Leave); ok {
-			return x.Leave
+		if x, ok := x.Kind.(*FencedCommand_MarkOut); ok {
+			return x.MarkOut
 		}
 	}
 	return nil
 }
 
-func (x *FencedCommand) GetJoin() *Join {
+func (x *FencedCommand) GetMarkIn() *MarkIn {
 	if x != nil {
-		if x, ok := x.Kind.(*FencedCommand_Join); ok {
-			return x.Join
+		if x, ok := x.Kind.(*FencedCommand_MarkIn); ok {
+			return x.MarkIn
 		}
 	}
 	return nil
 }
 
-func (x *FencedCommand) GetMoveRun() *MoveRun {
+func (x *FencedCommand) GetMoveExtentGroup() *MoveExtentGroup {
 	if x != nil {
-		if x, ok := x.Kind.(*FencedCommand_MoveRun); ok {
-			return x.MoveRun
+		if x, ok := x.Kind.(*FencedCommand_MoveExtentGroup); ok {
+			return x.MoveExtentGroup
 		}
 	}
 	return nil
 }
 
-func (x *FencedCommand) GetTakeCut() *TakeCut {
+func (x *FencedCommand) GetTakeClone() *TakeClone {
 	if x != nil {
-		if x, ok := x.Kind.(*FencedCommand_TakeCut); ok {
-			return x.TakeCut
+		if x, ok := x.Kind.(*FencedCommand_TakeClone); ok {
+			return x.TakeClone
 		}
 	}
 	return nil
 }
 
-func (x *FencedCommand) GetFinishCut() *FinishCut {
+func (x *FencedCommand) GetFinishClone() *FinishClone {
 	if x != nil {
-		if x, ok := x.Kind.(*FencedCommand_FinishCut); ok {
-			return x.FinishCut
+		if x, ok := x.Kind.(*FencedCommand_FinishClone); ok {
+			return x.FinishClone
 		}
 	}
 	return nil
@@ -1905,8 +1905,8 @@ type FencedCommand_Takeover struct {
 	Takeover *Takeover `protobuf:"bytes,2,opt,name=takeover,proto3,oneof"`
 }
 
-type FencedCommand_CommitRuns struct {
-	CommitRuns *CommitRuns `protobuf:"bytes,3,opt,name=commit_runs,json=commitRuns,proto3,oneof"`
+type FencedCommand_CommitExtentGroups struct {
+	CommitExtentGroups *CommitExtentGroups `protobuf:"bytes,3,opt,name=commit_extent_groups,json=commitExtentGroups,proto3,oneof"`
 }
 
 type FencedCommand_ConfirmSize struct {
@@ -1917,24 +1917,24 @@ type FencedCommand_ConfirmDetach struct {
 	ConfirmDetach *ConfirmDetach `protobuf:"bytes,5,opt,name=confirm_detach,json=confirmDetach,proto3,oneof"`
 }
 
-type FencedCommand_Leave struct {
-	Leave *Leave `protobuf:"bytes,6,opt,name=leave,proto3,oneof"`
+type FencedCommand_MarkOut struct {
+	MarkOut *MarkOut `protobuf:"bytes,6,opt,name=mark_out,json=markOut,proto3,oneof"`
 }
 
-type FencedCommand_Join struct {
-	Join *Join `protobuf:"bytes,7,opt,name=join,proto3,oneof"`
+type FencedCommand_MarkIn struct {
+	MarkIn *MarkIn `protobuf:"bytes,7,opt,name=mark_in,json=markIn,proto3,oneof"`
 }
 
-type FencedCommand_MoveRun struct {
-	MoveRun *MoveRun `protobuf:"bytes,8,opt,name=move_run,json=moveRun,proto3,oneof"`
+type FencedCommand_MoveExtentGroup struct {
+	MoveExtentGroup *MoveExtentGroup `protobuf:"bytes,8,opt,name=move_extent_group,json=moveExtentGroup,proto3,oneof"`
 }
 
-type FencedCommand_TakeCut struct {
-	TakeCut *TakeCut `protobuf:"bytes,9,opt,name=take_cut,json=takeCut,proto3,oneof"`
+type FencedCommand_TakeClone struct {
+	TakeClone *TakeClone `protobuf:"bytes,9,opt,name=take_clone,json=takeClone,proto3,oneof"`
 }
 
-type FencedCommand_FinishCut struct {
-	FinishCut *FinishCut `protobuf:"bytes,10,opt,name=finish_cut,json=finishCut,proto3,oneof"`
+type FencedCommand_FinishClone struct {
+	FinishClone *FinishClone `protobuf:"bytes,10,opt,name=finish_clone,json=finishClone,proto3,oneof"`
 }
 
 type FencedCommand_DropReplica struct {
@@ -1947,21 +1947,21 @@ type FencedCommand_ConfirmWriteThrough struct {
 
 func (*FencedCommand_Takeover) isFencedCommand_Kind() {}
 
-func (*FencedCommand_CommitRuns) isFencedCommand_Kind() {}
+func (*FencedCommand_CommitExtentGroups) isFencedCommand_Kind() {}
 
 func (*FencedCommand_ConfirmSize) isFencedCommand_Kind() {}
 
 func (*FencedCommand_ConfirmDetach) isFencedCommand_Kind() {}
 
-func (*FencedCommand_Leave) isFencedCommand_Kind() {}
+func (*FencedCommand_MarkOut) isFencedCommand_Kind() {}
 
-func (*FencedCommand_Join) isFencedCommand_Kind() {}
+func (*FencedCommand_MarkIn) isFencedCommand_Kind() {}
 
-func (*FencedCommand_MoveRun) isFencedCommand_Kind() {}
+func (*FencedCommand_MoveExtentGroup) isFencedCommand_Kind() {}
 
-func (*FencedCommand_TakeCut) isFencedCommand_Kind() {}
+func (*FencedCommand_TakeClone) isFencedCommand_Kind() {}
 
-func (*FencedCommand_FinishCut) isFencedCommand_Kind() {}
+func (*FencedCommand_FinishClone) isFencedCommand_Kind() {}
 
 func (*FencedCommand_DropReplica) isFencedCommand_Kind() {}
 
@@ -2909,21 +2909,20 @@ const file_command_proto_rawDesc = "" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
 	"\aprocess\x18\x03 \x01(\tR\aprocess\x12\x10\n" +
 	"\x03why\x18\x04 \x01(\tR\x03why\x12\x1a\n" +
-	"\bresigned\x18\x05 \x01(\x04R\bresigned\"\xa9\x05\n" +
+	"\bresigned\x18\x05 \x01(\x04R\bresigned\"\xf5\x05\n" +
 	"\rFencedCommand\x12&\n" +
 	"\x05fence\x18\x01 \x01(\v2\x10.gabion.v1.FenceR\x05fence\x121\n" +
-	"\btakeover\x18\x02 \x01(\v2\x13.gabion.v1.TakeoverH\x00R\btakeover\x128\n" +
-	"\vcommit_runs\x18\x03 \x01(\v2\x15.gabion.v1.CommitRunsH\x00R\n" +
-	"commitRuns\x12;\n" +
+	"\btakeover\x18\x02 \x01(\v2\x13.gabion.v1.TakeoverH\x00R\btakeover\x12Q\n" +
+	"\x14commit_extent_groups\x18\x03 \x01(\v2\x1d.gabion.v1.CommitExtentGroupsH\x00R\x12commitExtentGroups\x12;\n" +
 	"\fconfirm_size\x18\x04 \x01(\v2\x16.gabion.v1.ConfirmSizeH\x00R\vconfirmSize\x12A\n" +
-	"\x0econfirm_detach\x18\x05 \x01(\v2\x18.gabion.v1.ConfirmDetachH\x00R\rconfirmDetach\x12(\n" +
-	"\x05leave\x18\x06 \x01(\v2\x10.gabion.v1.LeaveH\x00R\x05leave\x12%\n" +
-	"\x04join\x18\a \x01(\v2\x0f.gabion.v1.JoinH\x00R\x04join\x12/\n" +
-	"\bmove_run\x18\b \x01(\v2\x12.gabion.v1.MoveRunH\x00R\amoveRun\x12/\n" +
-	"\btake_cut\x18\t \x01(\v2\x12.gabion.v1.TakeCutH\x00R\atakeCut\x125\n" +
+	"\x0econfirm_detach\x18\x05 \x01(\v2\x18.gabion.v1.ConfirmDetachH\x00R\rconfirmDetach\x12/\n" +
+	"\bmark_out\x18\x06 \x01(\v2\x12.gabion.v1.MarkOutH\x00R\amarkOut\x12,\n" +
+	"\amark_in\x18\a \x01(\v2\x11.gabion.v1.MarkInH\x00R\x06markIn\x12H\n" +
+	"\x11move_extent_group\x18\b \x01(\v2\x1a.gabion.v1.MoveExtentGroupH\x00R\x0fmoveExtentGroup\x125\n" +
 	"\n" +
-	"finish_cut\x18\n" +
-	" \x01(\v2\x14.gabion.v1.FinishCutH\x00R\tfinishCut\x12;\n" +
+	"take_clone\x18\t \x01(\v2\x14.gabion.v1.TakeCloneH\x00R\ttakeClone\x12;\n" +
+	"\ffinish_clone\x18\n" +
+	" \x01(\v2\x16.gabion.v1.FinishCloneH\x00R\vfinishClone\x12;\n" +
 	"\fdrop_replica\x18\v \x01(\v2\x16.gabion.v1.DropReplicaH\x00R\vdropReplica\x12T\n" +
 	"\x15confirm_write_through\x18\f \x01(\v2\x1e.gabion.v1.ConfirmWriteThroughH\x00R\x13confirmWriteThroughB\x06\n" +
 	"\x04kind\"\x7f\n" +
@@ -3064,14 +3063,14 @@ var file_command_proto_goTypes = []any{
 	(*RecordOwnersRequest)(nil),       // 59: gabion.v1.RecordOwnersRequest
 	(*Fence)(nil),                     // 60: gabion.v1.Fence
 	(*Takeover)(nil),                  // 61: gabion.v1.Takeover
-	(*CommitRuns)(nil),                // 62: gabion.v1.CommitRuns
+	(*CommitExtentGroups)(nil),        // 62: gabion.v1.CommitExtentGroups
 	(*ConfirmSize)(nil),               // 63: gabion.v1.ConfirmSize
 	(*ConfirmDetach)(nil),             // 64: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                     // 65: gabion.v1.Leave
-	(*Join)(nil),                      // 66: gabion.v1.Join
-	(*MoveRun)(nil),                   // 67: gabion.v1.MoveRun
-	(*TakeCut)(nil),                   // 68: gabion.v1.TakeCut
-	(*FinishCut)(nil),                 // 69: gabion.v1.FinishCut
+	(*MarkOut)(nil),                   // 65: gabion.v1.MarkOut
+	(*MarkIn)(nil),                    // 66: gabion.v1.MarkIn
+	(*MoveExtentGroup)(nil),           // 67: gabion.v1.MoveExtentGroup
+	(*TakeClone)(nil),                 // 68: gabion.v1.TakeClone
+	(*FinishClone)(nil),               // 69: gabion.v1.FinishClone
 	(*DropReplica)(nil),               // 70: gabion.v1.DropReplica
 	(*ConfirmWriteThrough)(nil),       // 71: gabion.v1.ConfirmWriteThrough
 	(Volume_Format)(0),                // 72: gabion.v1.Volume.Format
@@ -3142,14 +3141,14 @@ var file_command_proto_depIdxs = []int32{
 	59, // 59: gabion.v1.ShareCommand.owners:type_name -> gabion.v1.RecordOwnersRequest
 	60, // 60: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
 	61, // 61: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	62, // 62: gabion.v1.FencedCommand.commit_runs:type_name -> gabion.v1.CommitRuns
+	62, // 62: gabion.v1.FencedCommand.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
 	63, // 63: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
 	64, // 64: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	65, // 65: gabion.v1.FencedCommand.leave:type_name -> gabion.v1.Leave
-	66, // 66: gabion.v1.FencedCommand.join:type_name -> gabion.v1.Join
-	67, // 67: gabion.v1.FencedCommand.move_run:type_name -> gabion.v1.MoveRun
-	68, // 68: gabion.v1.FencedCommand.take_cut:type_name -> gabion.v1.TakeCut
-	69, // 69: gabion.v1.FencedCommand.finish_cut:type_name -> gabion.v1.FinishCut
+	65, // 65: gabion.v1.FencedCommand.mark_out:type_name -> gabion.v1.MarkOut
+	66, // 66: gabion.v1.FencedCommand.mark_in:type_name -> gabion.v1.MarkIn
+	67, // 67: gabion.v1.FencedCommand.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
+	68, // 68: gabion.v1.FencedCommand.take_clone:type_name -> gabion.v1.TakeClone
+	69, // 69: gabion.v1.FencedCommand.finish_clone:type_name -> gabion.v1.FinishClone
 	70, // 70: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
 	71, // 71: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
 	72, // 72: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
@@ -3245,14 +3244,14 @@ func file_command_proto_init() {
 	}
 	file_command_proto_msgTypes[12].OneofWrappers = []any{
 		(*FencedCommand_Takeover)(nil),
-		(*FencedCommand_CommitRuns)(nil),
+		(*FencedCommand_CommitExtentGroups)(nil),
 		(*FencedCommand_ConfirmSize)(nil),
 		(*FencedCommand_ConfirmDetach)(nil),
-		(*FencedCommand_Leave)(nil),
-		(*FencedCommand_Join)(nil),
-		(*FencedCommand_MoveRun)(nil),
-		(*FencedCommand_TakeCut)(nil),
-		(*FencedCommand_FinishCut)(nil),
+		(*FencedCommand_MarkOut)(nil),
+		(*FencedCommand_MarkIn)(nil),
+		(*FencedCommand_MoveExtentGroup)(nil),
+		(*FencedCommand_TakeClone)(nil),
+		(*FencedCommand_FinishClone)(nil),
 		(*FencedCommand_DropReplica)(nil),
 		(*FencedCommand_ConfirmWriteThrough)(nil),
 	}

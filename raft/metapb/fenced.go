@@ -20,8 +20,8 @@ func (x *ProposeRequest) FencedCommand() (*FencedCommand, error) {
 	// Both messages give each command the same name.
 	command := to.Mutable(to.Descriptor().Fields().ByName(field.Name())).Message()
 	proto.Merge(command.Interface(), from.Get(field).Message().Interface())
-	if leave := f.GetLeave(); leave != nil {
-		f.Kind = &FencedCommand_Leave{Leave: &Leave{DiskId: leave.DiskId, Restarted: leave.Restarted, Full: leave.Full}}
+	if markOut := f.GetMarkOut(); markOut != nil {
+		f.Kind = &FencedCommand_MarkOut{MarkOut: &MarkOut{DiskId: markOut.DiskId, Restarted: markOut.Restarted, Full: markOut.Full}}
 	}
 	return f, nil
 }

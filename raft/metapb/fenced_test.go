@@ -23,9 +23,9 @@ func TestEveryProposalHasAFencedCommand(t *testing.T) {
 }
 
 func TestAPrimaryCannotSetTheLeastReplicas(t *testing.T) {
-	in := &ProposeRequest{Command: &ProposeRequest_Leave{Leave: &Leave{DiskId: "d", Restarted: true, Full: true, Least: 1}}}
+	in := &ProposeRequest{Command: &ProposeRequest_MarkOut{MarkOut: &MarkOut{DiskId: "d", Restarted: true, Full: true, Least: 1}}}
 	f, err := in.FencedCommand()
-	if want := (&Leave{DiskId: "d", Restarted: true, Full: true}); err != nil || !proto.Equal(f.GetLeave(), want) {
+	if want := (&MarkOut{DiskId: "d", Restarted: true, Full: true}); err != nil || !proto.Equal(f.GetMarkOut(), want) {
 		t.Errorf("got %v, %v; want %v", f, err, want)
 	}
 }

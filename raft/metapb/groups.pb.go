@@ -181,8 +181,8 @@ type SnapshotGroup struct {
 	Size    uint32                 `protobuf:"varint,3,opt,name=size,proto3" json:"size,omitempty"`      // the number of members and omitted volumes
 	Omitted []string               `protobuf:"bytes,6,rep,name=omitted,proto3" json:"omitted,omitempty"` // as in CreateGroup
 	// The remaining fields describe this member while the group is pending.
-	Attempt       uint64 `protobuf:"varint,4,opt,name=attempt,proto3" json:"attempt,omitempty"`   // of its last TakeCut
-	Finished      bool   `protobuf:"varint,5,opt,name=finished,proto3" json:"finished,omitempty"` // FinishCut has followed that TakeCut
+	Attempt       uint64 `protobuf:"varint,4,opt,name=attempt,proto3" json:"attempt,omitempty"`   // of its last TakeClone
+	Finished      bool   `protobuf:"varint,5,opt,name=finished,proto3" json:"finished,omitempty"` // FinishClone has followed that TakeClone
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -514,19 +514,19 @@ func (x *GetVolumeRequest) GetOrDeleted() bool {
 }
 
 type GetVolumeResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	Attachments   []*Attachment          `protobuf:"bytes,2,rep,name=attachments,proto3" json:"attachments,omitempty"` // without tokens
-	Grant         *Grant                 `protobuf:"bytes,3,opt,name=grant,proto3" json:"grant,omitempty"`
-	BornExtents   int64                  `protobuf:"varint,4,opt,name=born_extents,json=bornExtents,proto3" json:"born_extents,omitempty"`
-	Members       []*Member              `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
-	Conditions    []*Condition           `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"`        // the volume's current problems
-	Places        []*Place               `protobuf:"bytes,7,rep,name=places,proto3" json:"places,omitempty"`                // one for each entry of members, in the same order
-	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`                    // in progress, if any
-	Checksums     bool                   `protobuf:"varint,9,opt,name=checksums,proto3" json:"checksums,omitempty"`         // as in VolumeMap
-	Preallocation *Preallocation         `protobuf:"bytes,10,opt,name=preallocation,proto3" json:"preallocation,omitempty"` // of all replicas together; absent for a thin volume
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Volume           *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
+	Attachments      []*Attachment          `protobuf:"bytes,2,rep,name=attachments,proto3" json:"attachments,omitempty"` // without tokens
+	Grant            *Grant                 `protobuf:"bytes,3,opt,name=grant,proto3" json:"grant,omitempty"`
+	AllocatedExtents int64                  `protobuf:"varint,4,opt,name=allocated_extents,json=allocatedExtents,proto3" json:"allocated_extents,omitempty"`
+	Replicas         []*Replica             `protobuf:"bytes,5,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	Conditions       []*Condition           `protobuf:"bytes,6,rep,name=conditions,proto3" json:"conditions,omitempty"`        // the volume's current problems
+	Places           []*Place               `protobuf:"bytes,7,rep,name=places,proto3" json:"places,omitempty"`                // one for each replica, in the same order
+	Move             *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`                    // in progress, if any
+	Checksums        bool                   `protobuf:"varint,9,opt,name=checksums,proto3" json:"checksums,omitempty"`         // as in VolumeMap
+	Preallocation    *Preallocation         `protobuf:"bytes,10,opt,name=preallocation,proto3" json:"preallocation,omitempty"` // of all replicas together; absent for a thin volume
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *GetVolumeResponse) Reset() {
@@ -580,16 +580,16 @@ func (x *GetVolumeResponse) GetGrant() *Grant {
 	return nil
 }
 
-func (x *GetVolumeResponse) GetBornExtents() int64 {
+func (x *GetVolumeResponse) GetAllocatedExtents() int64 {
 	if x != nil {
-		return x.BornExtents
+		return x.AllocatedExtents
 	}
 	return 0
 }
 
-func (x *GetVolumeResponse) GetMembers() []*Member {
+func (x *GetVolumeResponse) GetReplicas() []*Replica {
 	if x != nil {
-		return x.Members
+		return x.Replicas
 	}
 	return nil
 }
@@ -635,13 +635,13 @@ type Place struct {
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Rack          string                 `protobuf:"bytes,2,opt,name=rack,proto3" json:"rack,omitempty"`
 	Path          string                 `protobuf:"bytes,3,opt,name=path,proto3" json:"path,omitempty"`
-	Away          bool                   `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`                                  // the node is down, or the disk failed
-	LeftAt        int64                  `protobuf:"varint,5,opt,name=left_at,json=leftAt,proto3" json:"left_at,omitempty"`                // when the replica was marked out, if it is out and the time is known
-	Used          int64                  `protobuf:"varint,6,opt,name=used,proto3" json:"used,omitempty"`                                  // bytes that the replica uses, as last reported by the node
-	Runs          int64                  `protobuf:"varint,7,opt,name=runs,proto3" json:"runs,omitempty"`                                  // number of the volume's extent groups on the disk
-	Exclusive     *int64                 `protobuf:"varint,8,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`                  // the part of used that no other volume shares, if measured
-	Latency       *Latency               `protobuf:"bytes,9,opt,name=latency,proto3" json:"latency,omitempty"`                             // of this replica, as the primary sees it
-	DiskLatency   *Latency               `protobuf:"bytes,10,opt,name=disk_latency,json=diskLatency,proto3" json:"disk_latency,omitempty"` // of all replicas on the disk, as its own server sees it
+	Unreachable   bool                   `protobuf:"varint,4,opt,name=unreachable,proto3" json:"unreachable,omitempty"`                       // the node is down, or the disk failed
+	LeftAt        int64                  `protobuf:"varint,5,opt,name=left_at,json=leftAt,proto3" json:"left_at,omitempty"`                   // when the replica was marked out, if it is out and the time is known
+	Used          int64                  `protobuf:"varint,6,opt,name=used,proto3" json:"used,omitempty"`                                     // bytes that the replica uses, as last reported by the node
+	ExtentGroups  int64                  `protobuf:"varint,7,opt,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"` // number of the volume's extent groups on the disk
+	Exclusive     *int64                 `protobuf:"varint,8,opt,name=exclusive,proto3,oneof" json:"exclusive,omitempty"`                     // the part of used that no other volume shares, if measured
+	Latency       *Latency               `protobuf:"bytes,9,opt,name=latency,proto3" json:"latency,omitempty"`                                // of this replica, as the primary sees it
+	DiskLatency   *Latency               `protobuf:"bytes,10,opt,name=disk_latency,json=diskLatency,proto3" json:"disk_latency,omitempty"`    // of all replicas on the disk, as its own server sees it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -697,9 +697,9 @@ func (x *Place) GetPath() string {
 	return ""
 }
 
-func (x *Place) GetAway() bool {
+func (x *Place) GetUnreachable() bool {
 	if x != nil {
-		return x.Away
+		return x.Unreachable
 	}
 	return false
 }
@@ -718,9 +718,9 @@ func (x *Place) GetUsed() int64 {
 	return 0
 }
 
-func (x *Place) GetRuns() int64 {
+func (x *Place) GetExtentGroups() int64 {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return 0
 }
@@ -1527,7 +1527,7 @@ type Endpoint struct {
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	NbdAddress    string                 `protobuf:"bytes,2,opt,name=nbd_address,json=nbdAddress,proto3" json:"nbd_address,omitempty"` // host:port
 	NbdSocket     string                 `protobuf:"bytes,3,opt,name=nbd_socket,json=nbdSocket,proto3" json:"nbd_socket,omitempty"`    // path on that host, may be empty
-	Away          bool                   `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`                              // unreachable: no recent heartbeat, or no answer to a probe
+	Unreachable   bool                   `protobuf:"varint,4,opt,name=unreachable,proto3" json:"unreachable,omitempty"`                // unreachable: no recent heartbeat, or no answer to a probe
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1583,9 +1583,9 @@ func (x *Endpoint) GetNbdSocket() string {
 	return ""
 }
 
-func (x *Endpoint) GetAway() bool {
+func (x *Endpoint) GetUnreachable() bool {
 	if x != nil {
-		return x.Away
+		return x.Unreachable
 	}
 	return false
 }
@@ -2313,7 +2313,7 @@ type GetStatusResponse struct {
 	NodesUp           int64                  `protobuf:"varint,15,opt,name=nodes_up,json=nodesUp,proto3" json:"nodes_up,omitempty"` // nodes with a recent heartbeat
 	Disks             int64                  `protobuf:"varint,16,opt,name=disks,proto3" json:"disks,omitempty"`
 	DisksOnline       int64                  `protobuf:"varint,17,opt,name=disks_online,json=disksOnline,proto3" json:"disks_online,omitempty"`
-	Endurance         string                 `protobuf:"bytes,18,opt,name=endurance,proto3" json:"endurance,omitempty"` // the fault tolerance of the metadata service, in one sentence
+	FaultTolerance    string                 `protobuf:"bytes,18,opt,name=fault_tolerance,json=faultTolerance,proto3" json:"fault_tolerance,omitempty"` // the fault tolerance of the metadata service, in one sentence
 	NodesWithoutDisks int64                  `protobuf:"varint,19,opt,name=nodes_without_disks,json=nodesWithoutDisks,proto3" json:"nodes_without_disks,omitempty"`
 	Snapshots         int64                  `protobuf:"varint,20,opt,name=snapshots,proto3" json:"snapshots,omitempty"`                 // not counted in volumes
 	DiskTypes         []*TypeCapacity        `protobuf:"bytes,21,rep,name=disk_types,json=diskTypes,proto3" json:"disk_types,omitempty"` // in order of type
@@ -2479,9 +2479,9 @@ func (x *GetStatusResponse) GetDisksOnline() int64 {
 	return 0
 }
 
-func (x *GetStatusResponse) GetEndurance() string {
+func (x *GetStatusResponse) GetFaultTolerance() string {
 	if x != nil {
-		return x.Endurance
+		return x.FaultTolerance
 	}
 	return ""
 }
@@ -3802,11 +3802,11 @@ func (*HandOverResponse) Descriptor() ([]byte, []int) {
 }
 
 type ReadMapRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	OnlyRun       *uint32                `protobuf:"varint,2,opt,name=only_run,json=onlyRun,proto3,oneof" json:"only_run,omitempty"` // omit the other extent groups
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId        string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	OnlyExtentGroup *uint32                `protobuf:"varint,2,opt,name=only_extent_group,json=onlyExtentGroup,proto3,oneof" json:"only_extent_group,omitempty"` // omit the other extent groups
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ReadMapRequest) Reset() {
@@ -3846,9 +3846,9 @@ func (x *ReadMapRequest) GetVolumeId() string {
 	return ""
 }
 
-func (x *ReadMapRequest) GetOnlyRun() uint32 {
-	if x != nil && x.OnlyRun != nil {
-		return *x.OnlyRun
+func (x *ReadMapRequest) GetOnlyExtentGroup() uint32 {
+	if x != nil && x.OnlyExtentGroup != nil {
+		return *x.OnlyExtentGroup
 	}
 	return 0
 }
@@ -3958,21 +3958,21 @@ func (x *LookupVolumeResponse) GetIndex() uint64 {
 }
 
 type VolumeMap struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"` // applied index the map was read at
-	Volume        *Volume                `protobuf:"bytes,2,opt,name=volume,proto3" json:"volume,omitempty"`
-	Grant         *Grant                 `protobuf:"bytes,3,opt,name=grant,proto3" json:"grant,omitempty"`
-	Runs          []*Run                 `protobuf:"bytes,4,rep,name=runs,proto3" json:"runs,omitempty"`
-	Members       []*Member              `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
-	Attachments   []*Attachment          `protobuf:"bytes,6,rep,name=attachments,proto3" json:"attachments,omitempty"`                // with token digests
-	Cuts          []*Cut                 `protobuf:"bytes,7,rep,name=cuts,proto3" json:"cuts,omitempty"`                              // pending snapshots and clones, in the order to create them
-	Move          *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`                              // absent while it is paused
-	Planned       bool                   `protobuf:"varint,9,opt,name=planned,proto3" json:"planned,omitempty"`                       // always true: the planner orders all moves
-	Checksums     bool                   `protobuf:"varint,10,opt,name=checksums,proto3" json:"checksums,omitempty"`                  // the policy wants them
-	Stamps        bool                   `protobuf:"varint,11,opt,name=stamps,proto3" json:"stamps,omitempty"`                        // always true: every server keeps stamps
-	LacksRuns     bool                   `protobuf:"varint,12,opt,name=lacks_runs,json=lacksRuns,proto3" json:"lacks_runs,omitempty"` // it is preallocated and written, and has extent groups left to allocate
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Index             uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"` // applied index the map was read at
+	Volume            *Volume                `protobuf:"bytes,2,opt,name=volume,proto3" json:"volume,omitempty"`
+	Grant             *Grant                 `protobuf:"bytes,3,opt,name=grant,proto3" json:"grant,omitempty"`
+	ExtentGroups      []*ExtentGroup         `protobuf:"bytes,4,rep,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"`
+	Replicas          []*Replica             `protobuf:"bytes,5,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	Attachments       []*Attachment          `protobuf:"bytes,6,rep,name=attachments,proto3" json:"attachments,omitempty"`                                          // with token digests
+	PendingClones     []*PendingClone        `protobuf:"bytes,7,rep,name=pending_clones,json=pendingClones,proto3" json:"pending_clones,omitempty"`                 // pending snapshots and clones, in the order to create them
+	Move              *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`                                                        // absent while it is paused
+	Planned           bool                   `protobuf:"varint,9,opt,name=planned,proto3" json:"planned,omitempty"`                                                 // always true: the planner orders all moves
+	Checksums         bool                   `protobuf:"varint,10,opt,name=checksums,proto3" json:"checksums,omitempty"`                                            // the policy wants them
+	Stamps            bool                   `protobuf:"varint,11,opt,name=stamps,proto3" json:"stamps,omitempty"`                                                  // always true: every server keeps stamps
+	LacksExtentGroups bool                   `protobuf:"varint,12,opt,name=lacks_extent_groups,json=lacksExtentGroups,proto3" json:"lacks_extent_groups,omitempty"` // it is preallocated and written, and has extent groups left to allocate
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *VolumeMap) Reset() {
@@ -4026,16 +4026,16 @@ func (x *VolumeMap) GetGrant() *Grant {
 	return nil
 }
 
-func (x *VolumeMap) GetRuns() []*Run {
+func (x *VolumeMap) GetExtentGroups() []*ExtentGroup {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
 
-func (x *VolumeMap) GetMembers() []*Member {
+func (x *VolumeMap) GetReplicas() []*Replica {
 	if x != nil {
-		return x.Members
+		return x.Replicas
 	}
 	return nil
 }
@@ -4047,9 +4047,9 @@ func (x *VolumeMap) GetAttachments() []*Attachment {
 	return nil
 }
 
-func (x *VolumeMap) GetCuts() []*Cut {
+func (x *VolumeMap) GetPendingClones() []*PendingClone {
 	if x != nil {
-		return x.Cuts
+		return x.PendingClones
 	}
 	return nil
 }
@@ -4082,37 +4082,37 @@ func (x *VolumeMap) GetStamps() bool {
 	return false
 }
 
-func (x *VolumeMap) GetLacksRuns() bool {
+func (x *VolumeMap) GetLacksExtentGroups() bool {
 	if x != nil {
-		return x.LacksRuns
+		return x.LacksExtentGroups
 	}
 	return false
 }
 
 // A pending snapshot or clone.
-type Cut struct {
+type PendingClone struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`                     // of the last attempt; 0: there was none
-	MayMarkOut    bool                   `protobuf:"varint,3,opt,name=may_mark_out,json=mayMarkOut,proto3" json:"may_mark_out,omitempty"` // its FinishCut may name a full disk
+	MayMarkOut    bool                   `protobuf:"varint,3,opt,name=may_mark_out,json=mayMarkOut,proto3" json:"may_mark_out,omitempty"` // its FinishClone may name a full disk
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Cut) Reset() {
-	*x = Cut{}
+func (x *PendingClone) Reset() {
+	*x = PendingClone{}
 	mi := &file_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Cut) String() string {
+func (x *PendingClone) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Cut) ProtoMessage() {}
+func (*PendingClone) ProtoMessage() {}
 
-func (x *Cut) ProtoReflect() protoreflect.Message {
+func (x *PendingClone) ProtoReflect() protoreflect.Message {
 	mi := &file_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -4124,26 +4124,26 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Cut.ProtoReflect.Descriptor instead.
-func (*Cut) Descriptor() ([]byte, []int) {
+// Deprecated: Use PendingClone.ProtoReflect.Descriptor instead.
+func (*PendingClone) Descriptor() ([]byte, []int) {
 	return file_metadata_proto_rawDescGZIP(), []int{59}
 }
 
-func (x *Cut) GetVolume() *Volume {
+func (x *PendingClone) GetVolume() *Volume {
 	if x != nil {
 		return x.Volume
 	}
 	return nil
 }
 
-func (x *Cut) GetGeneration() uint64 {
+func (x *PendingClone) GetGeneration() uint64 {
 	if x != nil {
 		return x.Generation
 	}
 	return 0
 }
 
-func (x *Cut) GetMayMarkOut() bool {
+func (x *PendingClone) GetMayMarkOut() bool {
 	if x != nil {
 		return x.MayMarkOut
 	}
@@ -4154,7 +4154,7 @@ type PlaceRunsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Runs          []uint32               `protobuf:"varint,3,rep,packed,name=runs,proto3" json:"runs,omitempty"` // at most 256
+	ExtentGroups  []uint32               `protobuf:"varint,3,rep,packed,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"` // at most 256
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4203,16 +4203,16 @@ func (x *PlaceRunsRequest) GetGeneration() uint64 {
 	return 0
 }
 
-func (x *PlaceRunsRequest) GetRuns() []uint32 {
+func (x *PlaceRunsRequest) GetExtentGroups() []uint32 {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
 
 type PlaceRunsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Runs          []*Run                 `protobuf:"bytes,1,rep,name=runs,proto3" json:"runs,omitempty"`
+	ExtentGroups  []*ExtentGroup         `protobuf:"bytes,1,rep,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4247,9 +4247,9 @@ func (*PlaceRunsResponse) Descriptor() ([]byte, []int) {
 	return file_metadata_proto_rawDescGZIP(), []int{61}
 }
 
-func (x *PlaceRunsResponse) GetRuns() []*Run {
+func (x *PlaceRunsResponse) GetExtentGroups() []*ExtentGroup {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
@@ -4258,7 +4258,7 @@ type ReplaceDiskRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Run           uint32                 `protobuf:"varint,3,opt,name=run,proto3" json:"run,omitempty"`
+	ExtentGroup   uint32                 `protobuf:"varint,3,opt,name=extent_group,json=extentGroup,proto3" json:"extent_group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4307,9 +4307,9 @@ func (x *ReplaceDiskRequest) GetGeneration() uint64 {
 	return 0
 }
 
-func (x *ReplaceDiskRequest) GetRun() uint32 {
+func (x *ReplaceDiskRequest) GetExtentGroup() uint32 {
 	if x != nil {
-		return x.Run
+		return x.ExtentGroup
 	}
 	return 0
 }
@@ -4320,14 +4320,14 @@ type ProposeRequest struct {
 	// Types that are valid to be assigned to Command:
 	//
 	//	*ProposeRequest_Takeover
-	//	*ProposeRequest_CommitRuns
+	//	*ProposeRequest_CommitExtentGroups
 	//	*ProposeRequest_ConfirmSize
 	//	*ProposeRequest_ConfirmDetach
-	//	*ProposeRequest_Leave
-	//	*ProposeRequest_Join
-	//	*ProposeRequest_MoveRun
-	//	*ProposeRequest_TakeCut
-	//	*ProposeRequest_FinishCut
+	//	*ProposeRequest_MarkOut
+	//	*ProposeRequest_MarkIn
+	//	*ProposeRequest_MoveExtentGroup
+	//	*ProposeRequest_TakeClone
+	//	*ProposeRequest_FinishClone
 	//	*ProposeRequest_DropReplica
 	//	*ProposeRequest_ConfirmWriteThrough
 	Command       isProposeRequest_Command `protobuf_oneof:"command"`
@@ -4388,10 +4388,10 @@ func (x *ProposeRequest) GetTakeover() *Takeover {
 	return nil
 }
 
-func (x *ProposeRequest) GetCommitRuns() *CommitRuns {
+func (x *ProposeRequest) GetCommitExtentGroups() *CommitExtentGroups {
 	if x != nil {
-		if x, ok := x.Command.(*ProposeRequest_CommitRuns); ok {
-			return x.CommitRuns
+		if x, ok := x.Command.(*ProposeRequest_CommitExtentGroups); ok {
+			return x.CommitExtentGroups
 		}
 	}
 	return nil
@@ -4415,46 +4415,46 @@ func (x *ProposeRequest) GetConfirmDetach() *ConfirmDetach {
 	return nil
 }
 
-func (x *ProposeRequest) GetLeave() *Leave {
+func (x *ProposeRequest) GetMarkOut() *MarkOut {
 	if x != nil {
-		if x, ok := x.Command.(*ProposeRequest_Leave); ok {
-			return x.Leave
+		if x, ok := x.Command.(*ProposeRequest_MarkOut); ok {
+			return x.MarkOut
 		}
 	}
 	return nil
 }
 
-func (x *ProposeRequest) GetJoin() *Join {
+func (x *ProposeRequest) GetMarkIn() *MarkIn {
 	if x != nil {
-		if x, ok := x.Command.(*ProposeRequest_Join); ok {
-			return x.Join
+		if x, ok := x.Command.(*ProposeRequest_MarkIn); ok {
+			return x.MarkIn
 		}
 	}
 	return nil
 }
 
-func (x *ProposeRequest) GetMoveRun() *MoveRun {
+func (x *ProposeRequest) GetMoveExtentGroup() *MoveExtentGroup {
 	if x != nil {
-		if x, ok := x.Command.(*ProposeRequest_MoveRun); ok {
-			return x.MoveRun
+		if x, ok := x.Command.(*ProposeRequest_MoveExtentGroup); ok {
+			return x.MoveExtentGroup
 		}
 	}
 	return nil
 }
 
-func (x *ProposeRequest) GetTakeCut() *TakeCut {
+func (x *ProposeRequest) GetTakeClone() *TakeClone {
 	if x != nil {
-		if x, ok := x.Command.(*ProposeRequest_TakeCut); ok {
-			return x.TakeCut
+		if x, ok := x.Command.(*ProposeRequest_TakeClone); ok {
+			return x.TakeClone
 		}
 	}
 	return nil
 }
 
-func (x *ProposeRequest) GetFinishCut() *FinishCut {
+func (x *ProposeRequest) GetFinishClone() *FinishClone {
 	if x != nil {
-		if x, ok := x.Command.(*ProposeRequest_FinishCut); ok {
-			return x.FinishCut
+		if x, ok := x.Command.(*ProposeRequest_FinishClone); ok {
+			return x.FinishClone
 		}
 	}
 	return nil
@@ -4486,8 +4486,8 @@ type ProposeRequest_Takeover struct {
 	Takeover *Takeover `protobuf:"bytes,2,opt,name=takeover,proto3,oneof"`
 }
 
-type ProposeRequest_CommitRuns struct {
-	CommitRuns *CommitRuns `protobuf:"bytes,3,opt,name=commit_runs,json=commitRuns,proto3,oneof"`
+type ProposeRequest_CommitExtentGroups struct {
+	CommitExtentGroups *CommitExtentGroups `protobuf:"bytes,3,opt,name=commit_extent_groups,json=commitExtentGroups,proto3,oneof"`
 }
 
 type ProposeRequest_ConfirmSize struct {
@@ -4498,24 +4498,24 @@ type ProposeRequest_ConfirmDetach struct {
 	ConfirmDetach *ConfirmDetach `protobuf:"bytes,5,opt,name=confirm_detach,json=confirmDetach,proto3,oneof"`
 }
 
-type ProposeRequest_Leave struct {
-	Leave *Leave `protobuf:"bytes,6,opt,name=leave,proto3,oneof"` // the leader sets least
+type ProposeRequest_MarkOut struct {
+	MarkOut *MarkOut `protobuf:"bytes,6,opt,name=mark_out,json=markOut,proto3,oneof"` // the leader sets least
 }
 
-type ProposeRequest_Join struct {
-	Join *Join `protobuf:"bytes,7,opt,name=join,proto3,oneof"`
+type ProposeRequest_MarkIn struct {
+	MarkIn *MarkIn `protobuf:"bytes,7,opt,name=mark_in,json=markIn,proto3,oneof"`
 }
 
-type ProposeRequest_MoveRun struct {
-	MoveRun *MoveRun `protobuf:"bytes,8,opt,name=move_run,json=moveRun,proto3,oneof"`
+type ProposeRequest_MoveExtentGroup struct {
+	MoveExtentGroup *MoveExtentGroup `protobuf:"bytes,8,opt,name=move_extent_group,json=moveExtentGroup,proto3,oneof"`
 }
 
-type ProposeRequest_TakeCut struct {
-	TakeCut *TakeCut `protobuf:"bytes,9,opt,name=take_cut,json=takeCut,proto3,oneof"`
+type ProposeRequest_TakeClone struct {
+	TakeClone *TakeClone `protobuf:"bytes,9,opt,name=take_clone,json=takeClone,proto3,oneof"`
 }
 
-type ProposeRequest_FinishCut struct {
-	FinishCut *FinishCut `protobuf:"bytes,10,opt,name=finish_cut,json=finishCut,proto3,oneof"`
+type ProposeRequest_FinishClone struct {
+	FinishClone *FinishClone `protobuf:"bytes,10,opt,name=finish_clone,json=finishClone,proto3,oneof"`
 }
 
 type ProposeRequest_DropReplica struct {
@@ -4528,21 +4528,21 @@ type ProposeRequest_ConfirmWriteThrough struct {
 
 func (*ProposeRequest_Takeover) isProposeRequest_Command() {}
 
-func (*ProposeRequest_CommitRuns) isProposeRequest_Command() {}
+func (*ProposeRequest_CommitExtentGroups) isProposeRequest_Command() {}
 
 func (*ProposeRequest_ConfirmSize) isProposeRequest_Command() {}
 
 func (*ProposeRequest_ConfirmDetach) isProposeRequest_Command() {}
 
-func (*ProposeRequest_Leave) isProposeRequest_Command() {}
+func (*ProposeRequest_MarkOut) isProposeRequest_Command() {}
 
-func (*ProposeRequest_Join) isProposeRequest_Command() {}
+func (*ProposeRequest_MarkIn) isProposeRequest_Command() {}
 
-func (*ProposeRequest_MoveRun) isProposeRequest_Command() {}
+func (*ProposeRequest_MoveExtentGroup) isProposeRequest_Command() {}
 
-func (*ProposeRequest_TakeCut) isProposeRequest_Command() {}
+func (*ProposeRequest_TakeClone) isProposeRequest_Command() {}
 
-func (*ProposeRequest_FinishCut) isProposeRequest_Command() {}
+func (*ProposeRequest_FinishClone) isProposeRequest_Command() {}
 
 func (*ProposeRequest_DropReplica) isProposeRequest_Command() {}
 
@@ -4886,13 +4886,13 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10GetVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
 	"\n" +
-	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\xd2\x03\n" +
+	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\xdf\x03\n" +
 	"\x11GetVolumeResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x127\n" +
 	"\vattachments\x18\x02 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12&\n" +
-	"\x05grant\x18\x03 \x01(\v2\x10.gabion.v1.GrantR\x05grant\x12!\n" +
-	"\fborn_extents\x18\x04 \x01(\x03R\vbornExtents\x12+\n" +
-	"\amembers\x18\x05 \x03(\v2\x11.gabion.v1.MemberR\amembers\x124\n" +
+	"\x05grant\x18\x03 \x01(\v2\x10.gabion.v1.GrantR\x05grant\x12+\n" +
+	"\x11allocated_extents\x18\x04 \x01(\x03R\x10allocatedExtents\x12.\n" +
+	"\breplicas\x18\x05 \x03(\v2\x12.gabion.v1.ReplicaR\breplicas\x124\n" +
 	"\n" +
 	"conditions\x18\x06 \x03(\v2\x14.gabion.v1.ConditionR\n" +
 	"conditions\x12(\n" +
@@ -4900,15 +4900,15 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x1c\n" +
 	"\tchecksums\x18\t \x01(\bR\tchecksums\x12>\n" +
 	"\rpreallocation\x18\n" +
-	" \x01(\v2\x18.gabion.v1.PreallocationR\rpreallocation\"\xae\x02\n" +
+	" \x01(\v2\x18.gabion.v1.PreallocationR\rpreallocation\"\xcd\x02\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x12\n" +
-	"\x04path\x18\x03 \x01(\tR\x04path\x12\x12\n" +
-	"\x04away\x18\x04 \x01(\bR\x04away\x12\x17\n" +
+	"\x04path\x18\x03 \x01(\tR\x04path\x12 \n" +
+	"\vunreachable\x18\x04 \x01(\bR\vunreachable\x12\x17\n" +
 	"\aleft_at\x18\x05 \x01(\x03R\x06leftAt\x12\x12\n" +
-	"\x04used\x18\x06 \x01(\x03R\x04used\x12\x12\n" +
-	"\x04runs\x18\a \x01(\x03R\x04runs\x12!\n" +
+	"\x04used\x18\x06 \x01(\x03R\x04used\x12#\n" +
+	"\rextent_groups\x18\a \x01(\x03R\fextentGroups\x12!\n" +
 	"\texclusive\x18\b \x01(\x03H\x00R\texclusive\x88\x01\x01\x12,\n" +
 	"\alatency\x18\t \x01(\v2\x12.gabion.v1.LatencyR\alatency\x125\n" +
 	"\fdisk_latency\x18\n" +
@@ -4975,14 +4975,14 @@ const file_metadata_proto_rawDesc = "" +
 	"attachment\x121\n" +
 	"\tendpoints\x18\x03 \x03(\v2\x13.gabion.v1.EndpointR\tendpoints\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x04 \x01(\tR\tclusterId\"r\n" +
+	"cluster_id\x18\x04 \x01(\tR\tclusterId\"\x80\x01\n" +
 	"\bEndpoint\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1f\n" +
 	"\vnbd_address\x18\x02 \x01(\tR\n" +
 	"nbdAddress\x12\x1d\n" +
 	"\n" +
-	"nbd_socket\x18\x03 \x01(\tR\tnbdSocket\x12\x12\n" +
-	"\x04away\x18\x04 \x01(\bR\x04away\"v\n" +
+	"nbd_socket\x18\x03 \x01(\tR\tnbdSocket\x12 \n" +
+	"\vunreachable\x18\x04 \x01(\bR\vunreachable\"v\n" +
 	"\rDetachRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12#\n" +
@@ -5026,7 +5026,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eLatenciesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
 	"\x05value\x18\x02 \x01(\v2\x12.gabion.v1.LatencyR\x05value:\x028\x01\"\x12\n" +
-	"\x10GetStatusRequest\"\xf3\a\n" +
+	"\x10GetStatusRequest\"\xfe\a\n" +
 	"\x11GetStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5049,8 +5049,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x05nodes\x18\x0e \x01(\x03R\x05nodes\x12\x19\n" +
 	"\bnodes_up\x18\x0f \x01(\x03R\anodesUp\x12\x14\n" +
 	"\x05disks\x18\x10 \x01(\x03R\x05disks\x12!\n" +
-	"\fdisks_online\x18\x11 \x01(\x03R\vdisksOnline\x12\x1c\n" +
-	"\tendurance\x18\x12 \x01(\tR\tendurance\x12.\n" +
+	"\fdisks_online\x18\x11 \x01(\x03R\vdisksOnline\x12'\n" +
+	"\x0ffault_tolerance\x18\x12 \x01(\tR\x0efaultTolerance\x12.\n" +
 	"\x13nodes_without_disks\x18\x13 \x01(\x03R\x11nodesWithoutDisks\x12\x1c\n" +
 	"\tsnapshots\x18\x14 \x01(\x03R\tsnapshots\x126\n" +
 	"\n" +
@@ -5213,11 +5213,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\x02to\x18\x02 \x01(\tR\x02to\x12\x10\n" +
 	"\x03why\x18\x03 \x01(\tR\x03why\x12\x1b\n" +
 	"\tif_smooth\x18\x04 \x01(\bR\bifSmooth\"\x12\n" +
-	"\x10HandOverResponse\"Z\n" +
+	"\x10HandOverResponse\"t\n" +
 	"\x0eReadMapRequest\x12\x1b\n" +
-	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
-	"\bonly_run\x18\x02 \x01(\rH\x00R\aonlyRun\x88\x01\x01B\v\n" +
-	"\t_only_run\"2\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12/\n" +
+	"\x11only_extent_group\x18\x02 \x01(\rH\x00R\x0fonlyExtentGroup\x88\x01\x01B\x14\n" +
+	"\x12_only_extent_group\"2\n" +
 	"\x13LookupVolumeRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\"\xce\x01\n" +
 	"\x14LookupVolumeResponse\x12\x1d\n" +
@@ -5229,57 +5229,55 @@ const file_metadata_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04LIVE\x10\x01\x12\r\n" +
 	"\tTOMBSTONE\x10\x02\x12\v\n" +
-	"\aUNKNOWN\x10\x03\"\xb6\x03\n" +
+	"\aUNKNOWN\x10\x03\"\xff\x03\n" +
 	"\tVolumeMap\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12)\n" +
 	"\x06volume\x18\x02 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
-	"\x05grant\x18\x03 \x01(\v2\x10.gabion.v1.GrantR\x05grant\x12\"\n" +
-	"\x04runs\x18\x04 \x03(\v2\x0e.gabion.v1.RunR\x04runs\x12+\n" +
-	"\amembers\x18\x05 \x03(\v2\x11.gabion.v1.MemberR\amembers\x127\n" +
-	"\vattachments\x18\x06 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12\"\n" +
-	"\x04cuts\x18\a \x03(\v2\x0e.gabion.v1.CutR\x04cuts\x12#\n" +
+	"\x05grant\x18\x03 \x01(\v2\x10.gabion.v1.GrantR\x05grant\x12;\n" +
+	"\rextent_groups\x18\x04 \x03(\v2\x16.gabion.v1.ExtentGroupR\fextentGroups\x12.\n" +
+	"\breplicas\x18\x05 \x03(\v2\x12.gabion.v1.ReplicaR\breplicas\x127\n" +
+	"\vattachments\x18\x06 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12>\n" +
+	"\x0epending_clones\x18\a \x03(\v2\x17.gabion.v1.PendingCloneR\rpendingClones\x12#\n" +
 	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x18\n" +
 	"\aplanned\x18\t \x01(\bR\aplanned\x12\x1c\n" +
 	"\tchecksums\x18\n" +
 	" \x01(\bR\tchecksums\x12\x16\n" +
-	"\x06stamps\x18\v \x01(\bR\x06stamps\x12\x1d\n" +
-	"\n" +
-	"lacks_runs\x18\f \x01(\bR\tlacksRuns\"r\n" +
-	"\x03Cut\x12)\n" +
+	"\x06stamps\x18\v \x01(\bR\x06stamps\x12.\n" +
+	"\x13lacks_extent_groups\x18\f \x01(\bR\x11lacksExtentGroups\"{\n" +
+	"\fPendingClone\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12 \n" +
 	"\fmay_mark_out\x18\x03 \x01(\bR\n" +
-	"mayMarkOut\"c\n" +
+	"mayMarkOut\"t\n" +
 	"\x10PlaceRunsRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
-	"generation\x12\x12\n" +
-	"\x04runs\x18\x03 \x03(\rR\x04runs\"7\n" +
-	"\x11PlaceRunsResponse\x12\"\n" +
-	"\x04runs\x18\x01 \x03(\v2\x0e.gabion.v1.RunR\x04runs\"c\n" +
+	"generation\x12#\n" +
+	"\rextent_groups\x18\x03 \x03(\rR\fextentGroups\"P\n" +
+	"\x11PlaceRunsResponse\x12;\n" +
+	"\rextent_groups\x18\x01 \x03(\v2\x16.gabion.v1.ExtentGroupR\fextentGroups\"t\n" +
 	"\x12ReplaceDiskRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
-	"generation\x12\x10\n" +
-	"\x03run\x18\x03 \x01(\rR\x03run\"\xad\x05\n" +
+	"generation\x12!\n" +
+	"\fextent_group\x18\x03 \x01(\rR\vextentGroup\"\xf9\x05\n" +
 	"\x0eProposeRequest\x12&\n" +
 	"\x05fence\x18\x01 \x01(\v2\x10.gabion.v1.FenceR\x05fence\x121\n" +
-	"\btakeover\x18\x02 \x01(\v2\x13.gabion.v1.TakeoverH\x00R\btakeover\x128\n" +
-	"\vcommit_runs\x18\x03 \x01(\v2\x15.gabion.v1.CommitRunsH\x00R\n" +
-	"commitRuns\x12;\n" +
+	"\btakeover\x18\x02 \x01(\v2\x13.gabion.v1.TakeoverH\x00R\btakeover\x12Q\n" +
+	"\x14commit_extent_groups\x18\x03 \x01(\v2\x1d.gabion.v1.CommitExtentGroupsH\x00R\x12commitExtentGroups\x12;\n" +
 	"\fconfirm_size\x18\x04 \x01(\v2\x16.gabion.v1.ConfirmSizeH\x00R\vconfirmSize\x12A\n" +
-	"\x0econfirm_detach\x18\x05 \x01(\v2\x18.gabion.v1.ConfirmDetachH\x00R\rconfirmDetach\x12(\n" +
-	"\x05leave\x18\x06 \x01(\v2\x10.gabion.v1.LeaveH\x00R\x05leave\x12%\n" +
-	"\x04join\x18\a \x01(\v2\x0f.gabion.v1.JoinH\x00R\x04join\x12/\n" +
-	"\bmove_run\x18\b \x01(\v2\x12.gabion.v1.MoveRunH\x00R\amoveRun\x12/\n" +
-	"\btake_cut\x18\t \x01(\v2\x12.gabion.v1.TakeCutH\x00R\atakeCut\x125\n" +
+	"\x0econfirm_detach\x18\x05 \x01(\v2\x18.gabion.v1.ConfirmDetachH\x00R\rconfirmDetach\x12/\n" +
+	"\bmark_out\x18\x06 \x01(\v2\x12.gabion.v1.MarkOutH\x00R\amarkOut\x12,\n" +
+	"\amark_in\x18\a \x01(\v2\x11.gabion.v1.MarkInH\x00R\x06markIn\x12H\n" +
+	"\x11move_extent_group\x18\b \x01(\v2\x1a.gabion.v1.MoveExtentGroupH\x00R\x0fmoveExtentGroup\x125\n" +
 	"\n" +
-	"finish_cut\x18\n" +
-	" \x01(\v2\x14.gabion.v1.FinishCutH\x00R\tfinishCut\x12;\n" +
+	"take_clone\x18\t \x01(\v2\x14.gabion.v1.TakeCloneH\x00R\ttakeClone\x12;\n" +
+	"\ffinish_clone\x18\n" +
+	" \x01(\v2\x16.gabion.v1.FinishCloneH\x00R\vfinishClone\x12;\n" +
 	"\fdrop_replica\x18\v \x01(\v2\x16.gabion.v1.DropReplicaH\x00R\vdropReplica\x12T\n" +
 	"\x15confirm_write_through\x18\f \x01(\v2\x1e.gabion.v1.ConfirmWriteThroughH\x00R\x13confirmWriteThroughB\t\n" +
 	"\acommand\"A\n" +
@@ -5307,7 +5305,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x905\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x985\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12C\n" +
@@ -5397,8 +5395,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\bHandOver\x12\x1a.gabion.v1.HandOverRequest\x1a\x1b.gabion.v1.HandOverResponse\x12:\n" +
 	"\aReadMap\x12\x19.gabion.v1.ReadMapRequest\x1a\x14.gabion.v1.VolumeMap\x12O\n" +
 	"\fLookupVolume\x12\x1e.gabion.v1.LookupVolumeRequest\x1a\x1f.gabion.v1.LookupVolumeResponse\x12F\n" +
-	"\tPlaceRuns\x12\x1b.gabion.v1.PlaceRunsRequest\x1a\x1c.gabion.v1.PlaceRunsResponse\x12<\n" +
-	"\vReplaceDisk\x12\x1d.gabion.v1.ReplaceDiskRequest\x1a\x0e.gabion.v1.Run\x12I\n" +
+	"\tPlaceRuns\x12\x1b.gabion.v1.PlaceRunsRequest\x1a\x1c.gabion.v1.PlaceRunsResponse\x12D\n" +
+	"\vReplaceDisk\x12\x1d.gabion.v1.ReplaceDiskRequest\x1a\x16.gabion.v1.ExtentGroup\x12I\n" +
 	"\n" +
 	"ReportFull\x12\x1c.gabion.v1.ReportFullRequest\x1a\x1d.gabion.v1.ReportFullResponse\x12L\n" +
 	"\vReportScrub\x12\x1d.gabion.v1.ReportScrubRequest\x1a\x1e.gabion.v1.ReportScrubResponse\x12O\n" +
@@ -5492,7 +5490,7 @@ var file_metadata_proto_goTypes = []any{
 	(*LookupVolumeRequest)(nil),        // 58: gabion.v1.LookupVolumeRequest
 	(*LookupVolumeResponse)(nil),       // 59: gabion.v1.LookupVolumeResponse
 	(*VolumeMap)(nil),                  // 60: gabion.v1.VolumeMap
-	(*Cut)(nil),                        // 61: gabion.v1.Cut
+	(*PendingClone)(nil),               // 61: gabion.v1.PendingClone
 	(*PlaceRunsRequest)(nil),           // 62: gabion.v1.PlaceRunsRequest
 	(*PlaceRunsResponse)(nil),          // 63: gabion.v1.PlaceRunsResponse
 	(*ReplaceDiskRequest)(nil),         // 64: gabion.v1.ReplaceDiskRequest
@@ -5526,7 +5524,7 @@ var file_metadata_proto_goTypes = []any{
 	(*Volume)(nil),                     // 92: gabion.v1.Volume
 	(*Attachment)(nil),                 // 93: gabion.v1.Attachment
 	(*Grant)(nil),                      // 94: gabion.v1.Grant
-	(*Member)(nil),                     // 95: gabion.v1.Member
+	(*Replica)(nil),                    // 95: gabion.v1.Replica
 	(*Move)(nil),                       // 96: gabion.v1.Move
 	(*Preallocation)(nil),              // 97: gabion.v1.Preallocation
 	(*Latency)(nil),                    // 98: gabion.v1.Latency
@@ -5544,17 +5542,17 @@ var file_metadata_proto_goTypes = []any{
 	(*VolumeLatency)(nil),              // 110: gabion.v1.VolumeLatency
 	(*Wait)(nil),                       // 111: gabion.v1.Wait
 	(*Event)(nil),                      // 112: gabion.v1.Event
-	(*Run)(nil),                        // 113: gabion.v1.Run
+	(*ExtentGroup)(nil),                // 113: gabion.v1.ExtentGroup
 	(*Fence)(nil),                      // 114: gabion.v1.Fence
 	(*Takeover)(nil),                   // 115: gabion.v1.Takeover
-	(*CommitRuns)(nil),                 // 116: gabion.v1.CommitRuns
+	(*CommitExtentGroups)(nil),         // 116: gabion.v1.CommitExtentGroups
 	(*ConfirmSize)(nil),                // 117: gabion.v1.ConfirmSize
 	(*ConfirmDetach)(nil),              // 118: gabion.v1.ConfirmDetach
-	(*Leave)(nil),                      // 119: gabion.v1.Leave
-	(*Join)(nil),                       // 120: gabion.v1.Join
-	(*MoveRun)(nil),                    // 121: gabion.v1.MoveRun
-	(*TakeCut)(nil),                    // 122: gabion.v1.TakeCut
-	(*FinishCut)(nil),                  // 123: gabion.v1.FinishCut
+	(*MarkOut)(nil),                    // 119: gabion.v1.MarkOut
+	(*MarkIn)(nil),                     // 120: gabion.v1.MarkIn
+	(*MoveExtentGroup)(nil),            // 121: gabion.v1.MoveExtentGroup
+	(*TakeClone)(nil),                  // 122: gabion.v1.TakeClone
+	(*FinishClone)(nil),                // 123: gabion.v1.FinishClone
 	(*DropReplica)(nil),                // 124: gabion.v1.DropReplica
 	(*ConfirmWriteThrough)(nil),        // 125: gabion.v1.ConfirmWriteThrough
 	(*Standing)(nil),                   // 126: gabion.v1.Standing
@@ -5671,7 +5669,7 @@ var file_metadata_proto_depIdxs = []int32{
 	92,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
 	93,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
 	94,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	95,  // 10: gabion.v1.GetVolumeResponse.members:type_name -> gabion.v1.Member
+	95,  // 10: gabion.v1.GetVolumeResponse.replicas:type_name -> gabion.v1.Replica
 	39,  // 11: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	9,   // 12: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
 	96,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
@@ -5738,23 +5736,23 @@ var file_metadata_proto_depIdxs = []int32{
 	1,   // 74: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
 	92,  // 75: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
 	94,  // 76: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	113, // 77: gabion.v1.VolumeMap.runs:type_name -> gabion.v1.Run
-	95,  // 78: gabion.v1.VolumeMap.members:type_name -> gabion.v1.Member
+	113, // 77: gabion.v1.VolumeMap.extent_groups:type_name -> gabion.v1.ExtentGroup
+	95,  // 78: gabion.v1.VolumeMap.replicas:type_name -> gabion.v1.Replica
 	93,  // 79: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	61,  // 80: gabion.v1.VolumeMap.cuts:type_name -> gabion.v1.Cut
+	61,  // 80: gabion.v1.VolumeMap.pending_clones:type_name -> gabion.v1.PendingClone
 	96,  // 81: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	92,  // 82: gabion.v1.Cut.volume:type_name -> gabion.v1.Volume
-	113, // 83: gabion.v1.PlaceRunsResponse.runs:type_name -> gabion.v1.Run
+	92,  // 82: gabion.v1.PendingClone.volume:type_name -> gabion.v1.Volume
+	113, // 83: gabion.v1.PlaceRunsResponse.extent_groups:type_name -> gabion.v1.ExtentGroup
 	114, // 84: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
 	115, // 85: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	116, // 86: gabion.v1.ProposeRequest.commit_runs:type_name -> gabion.v1.CommitRuns
+	116, // 86: gabion.v1.ProposeRequest.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
 	117, // 87: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
 	118, // 88: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	119, // 89: gabion.v1.ProposeRequest.leave:type_name -> gabion.v1.Leave
-	120, // 90: gabion.v1.ProposeRequest.join:type_name -> gabion.v1.Join
-	121, // 91: gabion.v1.ProposeRequest.move_run:type_name -> gabion.v1.MoveRun
-	122, // 92: gabion.v1.ProposeRequest.take_cut:type_name -> gabion.v1.TakeCut
-	123, // 93: gabion.v1.ProposeRequest.finish_cut:type_name -> gabion.v1.FinishCut
+	119, // 89: gabion.v1.ProposeRequest.mark_out:type_name -> gabion.v1.MarkOut
+	120, // 90: gabion.v1.ProposeRequest.mark_in:type_name -> gabion.v1.MarkIn
+	121, // 91: gabion.v1.ProposeRequest.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
+	122, // 92: gabion.v1.ProposeRequest.take_clone:type_name -> gabion.v1.TakeClone
+	123, // 93: gabion.v1.ProposeRequest.finish_clone:type_name -> gabion.v1.FinishClone
 	124, // 94: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
 	125, // 95: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
 	88,  // 96: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
@@ -5943,7 +5941,7 @@ var file_metadata_proto_depIdxs = []int32{
 	60,  // 279: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
 	59,  // 280: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
 	63,  // 281: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	113, // 282: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.Run
+	113, // 282: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.ExtentGroup
 	219, // 283: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
 	220, // 284: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
 	221, // 285: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
@@ -5998,14 +5996,14 @@ func file_metadata_proto_init() {
 	file_metadata_proto_msgTypes[55].OneofWrappers = []any{}
 	file_metadata_proto_msgTypes[63].OneofWrappers = []any{
 		(*ProposeRequest_Takeover)(nil),
-		(*ProposeRequest_CommitRuns)(nil),
+		(*ProposeRequest_CommitExtentGroups)(nil),
 		(*ProposeRequest_ConfirmSize)(nil),
 		(*ProposeRequest_ConfirmDetach)(nil),
-		(*ProposeRequest_Leave)(nil),
-		(*ProposeRequest_Join)(nil),
-		(*ProposeRequest_MoveRun)(nil),
-		(*ProposeRequest_TakeCut)(nil),
-		(*ProposeRequest_FinishCut)(nil),
+		(*ProposeRequest_MarkOut)(nil),
+		(*ProposeRequest_MarkIn)(nil),
+		(*ProposeRequest_MoveExtentGroup)(nil),
+		(*ProposeRequest_TakeClone)(nil),
+		(*ProposeRequest_FinishClone)(nil),
 		(*ProposeRequest_DropReplica)(nil),
 		(*ProposeRequest_ConfirmWriteThrough)(nil),
 	}

@@ -313,7 +313,7 @@ type MetadataClient interface {
 	// ReplaceDisk returns an extent group's placement after the volume's move. Without a move it
 	// chooses a replacement for one drained or lost disk, or returns the group unchanged. It commits
 	// nothing. RESOURCE_EXHAUSTED: no disk qualifies now; the message gives the remedy.
-	ReplaceDisk(ctx context.Context, in *ReplaceDiskRequest, opts ...grpc.CallOption) (*Run, error)
+	ReplaceDisk(ctx context.Context, in *ReplaceDiskRequest, opts ...grpc.CallOption) (*ExtentGroup, error)
 	// ReportFull tells the planner that a disk refuses a volume's writes, and returns what the
 	// primary should do. The primary repeats it while writes wait.
 	ReportFull(ctx context.Context, in *ReportFullRequest, opts ...grpc.CallOption) (*ReportFullResponse, error)
@@ -1182,9 +1182,9 @@ func (c *metadataClient) PlaceRuns(ctx context.Context, in *PlaceRunsRequest, op
 	return out, nil
 }
 
-func (c *metadataClient) ReplaceDisk(ctx context.Context, in *ReplaceDiskRequest, opts ...grpc.CallOption) (*Run, error) {
+func (c *metadataClient) ReplaceDisk(ctx context.Context, in *ReplaceDiskRequest, opts ...grpc.CallOption) (*ExtentGroup, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(Run)
+	out := new(ExtentGroup)
 	err := c.cc.Invoke(ctx, Metadata_ReplaceDisk_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -1505,7 +1505,7 @@ type MetadataServer interface {
 	// ReplaceDisk returns an extent group's placement after the volume's move. Without a move it
 	// chooses a replacement for one drained or lost disk, or returns the group unchanged. It commits
 	// nothing. RESOURCE_EXHAUSTED: no disk qualifies now; the message gives the remedy.
-	ReplaceDisk(context.Context, *ReplaceDiskRequest) (*Run, error)
+	ReplaceDisk(context.Context, *ReplaceDiskRequest) (*ExtentGroup, error)
 	// ReportFull tells the planner that a disk refuses a volume's writes, and returns what the
 	// primary should do. The primary repeats it while writes wait.
 	ReportFull(context.Context, *ReportFullRequest) (*ReportFullResponse, error)
@@ -1787,7 +1787,7 @@ func (UnimplementedMetadataServer) LookupVolume(context.Context, *LookupVolumeRe
 func (UnimplementedMetadataServer) PlaceRuns(context.Context, *PlaceRunsRequest) (*PlaceRunsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PlaceRuns not implemented")
 }
-func (UnimplementedMetadataServer) ReplaceDisk(context.Context, *ReplaceDiskRequest) (*Run, error) {
+func (UnimplementedMetadataServer) ReplaceDisk(context.Context, *ReplaceDiskRequest) (*ExtentGroup, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReplaceDisk not implemented")
 }
 func (UnimplementedMetadataServer) ReportFull(context.Context, *ReportFullRequest) (*ReportFullResponse, error) {

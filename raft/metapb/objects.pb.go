@@ -483,52 +483,52 @@ func (Move_Reason) EnumDescriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{5, 0}
 }
 
-type Member_State int32
+type Replica_State int32
 
 const (
-	Member_STATE_UNSPECIFIED Member_State = 0
-	Member_IN                Member_State = 1
-	Member_OUT               Member_State = 2
+	Replica_STATE_UNSPECIFIED Replica_State = 0
+	Replica_IN                Replica_State = 1
+	Replica_OUT               Replica_State = 2
 )
 
-// Enum value maps for Member_State.
+// Enum value maps for Replica_State.
 var (
-	Member_State_name = map[int32]string{
+	Replica_State_name = map[int32]string{
 		0: "STATE_UNSPECIFIED",
 		1: "IN",
 		2: "OUT",
 	}
-	Member_State_value = map[string]int32{
+	Replica_State_value = map[string]int32{
 		"STATE_UNSPECIFIED": 0,
 		"IN":                1,
 		"OUT":               2,
 	}
 )
 
-func (x Member_State) Enum() *Member_State {
-	p := new(Member_State)
+func (x Replica_State) Enum() *Replica_State {
+	p := new(Replica_State)
 	*p = x
 	return p
 }
 
-func (x Member_State) String() string {
+func (x Replica_State) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Member_State) Descriptor() protoreflect.EnumDescriptor {
+func (Replica_State) Descriptor() protoreflect.EnumDescriptor {
 	return file_objects_proto_enumTypes[9].Descriptor()
 }
 
-func (Member_State) Type() protoreflect.EnumType {
+func (Replica_State) Type() protoreflect.EnumType {
 	return &file_objects_proto_enumTypes[9]
 }
 
-func (x Member_State) Number() protoreflect.EnumNumber {
+func (x Replica_State) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Member_State.Descriptor instead.
-func (Member_State) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use Replica_State.Descriptor instead.
+func (Replica_State) EnumDescriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{13, 0}
 }
 
@@ -1082,12 +1082,12 @@ type Volume struct {
 	CreatedAt  int64                  `protobuf:"varint,8,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	// With access SAME_RACK, the rack of all replicas; otherwise the preferred rack of the first
 	// replica. Empty: no preference.
-	Rack     string        `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"`
-	Format   Volume_Format `protobuf:"varint,10,opt,name=format,proto3,enum=gabion.v1.Volume_Format" json:"format,omitempty"`
-	Used     int64         `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`         // bytes used by all replicas; set by the leader in listings, not replicated
-	Source   *Source       `protobuf:"bytes,12,opt,name=source,proto3" json:"source,omitempty"`      // absent if created empty
-	Snapshot bool          `protobuf:"varint,13,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // read-only and not resizable
-	Cuts     []string      `protobuf:"bytes,14,rep,name=cuts,proto3" json:"cuts,omitempty"`          // ids of its pending snapshots and clones, oldest first
+	Rack          string        `protobuf:"bytes,9,opt,name=rack,proto3" json:"rack,omitempty"`
+	Format        Volume_Format `protobuf:"varint,10,opt,name=format,proto3,enum=gabion.v1.Volume_Format" json:"format,omitempty"`
+	Used          int64         `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`                                       // bytes used by all replicas; set by the leader in listings, not replicated
+	Source        *Source       `protobuf:"bytes,12,opt,name=source,proto3" json:"source,omitempty"`                                    // absent if created empty
+	Snapshot      bool          `protobuf:"varint,13,opt,name=snapshot,proto3" json:"snapshot,omitempty"`                               // read-only and not resizable
+	PendingClones []string      `protobuf:"bytes,14,rep,name=pending_clones,json=pendingClones,proto3" json:"pending_clones,omitempty"` // ids of its pending snapshots and clones, oldest first
 	// The policy that the volume converges to; absent: the same as policy.
 	WantedPolicy *Policy `protobuf:"bytes,15,opt,name=wanted_policy,json=wantedPolicy,proto3" json:"wanted_policy,omitempty"`
 	// The id of the volume that its chain of sources began with. Empty if it has no source, or was
@@ -1237,9 +1237,9 @@ func (x *Volume) GetSnapshot() bool {
 	return false
 }
 
-func (x *Volume) GetCuts() []string {
+func (x *Volume) GetPendingClones() []string {
 	if x != nil {
-		return x.Cuts
+		return x.PendingClones
 	}
 	return nil
 }
@@ -1428,9 +1428,9 @@ func (x *Deletion) GetPurgeAt() int64 {
 // groups. A volume has at most one.
 type Move struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	FromDisk      string                 `protobuf:"bytes,1,opt,name=from_disk,json=fromDisk,proto3" json:"from_disk,omitempty"` // empty: add a replica
-	ToDisk        string                 `protobuf:"bytes,2,opt,name=to_disk,json=toDisk,proto3" json:"to_disk,omitempty"`       // empty: drop a replica
-	Runs          []uint32               `protobuf:"varint,3,rep,packed,name=runs,proto3" json:"runs,omitempty"`                 // the extent groups that are left, in the order to move them
+	FromDisk      string                 `protobuf:"bytes,1,opt,name=from_disk,json=fromDisk,proto3" json:"from_disk,omitempty"`                     // empty: add a replica
+	ToDisk        string                 `protobuf:"bytes,2,opt,name=to_disk,json=toDisk,proto3" json:"to_disk,omitempty"`                           // empty: drop a replica
+	ExtentGroups  []uint32               `protobuf:"varint,3,rep,packed,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"` // the extent groups that are left, in the order to move them
 	Reason        Move_Reason            `protobuf:"varint,4,opt,name=reason,proto3,enum=gabion.v1.Move_Reason" json:"reason,omitempty"`
 	Urgent        bool                   `protobuf:"varint,5,opt,name=urgent,proto3" json:"urgent,omitempty"` // a write waits for it
 	Bytes         int64                  `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`   // the estimated size of the whole move, when it was planned
@@ -1482,9 +1482,9 @@ func (x *Move) GetToDisk() string {
 	return ""
 }
 
-func (x *Move) GetRuns() []uint32 {
+func (x *Move) GetExtentGroups() []uint32 {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
@@ -1965,7 +1965,7 @@ func (x *Grant) GetPinned() bool {
 }
 
 // An extent group: 16 consecutive extents that are placed on the same disks.
-type Run struct {
+type ExtentGroup struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint32                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
 	Disks         []string               `protobuf:"bytes,2,rep,name=disks,proto3" json:"disks,omitempty"`
@@ -1973,20 +1973,20 @@ type Run struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Run) Reset() {
-	*x = Run{}
+func (x *ExtentGroup) Reset() {
+	*x = ExtentGroup{}
 	mi := &file_objects_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Run) String() string {
+func (x *ExtentGroup) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Run) ProtoMessage() {}
+func (*ExtentGroup) ProtoMessage() {}
 
-func (x *Run) ProtoReflect() protoreflect.Message {
+func (x *ExtentGroup) ProtoReflect() protoreflect.Message {
 	mi := &file_objects_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1998,19 +1998,19 @@ func (x *Run) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Run.ProtoReflect.Descriptor instead.
-func (*Run) Descriptor() ([]byte, []int) {
+// Deprecated: Use ExtentGroup.ProtoReflect.Descriptor instead.
+func (*ExtentGroup) Descriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{11}
 }
 
-func (x *Run) GetIndex() uint32 {
+func (x *ExtentGroup) GetIndex() uint32 {
 	if x != nil {
 		return x.Index
 	}
 	return 0
 }
 
-func (x *Run) GetDisks() []string {
+func (x *ExtentGroup) GetDisks() []string {
 	if x != nil {
 		return x.Disks
 	}
@@ -2078,16 +2078,16 @@ func (x *Incarnation) GetInstance() string {
 }
 
 // The state of a volume's replica on one disk. It applies to all extent groups on that disk.
-type Member struct {
+type Replica struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	DiskId             string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
-	State              Member_State           `protobuf:"varint,2,opt,name=state,proto3,enum=gabion.v1.Member_State" json:"state,omitempty"`
+	State              Replica_State          `protobuf:"varint,2,opt,name=state,proto3,enum=gabion.v1.Replica_State" json:"state,omitempty"`
 	Incarnation        *Incarnation           `protobuf:"bytes,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`                                          // at its last admission; absent if never admitted
 	AdmittedGeneration uint64                 `protobuf:"varint,4,opt,name=admitted_generation,json=admittedGeneration,proto3" json:"admitted_generation,omitempty"` // 0: never
 	// Chosen by an operator in DeclareLost and not admitted since. Data that the disk lacks reads as
 	// zeros.
 	Chosen bool `protobuf:"varint,5,opt,name=chosen,proto3" json:"chosen,omitempty"`
-	// The generation in which an extent group last moved off the disk, until a Join confirms that the
+	// The generation in which an extent group last moved off the disk, until a MarkIn confirms that the
 	// disk has discarded the leftover data. 0: no leftover data.
 	MovedGeneration uint64 `protobuf:"varint,6,opt,name=moved_generation,json=movedGeneration,proto3" json:"moved_generation,omitempty"`
 	// The highest stamp that the replica is known to have stored.
@@ -2102,20 +2102,20 @@ type Member struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Member) Reset() {
-	*x = Member{}
+func (x *Replica) Reset() {
+	*x = Replica{}
 	mi := &file_objects_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Member) String() string {
+func (x *Replica) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Member) ProtoMessage() {}
+func (*Replica) ProtoMessage() {}
 
-func (x *Member) ProtoReflect() protoreflect.Message {
+func (x *Replica) ProtoReflect() protoreflect.Message {
 	mi := &file_objects_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2127,82 +2127,82 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Member.ProtoReflect.Descriptor instead.
-func (*Member) Descriptor() ([]byte, []int) {
+// Deprecated: Use Replica.ProtoReflect.Descriptor instead.
+func (*Replica) Descriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{13}
 }
 
-func (x *Member) GetDiskId() string {
+func (x *Replica) GetDiskId() string {
 	if x != nil {
 		return x.DiskId
 	}
 	return ""
 }
 
-func (x *Member) GetState() Member_State {
+func (x *Replica) GetState() Replica_State {
 	if x != nil {
 		return x.State
 	}
-	return Member_STATE_UNSPECIFIED
+	return Replica_STATE_UNSPECIFIED
 }
 
-func (x *Member) GetIncarnation() *Incarnation {
+func (x *Replica) GetIncarnation() *Incarnation {
 	if x != nil {
 		return x.Incarnation
 	}
 	return nil
 }
 
-func (x *Member) GetAdmittedGeneration() uint64 {
+func (x *Replica) GetAdmittedGeneration() uint64 {
 	if x != nil {
 		return x.AdmittedGeneration
 	}
 	return 0
 }
 
-func (x *Member) GetChosen() bool {
+func (x *Replica) GetChosen() bool {
 	if x != nil {
 		return x.Chosen
 	}
 	return false
 }
 
-func (x *Member) GetMovedGeneration() uint64 {
+func (x *Replica) GetMovedGeneration() uint64 {
 	if x != nil {
 		return x.MovedGeneration
 	}
 	return 0
 }
 
-func (x *Member) GetStamp() uint64 {
+func (x *Replica) GetStamp() uint64 {
 	if x != nil {
 		return x.Stamp
 	}
 	return 0
 }
 
-func (x *Member) GetRolledBack() bool {
+func (x *Replica) GetRolledBack() bool {
 	if x != nil {
 		return x.RolledBack
 	}
 	return false
 }
 
-func (x *Member) GetLeaving() bool {
+func (x *Replica) GetLeaving() bool {
 	if x != nil {
 		return x.Leaving
 	}
 	return false
 }
 
-func (x *Member) GetLeftover() bool {
+func (x *Replica) GetLeftover() bool {
 	if x != nil {
 		return x.Leftover
 	}
 	return false
 }
 
-func (x *Member) GetFull() bool {
+func (x *Replica) GetFull() bool {
 	if x != nil {
 		return x.Full
 	}
@@ -2418,7 +2418,7 @@ type Disk struct {
 	Drained bool `protobuf:"varint,11,opt,name=drained,proto3" json:"drained,omitempty"` // an operator requested a drain
 	Lost    bool `protobuf:"varint,12,opt,name=lost,proto3" json:"lost,omitempty"`       // unreachable for too long; cleared when the disk returns
 	// Extent groups left on a drained or lost disk; set by the leader, not replicated.
-	Runs int64 `protobuf:"varint,13,opt,name=runs,proto3" json:"runs,omitempty"`
+	ExtentGroups int64 `protobuf:"varint,13,opt,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"`
 	// The largest image file that its file system can hold, at most 64 TiB; 0: unknown. Nodes send it
 	// in max_file_sizes.
 	MaxFileSize int64 `protobuf:"varint,14,opt,name=max_file_size,json=maxFileSize,proto3" json:"max_file_size,omitempty"`
@@ -2551,9 +2551,9 @@ func (x *Disk) GetLost() bool {
 	return false
 }
 
-func (x *Disk) GetRuns() int64 {
+func (x *Disk) GetExtentGroups() int64 {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return 0
 }
@@ -2817,7 +2817,7 @@ func (x *Fence) GetVersion() uint64 {
 // Commits a new primary's takeover of a volume.
 type Takeover struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
-	Members         []*Member              `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"` // all replicas, as admitted now
+	Replicas        []*Replica             `protobuf:"bytes,1,rep,name=replicas,proto3" json:"replicas,omitempty"` // all replicas, as admitted now
 	RaiseCacheEpoch bool                   `protobuf:"varint,2,opt,name=raise_cache_epoch,json=raiseCacheEpoch,proto3" json:"raise_cache_epoch,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -2853,9 +2853,9 @@ func (*Takeover) Descriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *Takeover) GetMembers() []*Member {
+func (x *Takeover) GetReplicas() []*Replica {
 	if x != nil {
-		return x.Members
+		return x.Replicas
 	}
 	return nil
 }
@@ -2869,31 +2869,31 @@ func (x *Takeover) GetRaiseCacheEpoch() bool {
 
 // Records extent groups whose allocation is durable on all their in-sync replicas, of which there
 // is at least one. Replicas that are marked out receive them when they resync.
-type CommitRuns struct {
+type CommitExtentGroups struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If empty, the command is a no-op that settles the outcome of earlier commands at this version.
-	Runs []*Run `protobuf:"bytes,1,rep,name=runs,proto3" json:"runs,omitempty"`
+	ExtentGroups []*ExtentGroup `protobuf:"bytes,1,rep,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"`
 	// Replicas on new disks: either marked in and just sealed, or marked out and
 	// never sealed.
-	Members       []*Member `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
+	Replicas      []*Replica `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CommitRuns) Reset() {
-	*x = CommitRuns{}
+func (x *CommitExtentGroups) Reset() {
+	*x = CommitExtentGroups{}
 	mi := &file_objects_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CommitRuns) String() string {
+func (x *CommitExtentGroups) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CommitRuns) ProtoMessage() {}
+func (*CommitExtentGroups) ProtoMessage() {}
 
-func (x *CommitRuns) ProtoReflect() protoreflect.Message {
+func (x *CommitExtentGroups) ProtoReflect() protoreflect.Message {
 	mi := &file_objects_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2905,27 +2905,27 @@ func (x *CommitRuns) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CommitRuns.ProtoReflect.Descriptor instead.
-func (*CommitRuns) Descriptor() ([]byte, []int) {
+// Deprecated: Use CommitExtentGroups.ProtoReflect.Descriptor instead.
+func (*CommitExtentGroups) Descriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{19}
 }
 
-func (x *CommitRuns) GetRuns() []*Run {
+func (x *CommitExtentGroups) GetExtentGroups() []*ExtentGroup {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
 
-func (x *CommitRuns) GetMembers() []*Member {
+func (x *CommitExtentGroups) GetReplicas() []*Replica {
 	if x != nil {
-		return x.Members
+		return x.Replicas
 	}
 	return nil
 }
 
 // Marks a replica out, for all extent groups on its disk.
-type Leave struct {
+type MarkOut struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	DiskId    string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
 	Restarted bool                   `protobuf:"varint,2,opt,name=restarted,proto3" json:"restarted,omitempty"` // the replica itself reported another incarnation than the admitted one
@@ -2937,20 +2937,20 @@ type Leave struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Leave) Reset() {
-	*x = Leave{}
+func (x *MarkOut) Reset() {
+	*x = MarkOut{}
 	mi := &file_objects_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Leave) String() string {
+func (x *MarkOut) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Leave) ProtoMessage() {}
+func (*MarkOut) ProtoMessage() {}
 
-func (x *Leave) ProtoReflect() protoreflect.Message {
+func (x *MarkOut) ProtoReflect() protoreflect.Message {
 	mi := &file_objects_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2962,33 +2962,33 @@ func (x *Leave) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Leave.ProtoReflect.Descriptor instead.
-func (*Leave) Descriptor() ([]byte, []int) {
+// Deprecated: Use MarkOut.ProtoReflect.Descriptor instead.
+func (*MarkOut) Descriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *Leave) GetDiskId() string {
+func (x *MarkOut) GetDiskId() string {
 	if x != nil {
 		return x.DiskId
 	}
 	return ""
 }
 
-func (x *Leave) GetRestarted() bool {
+func (x *MarkOut) GetRestarted() bool {
 	if x != nil {
 		return x.Restarted
 	}
 	return false
 }
 
-func (x *Leave) GetLeast() uint32 {
+func (x *MarkOut) GetLeast() uint32 {
 	if x != nil {
 		return x.Least
 	}
 	return 0
 }
 
-func (x *Leave) GetFull() bool {
+func (x *MarkOut) GetFull() bool {
 	if x != nil {
 		return x.Full
 	}
@@ -2996,27 +2996,27 @@ func (x *Leave) GetFull() bool {
 }
 
 // Marks a resynced replica in, admitted in the fence's generation.
-type Join struct {
+type MarkIn struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Member        *Member                `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
+	Replica       *Replica               `protobuf:"bytes,1,opt,name=replica,proto3" json:"replica,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Join) Reset() {
-	*x = Join{}
+func (x *MarkIn) Reset() {
+	*x = MarkIn{}
 	mi := &file_objects_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Join) String() string {
+func (x *MarkIn) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Join) ProtoMessage() {}
+func (*MarkIn) ProtoMessage() {}
 
-func (x *Join) ProtoReflect() protoreflect.Message {
+func (x *MarkIn) ProtoReflect() protoreflect.Message {
 	mi := &file_objects_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3028,43 +3028,43 @@ func (x *Join) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Join.ProtoReflect.Descriptor instead.
-func (*Join) Descriptor() ([]byte, []int) {
+// Deprecated: Use MarkIn.ProtoReflect.Descriptor instead.
+func (*MarkIn) Descriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *Join) GetMember() *Member {
+func (x *MarkIn) GetReplica() *Replica {
 	if x != nil {
-		return x.Member
+		return x.Replica
 	}
 	return nil
 }
 
 // Moves an extent group to another disk, which already holds all of it durably.
-type MoveRun struct {
+type MoveExtentGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new placement: one disk replaced in its position, or one appended.
-	Run           *Run      `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`
-	Members       []*Member `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"` // the newly sealed replica, if the disk had no extent group yet
-	Stamp         uint64    `protobuf:"varint,3,opt,name=stamp,proto3" json:"stamp,omitempty"`    // stored by the new disk after it had the whole group
+	ExtentGroup   *ExtentGroup `protobuf:"bytes,1,opt,name=extent_group,json=extentGroup,proto3" json:"extent_group,omitempty"`
+	Replicas      []*Replica   `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"` // the newly sealed replica, if the disk had no extent group yet
+	Stamp         uint64       `protobuf:"varint,3,opt,name=stamp,proto3" json:"stamp,omitempty"`      // stored by the new disk after it had the whole group
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *MoveRun) Reset() {
-	*x = MoveRun{}
+func (x *MoveExtentGroup) Reset() {
+	*x = MoveExtentGroup{}
 	mi := &file_objects_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *MoveRun) String() string {
+func (x *MoveExtentGroup) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*MoveRun) ProtoMessage() {}
+func (*MoveExtentGroup) ProtoMessage() {}
 
-func (x *MoveRun) ProtoReflect() protoreflect.Message {
+func (x *MoveExtentGroup) ProtoReflect() protoreflect.Message {
 	mi := &file_objects_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3076,26 +3076,26 @@ func (x *MoveRun) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use MoveRun.ProtoReflect.Descriptor instead.
-func (*MoveRun) Descriptor() ([]byte, []int) {
+// Deprecated: Use MoveExtentGroup.ProtoReflect.Descriptor instead.
+func (*MoveExtentGroup) Descriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *MoveRun) GetRun() *Run {
+func (x *MoveExtentGroup) GetExtentGroup() *ExtentGroup {
 	if x != nil {
-		return x.Run
+		return x.ExtentGroup
 	}
 	return nil
 }
 
-func (x *MoveRun) GetMembers() []*Member {
+func (x *MoveExtentGroup) GetReplicas() []*Replica {
 	if x != nil {
-		return x.Members
+		return x.Replicas
 	}
 	return nil
 }
 
-func (x *MoveRun) GetStamp() uint64 {
+func (x *MoveExtentGroup) GetStamp() uint64 {
 	if x != nil {
 		return x.Stamp
 	}
@@ -3107,7 +3107,7 @@ func (x *MoveRun) GetStamp() uint64 {
 type DropReplica struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	DiskId        string                 `protobuf:"bytes,1,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
-	Runs          []uint32               `protobuf:"varint,2,rep,packed,name=runs,proto3" json:"runs,omitempty"`
+	ExtentGroups  []uint32               `protobuf:"varint,2,rep,packed,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3149,9 +3149,9 @@ func (x *DropReplica) GetDiskId() string {
 	return ""
 }
 
-func (x *DropReplica) GetRuns() []uint32 {
+func (x *DropReplica) GetExtentGroups() []uint32 {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
@@ -3195,7 +3195,7 @@ func (*ConfirmWriteThrough) Descriptor() ([]byte, []int) {
 
 // Starts a snapshot or clone: it gets the extent groups and disks that the fence's volume has at
 // this version. Its replicas are still incomplete.
-type TakeCut struct {
+type TakeClone struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"` // the pending clone
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`            // the clone's new generation, above that of every earlier attempt
@@ -3206,20 +3206,20 @@ type TakeCut struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TakeCut) Reset() {
-	*x = TakeCut{}
+func (x *TakeClone) Reset() {
+	*x = TakeClone{}
 	mi := &file_objects_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TakeCut) String() string {
+func (x *TakeClone) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TakeCut) ProtoMessage() {}
+func (*TakeClone) ProtoMessage() {}
 
-func (x *TakeCut) ProtoReflect() protoreflect.Message {
+func (x *TakeClone) ProtoReflect() protoreflect.Message {
 	mi := &file_objects_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3231,40 +3231,40 @@ func (x *TakeCut) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TakeCut.ProtoReflect.Descriptor instead.
-func (*TakeCut) Descriptor() ([]byte, []int) {
+// Deprecated: Use TakeClone.ProtoReflect.Descriptor instead.
+func (*TakeClone) Descriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{25}
 }
 
-func (x *TakeCut) GetVolumeId() string {
+func (x *TakeClone) GetVolumeId() string {
 	if x != nil {
 		return x.VolumeId
 	}
 	return ""
 }
 
-func (x *TakeCut) GetGeneration() uint64 {
+func (x *TakeClone) GetGeneration() uint64 {
 	if x != nil {
 		return x.Generation
 	}
 	return 0
 }
 
-func (x *TakeCut) GetAge() int64 {
+func (x *TakeClone) GetAge() int64 {
 	if x != nil {
 		return x.Age
 	}
 	return 0
 }
 
-func (x *TakeCut) GetIdentical() bool {
+func (x *TakeClone) GetIdentical() bool {
 	if x != nil {
 		return x.Identical
 	}
 	return false
 }
 
-func (x *TakeCut) GetAttempt() uint64 {
+func (x *TakeClone) GetAttempt() uint64 {
 	if x != nil {
 		return x.Attempt
 	}
@@ -3272,7 +3272,7 @@ func (x *TakeCut) GetAttempt() uint64 {
 }
 
 // Records that a clone is complete and durable on all its in-sync replicas.
-type FinishCut struct {
+type FinishClone struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	FullDiskId    string                 `protobuf:"bytes,2,opt,name=full_disk_id,json=fullDiskId,proto3" json:"full_disk_id,omitempty"` // had no room for a revert, and is marked out
@@ -3280,20 +3280,20 @@ type FinishCut struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *FinishCut) Reset() {
-	*x = FinishCut{}
+func (x *FinishClone) Reset() {
+	*x = FinishClone{}
 	mi := &file_objects_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FinishCut) String() string {
+func (x *FinishClone) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FinishCut) ProtoMessage() {}
+func (*FinishClone) ProtoMessage() {}
 
-func (x *FinishCut) ProtoReflect() protoreflect.Message {
+func (x *FinishClone) ProtoReflect() protoreflect.Message {
 	mi := &file_objects_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3305,19 +3305,19 @@ func (x *FinishCut) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FinishCut.ProtoReflect.Descriptor instead.
-func (*FinishCut) Descriptor() ([]byte, []int) {
+// Deprecated: Use FinishClone.ProtoReflect.Descriptor instead.
+func (*FinishClone) Descriptor() ([]byte, []int) {
 	return file_objects_proto_rawDescGZIP(), []int{26}
 }
 
-func (x *FinishCut) GetVolumeId() string {
+func (x *FinishClone) GetVolumeId() string {
 	if x != nil {
 		return x.VolumeId
 	}
 	return ""
 }
 
-func (x *FinishCut) GetFullDiskId() string {
+func (x *FinishClone) GetFullDiskId() string {
 	if x != nil {
 		return x.FullDiskId
 	}
@@ -3496,7 +3496,7 @@ const file_objects_proto_rawDesc = "" +
 	"\tpopulator\x18\x04 \x01(\tR\tpopulator\x12(\n" +
 	"\x06former\x18\x05 \x01(\v2\x10.gabion.v1.ClaimR\x06former\x12\x1c\n" +
 	"\tdisplaced\x18\n" +
-	" \x01(\bR\tdisplaced\"\xc0\n" +
+	" \x01(\bR\tdisplaced\"\xd3\n" +
 	"\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
@@ -3515,8 +3515,8 @@ const file_objects_proto_rawDesc = "" +
 	" \x01(\x0e2\x18.gabion.v1.Volume.FormatR\x06format\x12\x12\n" +
 	"\x04used\x18\v \x01(\x03R\x04used\x12)\n" +
 	"\x06source\x18\f \x01(\v2\x11.gabion.v1.SourceR\x06source\x12\x1a\n" +
-	"\bsnapshot\x18\r \x01(\bR\bsnapshot\x12\x12\n" +
-	"\x04cuts\x18\x0e \x03(\tR\x04cuts\x126\n" +
+	"\bsnapshot\x18\r \x01(\bR\bsnapshot\x12%\n" +
+	"\x0epending_clones\x18\x0e \x03(\tR\rpendingClones\x126\n" +
 	"\rwanted_policy\x18\x0f \x01(\v2\x11.gabion.v1.PolicyR\fwantedPolicy\x12\x16\n" +
 	"\x06family\x18\x10 \x01(\tR\x06family\x12!\n" +
 	"\texclusive\x18\x11 \x01(\x03H\x00R\texclusive\x88\x01\x01\x12&\n" +
@@ -3550,11 +3550,11 @@ const file_objects_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
 	"deleted_at\x18\x02 \x01(\x03R\tdeletedAt\x12\x19\n" +
-	"\bpurge_at\x18\x03 \x01(\x03R\apurgeAt\"\x9b\x02\n" +
+	"\bpurge_at\x18\x03 \x01(\x03R\apurgeAt\"\xac\x02\n" +
 	"\x04Move\x12\x1b\n" +
 	"\tfrom_disk\x18\x01 \x01(\tR\bfromDisk\x12\x17\n" +
-	"\ato_disk\x18\x02 \x01(\tR\x06toDisk\x12\x12\n" +
-	"\x04runs\x18\x03 \x03(\rR\x04runs\x12.\n" +
+	"\ato_disk\x18\x02 \x01(\tR\x06toDisk\x12#\n" +
+	"\rextent_groups\x18\x03 \x03(\rR\fextentGroups\x12.\n" +
 	"\x06reason\x18\x04 \x01(\x0e2\x16.gabion.v1.Move.ReasonR\x06reason\x12\x16\n" +
 	"\x06urgent\x18\x05 \x01(\bR\x06urgent\x12\x14\n" +
 	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"k\n" +
@@ -3614,17 +3614,17 @@ const file_objects_proto_rawDesc = "" +
 	"\aprocess\x18\x03 \x01(\tR\aprocess\x12\x16\n" +
 	"\x06opened\x18\x04 \x01(\bR\x06opened\x12\x18\n" +
 	"\aorderly\x18\x05 \x01(\bR\aorderly\x12\x16\n" +
-	"\x06pinned\x18\x06 \x01(\bR\x06pinned\"1\n" +
-	"\x03Run\x12\x14\n" +
+	"\x06pinned\x18\x06 \x01(\bR\x06pinned\"9\n" +
+	"\vExtentGroup\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12\x14\n" +
 	"\x05disks\x18\x02 \x03(\tR\x05disks\"W\n" +
 	"\vIncarnation\x12\x12\n" +
 	"\x04boot\x18\x01 \x01(\tR\x04boot\x12\x18\n" +
 	"\aprocess\x18\x02 \x01(\tR\aprocess\x12\x1a\n" +
-	"\binstance\x18\x03 \x01(\tR\binstance\"\xb0\x03\n" +
-	"\x06Member\x12\x17\n" +
-	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12-\n" +
-	"\x05state\x18\x02 \x01(\x0e2\x17.gabion.v1.Member.StateR\x05state\x128\n" +
+	"\binstance\x18\x03 \x01(\tR\binstance\"\xb2\x03\n" +
+	"\aReplica\x12\x17\n" +
+	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12.\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x18.gabion.v1.Replica.StateR\x05state\x128\n" +
 	"\vincarnation\x18\x03 \x01(\v2\x16.gabion.v1.IncarnationR\vincarnation\x12/\n" +
 	"\x13admitted_generation\x18\x04 \x01(\x04R\x12admittedGeneration\x12\x16\n" +
 	"\x06chosen\x18\x05 \x01(\bR\x06chosen\x12)\n" +
@@ -3668,7 +3668,7 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\x06LEADER\x10\x01\x12\t\n" +
 	"\x05VOTER\x10\x02\x12\v\n" +
-	"\aLEARNER\x10\x03\"\xa9\a\n" +
+	"\aLEARNER\x10\x03\"\xba\a\n" +
 	"\x04Disk\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -3682,8 +3682,8 @@ const file_objects_proto_rawDesc = "" +
 	"\vincarnation\x18\n" +
 	" \x01(\v2\x16.gabion.v1.IncarnationR\vincarnation\x12\x18\n" +
 	"\adrained\x18\v \x01(\bR\adrained\x12\x12\n" +
-	"\x04lost\x18\f \x01(\bR\x04lost\x12\x12\n" +
-	"\x04runs\x18\r \x01(\x03R\x04runs\x12\"\n" +
+	"\x04lost\x18\f \x01(\bR\x04lost\x12#\n" +
+	"\rextent_groups\x18\r \x01(\x03R\fextentGroups\x12\"\n" +
 	"\rmax_file_size\x18\x0e \x01(\x03R\vmaxFileSize\x12#\n" +
 	"\rreported_type\x18\x0f \x01(\tR\freportedType\x12\x1f\n" +
 	"\vfile_system\x18\x10 \x01(\tR\n" +
@@ -3732,38 +3732,37 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x18\n" +
-	"\aversion\x18\x03 \x01(\x04R\aversion\"c\n" +
-	"\bTakeover\x12+\n" +
-	"\amembers\x18\x01 \x03(\v2\x11.gabion.v1.MemberR\amembers\x12*\n" +
-	"\x11raise_cache_epoch\x18\x02 \x01(\bR\x0fraiseCacheEpoch\"]\n" +
-	"\n" +
-	"CommitRuns\x12\"\n" +
-	"\x04runs\x18\x01 \x03(\v2\x0e.gabion.v1.RunR\x04runs\x12+\n" +
-	"\amembers\x18\x02 \x03(\v2\x11.gabion.v1.MemberR\amembers\"h\n" +
-	"\x05Leave\x12\x17\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\"f\n" +
+	"\bTakeover\x12.\n" +
+	"\breplicas\x18\x01 \x03(\v2\x12.gabion.v1.ReplicaR\breplicas\x12*\n" +
+	"\x11raise_cache_epoch\x18\x02 \x01(\bR\x0fraiseCacheEpoch\"\x81\x01\n" +
+	"\x12CommitExtentGroups\x12;\n" +
+	"\rextent_groups\x18\x01 \x03(\v2\x16.gabion.v1.ExtentGroupR\fextentGroups\x12.\n" +
+	"\breplicas\x18\x02 \x03(\v2\x12.gabion.v1.ReplicaR\breplicas\"j\n" +
+	"\aMarkOut\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x1c\n" +
 	"\trestarted\x18\x02 \x01(\bR\trestarted\x12\x14\n" +
 	"\x05least\x18\x03 \x01(\rR\x05least\x12\x12\n" +
-	"\x04full\x18\x04 \x01(\bR\x04full\"1\n" +
-	"\x04Join\x12)\n" +
-	"\x06member\x18\x01 \x01(\v2\x11.gabion.v1.MemberR\x06member\"n\n" +
-	"\aMoveRun\x12 \n" +
-	"\x03run\x18\x01 \x01(\v2\x0e.gabion.v1.RunR\x03run\x12+\n" +
-	"\amembers\x18\x02 \x03(\v2\x11.gabion.v1.MemberR\amembers\x12\x14\n" +
-	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\":\n" +
+	"\x04full\x18\x04 \x01(\bR\x04full\"6\n" +
+	"\x06MarkIn\x12,\n" +
+	"\areplica\x18\x01 \x01(\v2\x12.gabion.v1.ReplicaR\areplica\"\x92\x01\n" +
+	"\x0fMoveExtentGroup\x129\n" +
+	"\fextent_group\x18\x01 \x01(\v2\x16.gabion.v1.ExtentGroupR\vextentGroup\x12.\n" +
+	"\breplicas\x18\x02 \x03(\v2\x12.gabion.v1.ReplicaR\breplicas\x12\x14\n" +
+	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\"K\n" +
 	"\vDropReplica\x12\x17\n" +
-	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12\x12\n" +
-	"\x04runs\x18\x02 \x03(\rR\x04runs\"\x15\n" +
-	"\x13ConfirmWriteThrough\"\x90\x01\n" +
-	"\aTakeCut\x12\x1b\n" +
+	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12#\n" +
+	"\rextent_groups\x18\x02 \x03(\rR\fextentGroups\"\x15\n" +
+	"\x13ConfirmWriteThrough\"\x92\x01\n" +
+	"\tTakeClone\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x10\n" +
 	"\x03age\x18\x03 \x01(\x03R\x03age\x12\x1c\n" +
 	"\tidentical\x18\x04 \x01(\bR\tidentical\x12\x18\n" +
-	"\aattempt\x18\x05 \x01(\x04R\aattempt\"J\n" +
-	"\tFinishCut\x12\x1b\n" +
+	"\aattempt\x18\x05 \x01(\x04R\aattempt\"L\n" +
+	"\vFinishClone\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12 \n" +
 	"\ffull_disk_id\x18\x02 \x01(\tR\n" +
 	"fullDiskId\"!\n" +
@@ -3796,7 +3795,7 @@ var file_objects_proto_goTypes = []any{
 	(Volume_Format)(0),          // 6: gabion.v1.Volume.Format
 	(Volume_Binding)(0),         // 7: gabion.v1.Volume.Binding
 	(Move_Reason)(0),            // 8: gabion.v1.Move.Reason
-	(Member_State)(0),           // 9: gabion.v1.Member.State
+	(Replica_State)(0),          // 9: gabion.v1.Replica.State
 	(Node_Role)(0),              // 10: gabion.v1.Node.Role
 	(Disk_State)(0),             // 11: gabion.v1.Disk.State
 	(Disk_Impairment)(0),        // 12: gabion.v1.Disk.Impairment
@@ -3811,22 +3810,22 @@ var file_objects_proto_goTypes = []any{
 	(*Attachment)(nil),          // 21: gabion.v1.Attachment
 	(*Consumer)(nil),            // 22: gabion.v1.Consumer
 	(*Grant)(nil),               // 23: gabion.v1.Grant
-	(*Run)(nil),                 // 24: gabion.v1.Run
+	(*ExtentGroup)(nil),         // 24: gabion.v1.ExtentGroup
 	(*Incarnation)(nil),         // 25: gabion.v1.Incarnation
-	(*Member)(nil),              // 26: gabion.v1.Member
+	(*Replica)(nil),             // 26: gabion.v1.Replica
 	(*Node)(nil),                // 27: gabion.v1.Node
 	(*Disk)(nil),                // 28: gabion.v1.Disk
 	(*Event)(nil),               // 29: gabion.v1.Event
 	(*Fence)(nil),               // 30: gabion.v1.Fence
 	(*Takeover)(nil),            // 31: gabion.v1.Takeover
-	(*CommitRuns)(nil),          // 32: gabion.v1.CommitRuns
-	(*Leave)(nil),               // 33: gabion.v1.Leave
-	(*Join)(nil),                // 34: gabion.v1.Join
-	(*MoveRun)(nil),             // 35: gabion.v1.MoveRun
+	(*CommitExtentGroups)(nil),  // 32: gabion.v1.CommitExtentGroups
+	(*MarkOut)(nil),             // 33: gabion.v1.MarkOut
+	(*MarkIn)(nil),              // 34: gabion.v1.MarkIn
+	(*MoveExtentGroup)(nil),     // 35: gabion.v1.MoveExtentGroup
 	(*DropReplica)(nil),         // 36: gabion.v1.DropReplica
 	(*ConfirmWriteThrough)(nil), // 37: gabion.v1.ConfirmWriteThrough
-	(*TakeCut)(nil),             // 38: gabion.v1.TakeCut
-	(*FinishCut)(nil),           // 39: gabion.v1.FinishCut
+	(*TakeClone)(nil),           // 38: gabion.v1.TakeClone
+	(*FinishClone)(nil),         // 39: gabion.v1.FinishClone
 	(*ConfirmSize)(nil),         // 40: gabion.v1.ConfirmSize
 	(*ConfirmDetach)(nil),       // 41: gabion.v1.ConfirmDetach
 	(*Position)(nil),            // 42: gabion.v1.Position
@@ -3875,8 +3874,8 @@ var file_objects_proto_depIdxs = []int32{
 	8,  // 25: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
 	51, // 26: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
 	52, // 27: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
-	9,  // 28: gabion.v1.Member.state:type_name -> gabion.v1.Member.State
-	25, // 29: gabion.v1.Member.incarnation:type_name -> gabion.v1.Incarnation
+	9,  // 28: gabion.v1.Replica.state:type_name -> gabion.v1.Replica.State
+	25, // 29: gabion.v1.Replica.incarnation:type_name -> gabion.v1.Incarnation
 	10, // 30: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
 	53, // 31: gabion.v1.Node.departure:type_name -> gabion.v1.Departure
 	54, // 32: gabion.v1.Node.readmission:type_name -> gabion.v1.Readmission
@@ -3886,12 +3885,12 @@ var file_objects_proto_depIdxs = []int32{
 	56, // 36: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
 	12, // 37: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
 	57, // 38: gabion.v1.Disk.location:type_name -> gabion.v1.DiskLocation
-	26, // 39: gabion.v1.Takeover.members:type_name -> gabion.v1.Member
-	24, // 40: gabion.v1.CommitRuns.runs:type_name -> gabion.v1.Run
-	26, // 41: gabion.v1.CommitRuns.members:type_name -> gabion.v1.Member
-	26, // 42: gabion.v1.Join.member:type_name -> gabion.v1.Member
-	24, // 43: gabion.v1.MoveRun.run:type_name -> gabion.v1.Run
-	26, // 44: gabion.v1.MoveRun.members:type_name -> gabion.v1.Member
+	26, // 39: gabion.v1.Takeover.replicas:type_name -> gabion.v1.Replica
+	24, // 40: gabion.v1.CommitExtentGroups.extent_groups:type_name -> gabion.v1.ExtentGroup
+	26, // 41: gabion.v1.CommitExtentGroups.replicas:type_name -> gabion.v1.Replica
+	26, // 42: gabion.v1.MarkIn.replica:type_name -> gabion.v1.Replica
+	24, // 43: gabion.v1.MoveExtentGroup.extent_group:type_name -> gabion.v1.ExtentGroup
+	26, // 44: gabion.v1.MoveExtentGroup.replicas:type_name -> gabion.v1.Replica
 	45, // [45:45] is the sub-list for method output_type
 	45, // [45:45] is the sub-list for method input_type
 	45, // [45:45] is the sub-list for extension type_name

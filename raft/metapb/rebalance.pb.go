@@ -81,7 +81,7 @@ const (
 	ReportFullResponse_REMEDY_UNSPECIFIED ReportFullResponse_Remedy = 0
 	ReportFullResponse_NONE               ReportFullResponse_Remedy = 1 // the on-full policy decides
 	ReportFullResponse_MOVE               ReportFullResponse_Remedy = 2 // a move or a purge will make room, so writes wait under either policy
-	ReportFullResponse_MARK_OUT           ReportFullResponse_Remedy = 3 // propose a Leave with full set
+	ReportFullResponse_MARK_OUT           ReportFullResponse_Remedy = 3 // propose a MarkOut with full set
 )
 
 // Enum value maps for ReportFullResponse_Remedy.
@@ -522,8 +522,8 @@ type ReportFullRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	DiskId        string                 `protobuf:"bytes,3,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"` // empty: PlaceRuns found no room
-	Runs          []uint32               `protobuf:"varint,4,rep,packed,name=runs,proto3" json:"runs,omitempty"`           // extent groups with waiting writes; at most 256
+	DiskId        string                 `protobuf:"bytes,3,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`                           // empty: PlaceRuns found no room
+	ExtentGroups  []uint32               `protobuf:"varint,4,rep,packed,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"` // extent groups with waiting writes; at most 256
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -579,9 +579,9 @@ func (x *ReportFullRequest) GetDiskId() string {
 	return ""
 }
 
-func (x *ReportFullRequest) GetRuns() []uint32 {
+func (x *ReportFullRequest) GetExtentGroups() []uint32 {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
@@ -844,14 +844,14 @@ const file_rebalance_proto_rawDesc = "" +
 	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12\x17\n" +
 	"\x04rate\x18\x02 \x01(\x03H\x01R\x04rate\x88\x01\x01B\t\n" +
 	"\a_pausedB\a\n" +
-	"\x05_rate\"}\n" +
+	"\x05_rate\"\x8e\x01\n" +
 	"\x11ReportFullRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x17\n" +
-	"\adisk_id\x18\x03 \x01(\tR\x06diskId\x12\x12\n" +
-	"\x04runs\x18\x04 \x03(\rR\x04runs\"\x96\x01\n" +
+	"\adisk_id\x18\x03 \x01(\tR\x06diskId\x12#\n" +
+	"\rextent_groups\x18\x04 \x03(\rR\fextentGroups\"\x96\x01\n" +
 	"\x12ReportFullResponse\x12<\n" +
 	"\x06remedy\x18\x01 \x01(\x0e2$.gabion.v1.ReportFullResponse.RemedyR\x06remedy\"B\n" +
 	"\x06Remedy\x12\x16\n" +

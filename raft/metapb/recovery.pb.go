@@ -1047,7 +1047,7 @@ func (x *RecoveryCommand_Adopt) GetSize() int64 {
 	return 0
 }
 
-// Replaces a closed volume's size, members and extent groups, and opens it.
+// Replaces a closed volume's size, replicas and extent groups, and opens it.
 type RecoveryCommand_Open struct {
 	state         protoimpl.MessageState       `protogen:"open.v1"`
 	Version       uint64                       `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
@@ -1235,7 +1235,7 @@ func (x *RecoveryCommand_Replica) GetLeftover() bool {
 type RecoveryCommand_Placement struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Disks         []string               `protobuf:"bytes,1,rep,name=disks,proto3" json:"disks,omitempty"`
-	Runs          []uint32               `protobuf:"varint,2,rep,packed,name=runs,proto3" json:"runs,omitempty"`
+	ExtentGroups  []uint32               `protobuf:"varint,2,rep,packed,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1277,9 +1277,9 @@ func (x *RecoveryCommand_Placement) GetDisks() []string {
 	return nil
 }
 
-func (x *RecoveryCommand_Placement) GetRuns() []uint32 {
+func (x *RecoveryCommand_Placement) GetExtentGroups() []uint32 {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
@@ -1297,7 +1297,7 @@ const file_recovery_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1a\n" +
-	"\brecorded\x18\x04 \x01(\bR\brecorded\"\xf4\x05\n" +
+	"\brecorded\x18\x04 \x01(\bR\brecorded\"\x85\x06\n" +
 	"\x0fRecoveryCommand\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x128\n" +
 	"\x05adopt\x18\x02 \x01(\v2 .gabion.v1.RecoveryCommand.AdoptH\x00R\x05adopt\x125\n" +
@@ -1325,10 +1325,10 @@ const file_recovery_proto_rawDesc = "" +
 	"distrusted\x18\x04 \x01(\bR\n" +
 	"distrusted\x12\x16\n" +
 	"\x06chosen\x18\x05 \x01(\bR\x06chosen\x12\x1a\n" +
-	"\bleftover\x18\x06 \x01(\bR\bleftover\x1a5\n" +
+	"\bleftover\x18\x06 \x01(\bR\bleftover\x1aF\n" +
 	"\tPlacement\x12\x14\n" +
-	"\x05disks\x18\x01 \x03(\tR\x05disks\x12\x12\n" +
-	"\x04runs\x18\x02 \x03(\rR\x04runsB\x06\n" +
+	"\x05disks\x18\x01 \x03(\tR\x05disks\x12#\n" +
+	"\rextent_groups\x18\x02 \x03(\rR\fextentGroupsB\x06\n" +
 	"\x04step\"\xdf\x03\n" +
 	"\fClosedVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +

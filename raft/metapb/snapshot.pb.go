@@ -32,7 +32,7 @@ type SnapshotRecord struct {
 	//	*SnapshotRecord_Node
 	//	*SnapshotRecord_Disk
 	//	*SnapshotRecord_Volume
-	//	*SnapshotRecord_Runs
+	//	*SnapshotRecord_ExtentGroups
 	//	*SnapshotRecord_Tombstone
 	//	*SnapshotRecord_Event
 	//	*SnapshotRecord_Consumer
@@ -117,10 +117,10 @@ func (x *SnapshotRecord) GetVolume() *SnapshotVolume {
 	return nil
 }
 
-func (x *SnapshotRecord) GetRuns() *SnapshotRuns {
+func (x *SnapshotRecord) GetExtentGroups() *SnapshotExtentGroups {
 	if x != nil {
-		if x, ok := x.Kind.(*SnapshotRecord_Runs); ok {
-			return x.Runs
+		if x, ok := x.Kind.(*SnapshotRecord_ExtentGroups); ok {
+			return x.ExtentGroups
 		}
 	}
 	return nil
@@ -200,8 +200,8 @@ type SnapshotRecord_Volume struct {
 	Volume *SnapshotVolume `protobuf:"bytes,4,opt,name=volume,proto3,oneof"`
 }
 
-type SnapshotRecord_Runs struct {
-	Runs *SnapshotRuns `protobuf:"bytes,5,opt,name=runs,proto3,oneof"`
+type SnapshotRecord_ExtentGroups struct {
+	ExtentGroups *SnapshotExtentGroups `protobuf:"bytes,5,opt,name=extent_groups,json=extentGroups,proto3,oneof"`
 }
 
 type SnapshotRecord_Tombstone struct {
@@ -236,7 +236,7 @@ func (*SnapshotRecord_Disk) isSnapshotRecord_Kind() {}
 
 func (*SnapshotRecord_Volume) isSnapshotRecord_Kind() {}
 
-func (*SnapshotRecord_Runs) isSnapshotRecord_Kind() {}
+func (*SnapshotRecord_ExtentGroups) isSnapshotRecord_Kind() {}
 
 func (*SnapshotRecord_Tombstone) isSnapshotRecord_Kind() {}
 
@@ -346,7 +346,7 @@ type SnapshotVolume struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
 	Grant         *Grant                 `protobuf:"bytes,2,opt,name=grant,proto3" json:"grant,omitempty"`
-	Members       []*Member              `protobuf:"bytes,3,rep,name=members,proto3" json:"members,omitempty"`
+	Replicas      []*Replica             `protobuf:"bytes,3,rep,name=replicas,proto3" json:"replicas,omitempty"`
 	Attachments   []*Attachment          `protobuf:"bytes,4,rep,name=attachments,proto3" json:"attachments,omitempty"`
 	Move          *Move                  `protobuf:"bytes,5,opt,name=move,proto3" json:"move,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -397,9 +397,9 @@ func (x *SnapshotVolume) GetGrant() *Grant {
 	return nil
 }
 
-func (x *SnapshotVolume) GetMembers() []*Member {
+func (x *SnapshotVolume) GetReplicas() []*Replica {
 	if x != nil {
-		return x.Members
+		return x.Replicas
 	}
 	return nil
 }
@@ -419,7 +419,7 @@ func (x *SnapshotVolume) GetMove() *Move {
 }
 
 // Extent groups of the preceding volume, each with the same number of disks.
-type SnapshotRuns struct {
+type SnapshotExtentGroups struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         []uint32               `protobuf:"varint,1,rep,packed,name=index,proto3" json:"index,omitempty"`
 	Disk          []uint32               `protobuf:"varint,2,rep,packed,name=disk,proto3" json:"disk,omitempty"` // disk numbers, consecutive for each extent group
@@ -427,20 +427,20 @@ type SnapshotRuns struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *SnapshotRuns) Reset() {
-	*x = SnapshotRuns{}
+func (x *SnapshotExtentGroups) Reset() {
+	*x = SnapshotExtentGroups{}
 	mi := &file_snapshot_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SnapshotRuns) String() string {
+func (x *SnapshotExtentGroups) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SnapshotRuns) ProtoMessage() {}
+func (*SnapshotExtentGroups) ProtoMessage() {}
 
-func (x *SnapshotRuns) ProtoReflect() protoreflect.Message {
+func (x *SnapshotExtentGroups) ProtoReflect() protoreflect.Message {
 	mi := &file_snapshot_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -452,19 +452,19 @@ func (x *SnapshotRuns) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use SnapshotRuns.ProtoReflect.Descriptor instead.
-func (*SnapshotRuns) Descriptor() ([]byte, []int) {
+// Deprecated: Use SnapshotExtentGroups.ProtoReflect.Descriptor instead.
+func (*SnapshotExtentGroups) Descriptor() ([]byte, []int) {
 	return file_snapshot_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *SnapshotRuns) GetIndex() []uint32 {
+func (x *SnapshotExtentGroups) GetIndex() []uint32 {
 	if x != nil {
 		return x.Index
 	}
 	return nil
 }
 
-func (x *SnapshotRuns) GetDisk() []uint32 {
+func (x *SnapshotExtentGroups) GetDisk() []uint32 {
 	if x != nil {
 		return x.Disk
 	}
@@ -579,13 +579,13 @@ var File_snapshot_proto protoreflect.FileDescriptor
 
 const file_snapshot_proto_rawDesc = "" +
 	"\n" +
-	"\x0esnapshot.proto\x12\tgabion.v1\x1a\rcommand.proto\x1a\rhistory.proto\x1a\robjects.proto\x1a\x0esecurity.proto\x1a\x0esettings.proto\"\xa5\x04\n" +
+	"\x0esnapshot.proto\x12\tgabion.v1\x1a\rcommand.proto\x1a\rhistory.proto\x1a\robjects.proto\x1a\x0esecurity.proto\x1a\x0esettings.proto\"\xbe\x04\n" +
 	"\x0eSnapshotRecord\x12-\n" +
 	"\x04head\x18\x01 \x01(\v2\x17.gabion.v1.SnapshotHeadH\x00R\x04head\x12%\n" +
 	"\x04node\x18\x02 \x01(\v2\x0f.gabion.v1.NodeH\x00R\x04node\x12%\n" +
 	"\x04disk\x18\x03 \x01(\v2\x0f.gabion.v1.DiskH\x00R\x04disk\x123\n" +
-	"\x06volume\x18\x04 \x01(\v2\x19.gabion.v1.SnapshotVolumeH\x00R\x06volume\x12-\n" +
-	"\x04runs\x18\x05 \x01(\v2\x17.gabion.v1.SnapshotRunsH\x00R\x04runs\x12<\n" +
+	"\x06volume\x18\x04 \x01(\v2\x19.gabion.v1.SnapshotVolumeH\x00R\x06volume\x12F\n" +
+	"\rextent_groups\x18\x05 \x01(\v2\x1f.gabion.v1.SnapshotExtentGroupsH\x00R\fextentGroups\x12<\n" +
 	"\ttombstone\x18\x06 \x01(\v2\x1c.gabion.v1.SnapshotTombstoneH\x00R\ttombstone\x12(\n" +
 	"\x05event\x18\a \x01(\v2\x10.gabion.v1.EventH\x00R\x05event\x121\n" +
 	"\bconsumer\x18\b \x01(\v2\x13.gabion.v1.ConsumerH\x00R\bconsumer\x123\n" +
@@ -601,14 +601,14 @@ const file_snapshot_proto_rawDesc = "" +
 	"\trebalance\x18\x04 \x01(\v2\x1c.gabion.v1.RebalanceSettingsR\trebalance\x12/\n" +
 	"\bsecurity\x18\x05 \x01(\v2\x13.gabion.v1.SecurityR\bsecurity\x12\x14\n" +
 	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\x126\n" +
-	"\bsettings\x18\a \x01(\v2\x1a.gabion.v1.ClusterSettingsR\bsettings\"\xee\x01\n" +
+	"\bsettings\x18\a \x01(\v2\x1a.gabion.v1.ClusterSettingsR\bsettings\"\xf1\x01\n" +
 	"\x0eSnapshotVolume\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
-	"\x05grant\x18\x02 \x01(\v2\x10.gabion.v1.GrantR\x05grant\x12+\n" +
-	"\amembers\x18\x03 \x03(\v2\x11.gabion.v1.MemberR\amembers\x127\n" +
+	"\x05grant\x18\x02 \x01(\v2\x10.gabion.v1.GrantR\x05grant\x12.\n" +
+	"\breplicas\x18\x03 \x03(\v2\x12.gabion.v1.ReplicaR\breplicas\x127\n" +
 	"\vattachments\x18\x04 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12#\n" +
-	"\x04move\x18\x05 \x01(\v2\x0f.gabion.v1.MoveR\x04move\"8\n" +
-	"\fSnapshotRuns\x12\x14\n" +
+	"\x04move\x18\x05 \x01(\v2\x0f.gabion.v1.MoveR\x04move\"@\n" +
+	"\x14SnapshotExtentGroups\x12\x14\n" +
 	"\x05index\x18\x01 \x03(\rR\x05index\x12\x12\n" +
 	"\x04disk\x18\x02 \x03(\rR\x04disk\"F\n" +
 	"\x11SnapshotTombstone\x12\x1b\n" +
@@ -632,34 +632,34 @@ func file_snapshot_proto_rawDescGZIP() []byte {
 
 var file_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_snapshot_proto_goTypes = []any{
-	(*SnapshotRecord)(nil),    // 0: gabion.v1.SnapshotRecord
-	(*SnapshotHead)(nil),      // 1: gabion.v1.SnapshotHead
-	(*SnapshotVolume)(nil),    // 2: gabion.v1.SnapshotVolume
-	(*SnapshotRuns)(nil),      // 3: gabion.v1.SnapshotRuns
-	(*SnapshotTombstone)(nil), // 4: gabion.v1.SnapshotTombstone
-	(*SnapshotTail)(nil),      // 5: gabion.v1.SnapshotTail
-	(*Node)(nil),              // 6: gabion.v1.Node
-	(*Disk)(nil),              // 7: gabion.v1.Disk
-	(*Event)(nil),             // 8: gabion.v1.Event
-	(*Consumer)(nil),          // 9: gabion.v1.Consumer
-	(*EventGroup)(nil),        // 10: gabion.v1.EventGroup
-	(*Outage)(nil),            // 11: gabion.v1.Outage
-	(*InitCluster)(nil),       // 12: gabion.v1.InitCluster
-	(*RebalanceSettings)(nil), // 13: gabion.v1.RebalanceSettings
-	(*Security)(nil),          // 14: gabion.v1.Security
-	(*ClusterSettings)(nil),   // 15: gabion.v1.ClusterSettings
-	(*Volume)(nil),            // 16: gabion.v1.Volume
-	(*Grant)(nil),             // 17: gabion.v1.Grant
-	(*Member)(nil),            // 18: gabion.v1.Member
-	(*Attachment)(nil),        // 19: gabion.v1.Attachment
-	(*Move)(nil),              // 20: gabion.v1.Move
+	(*SnapshotRecord)(nil),       // 0: gabion.v1.SnapshotRecord
+	(*SnapshotHead)(nil),         // 1: gabion.v1.SnapshotHead
+	(*SnapshotVolume)(nil),       // 2: gabion.v1.SnapshotVolume
+	(*SnapshotExtentGroups)(nil), // 3: gabion.v1.SnapshotExtentGroups
+	(*SnapshotTombstone)(nil),    // 4: gabion.v1.SnapshotTombstone
+	(*SnapshotTail)(nil),         // 5: gabion.v1.SnapshotTail
+	(*Node)(nil),                 // 6: gabion.v1.Node
+	(*Disk)(nil),                 // 7: gabion.v1.Disk
+	(*Event)(nil),                // 8: gabion.v1.Event
+	(*Consumer)(nil),             // 9: gabion.v1.Consumer
+	(*EventGroup)(nil),           // 10: gabion.v1.EventGroup
+	(*Outage)(nil),               // 11: gabion.v1.Outage
+	(*InitCluster)(nil),          // 12: gabion.v1.InitCluster
+	(*RebalanceSettings)(nil),    // 13: gabion.v1.RebalanceSettings
+	(*Security)(nil),             // 14: gabion.v1.Security
+	(*ClusterSettings)(nil),      // 15: gabion.v1.ClusterSettings
+	(*Volume)(nil),               // 16: gabion.v1.Volume
+	(*Grant)(nil),                // 17: gabion.v1.Grant
+	(*Replica)(nil),              // 18: gabion.v1.Replica
+	(*Attachment)(nil),           // 19: gabion.v1.Attachment
+	(*Move)(nil),                 // 20: gabion.v1.Move
 }
 var file_snapshot_proto_depIdxs = []int32{
 	1,  // 0: gabion.v1.SnapshotRecord.head:type_name -> gabion.v1.SnapshotHead
 	6,  // 1: gabion.v1.SnapshotRecord.node:type_name -> gabion.v1.Node
 	7,  // 2: gabion.v1.SnapshotRecord.disk:type_name -> gabion.v1.Disk
 	2,  // 3: gabion.v1.SnapshotRecord.volume:type_name -> gabion.v1.SnapshotVolume
-	3,  // 4: gabion.v1.SnapshotRecord.runs:type_name -> gabion.v1.SnapshotRuns
+	3,  // 4: gabion.v1.SnapshotRecord.extent_groups:type_name -> gabion.v1.SnapshotExtentGroups
 	4,  // 5: gabion.v1.SnapshotRecord.tombstone:type_name -> gabion.v1.SnapshotTombstone
 	8,  // 6: gabion.v1.SnapshotRecord.event:type_name -> gabion.v1.Event
 	9,  // 7: gabion.v1.SnapshotRecord.consumer:type_name -> gabion.v1.Consumer
@@ -672,7 +672,7 @@ var file_snapshot_proto_depIdxs = []int32{
 	15, // 14: gabion.v1.SnapshotHead.settings:type_name -> gabion.v1.ClusterSettings
 	16, // 15: gabion.v1.SnapshotVolume.volume:type_name -> gabion.v1.Volume
 	17, // 16: gabion.v1.SnapshotVolume.grant:type_name -> gabion.v1.Grant
-	18, // 17: gabion.v1.SnapshotVolume.members:type_name -> gabion.v1.Member
+	18, // 17: gabion.v1.SnapshotVolume.replicas:type_name -> gabion.v1.Replica
 	19, // 18: gabion.v1.SnapshotVolume.attachments:type_name -> gabion.v1.Attachment
 	20, // 19: gabion.v1.SnapshotVolume.move:type_name -> gabion.v1.Move
 	20, // [20:20] is the sub-list for method output_type
@@ -697,7 +697,7 @@ func file_snapshot_proto_init() {
 		(*SnapshotRecord_Node)(nil),
 		(*SnapshotRecord_Disk)(nil),
 		(*SnapshotRecord_Volume)(nil),
-		(*SnapshotRecord_Runs)(nil),
+		(*SnapshotRecord_ExtentGroups)(nil),
 		(*SnapshotRecord_Tombstone)(nil),
 		(*SnapshotRecord_Event)(nil),
 		(*SnapshotRecord_Consumer)(nil),

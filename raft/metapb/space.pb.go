@@ -77,7 +77,7 @@ func (ReserveSpaceRequest_Check) EnumDescriptor() ([]byte, []int) {
 type Space struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Live          int64                  `protobuf:"varint,1,opt,name=live,proto3" json:"live,omitempty"`               // volumes, their snapshots, and files of other programs
-	Reserved      int64                  `protobuf:"varint,2,opt,name=reserved,proto3" json:"reserved,omitempty"`       // promised to accepted work, and not written yet
+	Reserved      int64                  `protobuf:"varint,2,opt,name=reserved,proto3" json:"reserved,omitempty"`       // set aside for accepted work, and not written yet
 	Reclaimable   int64                  `protobuf:"varint,3,opt,name=reclaimable,proto3" json:"reclaimable,omitempty"` // deleted volumes, and snapshots that only speed up a backup
 	Free          int64                  `protobuf:"varint,4,opt,name=free,proto3" json:"free,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -147,8 +147,8 @@ type ReserveSpaceRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	// Extent groups, and the bytes that each replica of them will still take.
-	Runs          []uint32                  `protobuf:"varint,2,rep,packed,name=runs,proto3" json:"runs,omitempty"`
-	RunBytes      []int64                   `protobuf:"varint,3,rep,packed,name=run_bytes,json=runBytes,proto3" json:"run_bytes,omitempty"`
+	ExtentGroups  []uint32                  `protobuf:"varint,2,rep,packed,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"`
+	GroupBytes    []int64                   `protobuf:"varint,3,rep,packed,name=group_bytes,json=groupBytes,proto3" json:"group_bytes,omitempty"`
 	FreeOnly      bool                      `protobuf:"varint,4,opt,name=free_only,json=freeOnly,proto3" json:"free_only,omitempty"` // the sizes are upper bounds, to which no reclaimable data may yield
 	Accepted      bool                      `protobuf:"varint,5,opt,name=accepted,proto3" json:"accepted,omitempty"`                 // the work was admitted earlier, and may use the margin
 	Check         ReserveSpaceRequest_Check `protobuf:"varint,6,opt,name=check,proto3,enum=gabion.v1.ReserveSpaceRequest_Check" json:"check,omitempty"`
@@ -193,16 +193,16 @@ func (x *ReserveSpaceRequest) GetVolumeId() string {
 	return ""
 }
 
-func (x *ReserveSpaceRequest) GetRuns() []uint32 {
+func (x *ReserveSpaceRequest) GetExtentGroups() []uint32 {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
 
-func (x *ReserveSpaceRequest) GetRunBytes() []int64 {
+func (x *ReserveSpaceRequest) GetGroupBytes() []int64 {
 	if x != nil {
-		return x.RunBytes
+		return x.GroupBytes
 	}
 	return nil
 }
@@ -229,9 +229,9 @@ func (x *ReserveSpaceRequest) GetCheck() ReserveSpaceRequest_Check {
 }
 
 type ReserveSpaceResponse struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Freeing bool                   `protobuf:"varint,1,opt,name=freeing,proto3" json:"freeing,omitempty"`                // a disk is still freeing a part of the space: ask again before writing
-	RunSize int64                  `protobuf:"varint,2,opt,name=run_size,json=runSize,proto3" json:"run_size,omitempty"` // of an extent group
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Freeing   bool                   `protobuf:"varint,1,opt,name=freeing,proto3" json:"freeing,omitempty"`                      // a disk is still freeing a part of the space: ask again before writing
+	GroupSize int64                  `protobuf:"varint,2,opt,name=group_size,json=groupSize,proto3" json:"group_size,omitempty"` // of an extent group
 	// The bytes that the fullest disk of the request's first extent group has reported as free below
 	// the limit. Absent: that group has no working disk yet.
 	Free          *int64 `protobuf:"varint,3,opt,name=free,proto3,oneof" json:"free,omitempty"`
@@ -276,9 +276,9 @@ func (x *ReserveSpaceResponse) GetFreeing() bool {
 	return false
 }
 
-func (x *ReserveSpaceResponse) GetRunSize() int64 {
+func (x *ReserveSpaceResponse) GetGroupSize() int64 {
 	if x != nil {
-		return x.RunSize
+		return x.GroupSize
 	}
 	return 0
 }
@@ -406,11 +406,12 @@ const file_space_proto_rawDesc = "" +
 	"\x04live\x18\x01 \x01(\x03R\x04live\x12\x1a\n" +
 	"\breserved\x18\x02 \x01(\x03R\breserved\x12 \n" +
 	"\vreclaimable\x18\x03 \x01(\x03R\vreclaimable\x12\x12\n" +
-	"\x04free\x18\x04 \x01(\x03R\x04free\"\x95\x02\n" +
+	"\x04free\x18\x04 \x01(\x03R\x04free\"\xaa\x02\n" +
 	"\x13ReserveSpaceRequest\x12\x1b\n" +
-	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
-	"\x04runs\x18\x02 \x03(\rR\x04runs\x12\x1b\n" +
-	"\trun_bytes\x18\x03 \x03(\x03R\brunBytes\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12#\n" +
+	"\rextent_groups\x18\x02 \x03(\rR\fextentGroups\x12\x1f\n" +
+	"\vgroup_bytes\x18\x03 \x03(\x03R\n" +
+	"groupBytes\x12\x1b\n" +
 	"\tfree_only\x18\x04 \x01(\bR\bfreeOnly\x12\x1a\n" +
 	"\baccepted\x18\x05 \x01(\bR\baccepted\x12:\n" +
 	"\x05check\x18\x06 \x01(\x0e2$.gabion.v1.ReserveSpaceRequest.CheckR\x05check\";\n" +
@@ -418,10 +419,11 @@ const file_space_proto_rawDesc = "" +
 	"\x11CHECK_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aKEEPING\x10\x01\x12\x0e\n" +
 	"\n" +
-	"DISCARDING\x10\x02\"m\n" +
+	"DISCARDING\x10\x02\"q\n" +
 	"\x14ReserveSpaceResponse\x12\x18\n" +
-	"\afreeing\x18\x01 \x01(\bR\afreeing\x12\x19\n" +
-	"\brun_size\x18\x02 \x01(\x03R\arunSize\x12\x17\n" +
+	"\afreeing\x18\x01 \x01(\bR\afreeing\x12\x1d\n" +
+	"\n" +
+	"group_size\x18\x02 \x01(\x03R\tgroupSize\x12\x17\n" +
 	"\x04free\x18\x03 \x01(\x03H\x00R\x04free\x88\x01\x01B\a\n" +
 	"\x05_free\"^\n" +
 	"\aReclaim\x12\x1b\n" +

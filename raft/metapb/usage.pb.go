@@ -32,8 +32,8 @@ type ImageUsage struct {
 	Charged int64 `protobuf:"varint,2,opt,name=charged,proto3" json:"charged,omitempty"`
 	// The extent groups that hold data, ascending, and the charged bytes of each. Both are empty if
 	// there are too many to report.
-	Runs       []uint32 `protobuf:"varint,3,rep,packed,name=runs,proto3" json:"runs,omitempty"`
-	RunCharged []int64  `protobuf:"varint,4,rep,packed,name=run_charged,json=runCharged,proto3" json:"run_charged,omitempty"`
+	ExtentGroups []uint32 `protobuf:"varint,3,rep,packed,name=extent_groups,json=extentGroups,proto3" json:"extent_groups,omitempty"`
+	GroupCharged []int64  `protobuf:"varint,4,rep,packed,name=group_charged,json=groupCharged,proto3" json:"group_charged,omitempty"`
 	// It is a snapshot that is not charged for blocks that its source or a newer snapshot has.
 	Logged bool `protobuf:"varint,5,opt,name=logged,proto3" json:"logged,omitempty"`
 	// The bytes of its logs that other files share. Those files are charged, but cannot free them.
@@ -88,16 +88,16 @@ func (x *ImageUsage) GetCharged() int64 {
 	return 0
 }
 
-func (x *ImageUsage) GetRuns() []uint32 {
+func (x *ImageUsage) GetExtentGroups() []uint32 {
 	if x != nil {
-		return x.Runs
+		return x.ExtentGroups
 	}
 	return nil
 }
 
-func (x *ImageUsage) GetRunCharged() []int64 {
+func (x *ImageUsage) GetGroupCharged() []int64 {
 	if x != nil {
-		return x.RunCharged
+		return x.GroupCharged
 	}
 	return nil
 }
@@ -196,14 +196,13 @@ var File_usage_proto protoreflect.FileDescriptor
 
 const file_usage_proto_rawDesc = "" +
 	"\n" +
-	"\vusage.proto\x12\tgabion.v1\"\xc5\x01\n" +
+	"\vusage.proto\x12\tgabion.v1\"\xda\x01\n" +
 	"\n" +
 	"ImageUsage\x12\x1c\n" +
 	"\texclusive\x18\x01 \x01(\x03R\texclusive\x12\x18\n" +
-	"\acharged\x18\x02 \x01(\x03R\acharged\x12\x12\n" +
-	"\x04runs\x18\x03 \x03(\rR\x04runs\x12\x1f\n" +
-	"\vrun_charged\x18\x04 \x03(\x03R\n" +
-	"runCharged\x12\x16\n" +
+	"\acharged\x18\x02 \x01(\x03R\acharged\x12#\n" +
+	"\rextent_groups\x18\x03 \x03(\rR\fextentGroups\x12#\n" +
+	"\rgroup_charged\x18\x04 \x03(\x03R\fgroupCharged\x12\x16\n" +
 	"\x06logged\x18\x05 \x01(\bR\x06logged\x12\x16\n" +
 	"\x06pinned\x18\x06 \x01(\x03R\x06pinned\x12\x1a\n" +
 	"\bunshared\x18\a \x01(\x03R\bunshared\"m\n" +

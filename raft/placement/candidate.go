@@ -21,7 +21,7 @@ type candidate struct {
 	room           bool // it can allocate an extent group
 	aboveHighWater bool
 	up             bool // its node is up, and the primary can write to it
-	member         bool // it has a replica record, with or without extent groups
+	hasRecord      bool // it has a replica record, with or without extent groups
 	holds          bool // it is in one of the volume's replica sets
 	out            bool // it is marked out
 	serving        bool // it is up and, if it has a replica record, admitted by the current primary
@@ -31,12 +31,12 @@ type candidate struct {
 type standing int
 
 const (
-	ready    standing = iota
-	behind            // its node is up, but it is marked out or not admitted
-	away              // its node is down, or the disk is hung or unreachable
-	cordoned          // or slow or flapping; like the following ones, still better than blocking writes
-	leaving           // draining or lost, or its node is about to stop
-	missed            // cordoned or leaving, and its node is down
+	ready       standing = iota
+	behind               // its node is up, but it is marked out or not admitted
+	unreachable          // its node is down, or the disk is hung or unreachable
+	cordoned             // or slow or flapping; like the following ones, still better than blocking writes
+	leaving              // draining or lost, or its node is about to stop
+	missed               // cordoned or leaving, and its node is down
 )
 
 func (d *candidate) share() float64 { return d.available / d.capacity }
@@ -56,7 +56,7 @@ type placer struct {
 	limited bool // a disk cannot hold a file of q.FileSize
 }
 
-func (c Cell) placer(q Request) *placer {
+func (c Cluster) placer(q Request) *placer {
 	p := &placer{q: q, nodes: map[string]*metapb.Node{}, up: map[string]bool{}, down: map[string]bool{}, byID: map[string]*candidate{}}
 	for _, n := range c.Nodes {
 		p.nodes[n.Name] = n
@@ -111,9 +111,9 @@ func (p *placer) candidate(n *metapb.Node, d *metapb.Disk, growth int64) *candid
 		aboveHighWater: AboveHighWater(d), up: up, serving: up,
 	}
 	c.load = 1 - c.share() + float64(growth+ExpectedGrowth(p.q.Size, d))/c.capacity
-	if i := slices.IndexFunc(p.q.Members, func(m *metapb.Member) bool { return m.DiskId == d.Id }); i >= 0 {
-		m := p.q.Members[i]
-		c.member, c.out = true, m.State != metapb.Member_IN
+	if i := slices.IndexFunc(p.q.Replicas, func(m *metapb.Replica) bool { return m.DiskId == d.Id }); i >= 0 {
+		m := p.q.Replicas[i]
+		c.hasRecord, c.out = true, m.State != metapb.Replica_IN
 		if c.out || m.AdmittedGeneration != p.q.Generation {
 			c.standing, c.serving = behind, false
 		}
@@ -127,7 +127,7 @@ func (p *placer) candidate(n *metapb.Node, d *metapb.Disk, growth int64) *candid
 	case n.Cordoned, up && d.Impaired():
 		c.standing = cordoned
 	case !up:
-		c.standing = away
+		c.standing = unreachable
 	}
 	return c
 }
@@ -138,8 +138,8 @@ func ExpectedGrowth(unwritten int64, d *metapb.Disk) int64 {
 	return min(max(unwritten, 0), d.GetCapacity()) / 4
 }
 
-func isUp(d *candidate) bool      { return d.up }
-func holdsRuns(d *candidate) bool { return d.holds }
+func isUp(d *candidate) bool        { return d.up }
+func holdsGroups(d *candidate) bool { return d.holds }
 
 func onNode(set []*candidate, node string) bool {
 	return slices.ContainsFunc(set, func(d *candidate) bool { return d.node == node })

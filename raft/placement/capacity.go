@@ -35,15 +35,15 @@ func (d Demand) beyond(k int) int64 {
 	return sum
 }
 
-// Promises is the provisioned space of all volumes.
-type Promises struct {
-	Free  Demand              // of volumes not restricted to a rack
-	Racks map[string]Demand   // of volumes restricted to one rack, by rack
-	Types map[string]Promises // the part of both that is restricted to a disk type, by type
+// Provisioned is the provisioned space of all volumes.
+type Provisioned struct {
+	Free  Demand                 // of volumes not restricted to a rack
+	Racks map[string]Demand      // of volumes restricted to one rack, by rack
+	Types map[string]Provisioned // the part of both that is restricted to a disk type, by type
 }
 
 // Total is the bytes of all replicas together, as if every volume were full.
-func (p Promises) Total() int64 {
+func (p Provisioned) Total() int64 {
 	sum := p.Free.beyond(0)
 	for _, d := range p.Racks {
 		sum = add(sum, d.beyond(0))
@@ -51,9 +51,9 @@ func (p Promises) Total() int64 {
 	return sum
 }
 
-// Cell is placement's view of the cluster: nodes and disks in any order, and the overcommit ratio
+// Cluster is placement's view of the cluster: nodes and disks in any order, and the overcommit ratio
 // (0 for the default).
-type Cell struct {
+type Cluster struct {
 	Nodes      []*metapb.Node
 	Disks      []*metapb.Disk
 	Overcommit uint32
@@ -68,19 +68,19 @@ type Capacity struct {
 
 // Capacity returns the remaining space for volumes with the given replica count: in the cluster or,
 // if rack is not empty, for volumes restricted to that rack. See DESIGN.md for the formula.
-func (c Cell) Capacity(promised Promises, rack string, replicas int) Capacity {
+func (c Cluster) Capacity(provisioned Provisioned, rack string, replicas int) Capacity {
 	if replicas < 1 || replicas > MaxReplicas || c.counts()[rack].online < replicas {
 		return Capacity{}
 	}
-	return c.capacity(c.room(promised), replicas, rack)
+	return c.capacity(c.room(provisioned), replicas, rack)
 }
 
 // CapacityOfRacks is Capacity for volumes whose rack is still to be chosen.
-func (c Cell) CapacityOfRacks(promised Promises, replicas int) Capacity {
+func (c Cluster) CapacityOfRacks(provisioned Provisioned, replicas int) Capacity {
 	if replicas < 1 || replicas > MaxReplicas {
 		return Capacity{}
 	}
-	r, counts := c.room(promised), c.counts()
+	r, counts := c.room(provisioned), c.counts()
 	var all Capacity
 	for _, rack := range c.racks() {
 		if counts[rack].online >= replicas {
@@ -97,26 +97,26 @@ func (c Cell) CapacityOfRacks(promised Promises, replicas int) Capacity {
 // the policy. A non-empty rack restricts the volume to it, and the error is then always ErrNoSpace.
 // Node liveness is ignored, so the result depends only on replicated state. An unknown disk type is
 // ErrInvalid.
-func (c Cell) CheckCreate(promised Promises, p *metapb.Policy, rack string, size int64) error {
+func (c Cluster) CheckCreate(provisioned Provisioned, p *metapb.Policy, rack string, size int64) error {
 	if err := c.checkDiskType(p); err != nil {
 		return err
 	}
 	if err := c.withDisksFor(p).feasible(p, rack); err != nil {
 		return countingType(p, err)
 	}
-	return c.CheckGrowth(promised, p, rack, size)
+	return c.CheckGrowth(provisioned, p, rack, size)
 }
 
 // CheckGrowth returns ErrNoSpace unless size more bytes can be provisioned under the policy, in a
 // rack or, if rack is empty, anywhere.
-func (c Cell) CheckGrowth(promised Promises, p *metapb.Policy, rack string, size int64) error {
+func (c Cluster) CheckGrowth(provisioned Provisioned, p *metapb.Policy, rack string, size int64) error {
 	replicas := int(p.GetReplicas())
 	if p.GetDiskType() != "" {
-		if err := c.withDisksFor(p).room(promised.Types[p.DiskType]).check(replicas, rack, size); err != nil {
+		if err := c.withDisksFor(p).room(provisioned.Types[p.DiskType]).check(replicas, rack, size); err != nil {
 			return countingType(p, err)
 		}
 	}
-	return c.room(promised).check(replicas, rack, size)
+	return c.room(provisioned).check(replicas, rack, size)
 }
 
 func (r room) check(replicas int, rack string, size int64) error {
@@ -142,7 +142,7 @@ type rackRoom struct {
 	slack [MaxReplicas]int64
 }
 
-func (c Cell) room(promised Promises) room {
+func (c Cluster) room(provisioned Provisioned) room {
 	ratio, floor := int64(c.Overcommit), int64(0)
 	if ratio == 0 {
 		ratio, floor = defaultOvercommit, block.MaxVolumeSize
@@ -153,7 +153,7 @@ func (c Cell) room(promised Promises) room {
 			limits[n.Rack] = append(limits[n.Rack], max(mul(bytes, ratio), floor))
 		}
 	}
-	r := room{free: promised.Free}
+	r := room{free: provisioned.Free}
 	for name, of := range limits {
 		slices.SortFunc(of, func(a, b int64) int { return cmp.Compare(b, a) })
 		in := rackRoom{name: name}
@@ -162,7 +162,7 @@ func (c Cell) room(promised Promises) room {
 			for _, l := range of[min(k, len(of)):] {
 				limit = add(limit, l)
 			}
-			in.slack[k] = max(limit-promised.Racks[name].beyond(k), 0)
+			in.slack[k] = max(limit-provisioned.Racks[name].beyond(k), 0)
 		}
 		r.racks = append(r.racks, in)
 	}
@@ -172,7 +172,7 @@ func (c Cell) room(promised Promises) room {
 
 // capacityByNode sums the usable disks of each node. Of disks that share a file system, only the
 // largest counts.
-func (c Cell) capacityByNode() map[string]int64 {
+func (c Cluster) capacityByNode() map[string]int64 {
 	type fileSystem struct{ node, id string }
 	capacity, counted := map[string]int64{}, map[fileSystem]int64{}
 	for _, d := range c.Disks {
@@ -189,7 +189,7 @@ func (c Cell) capacityByNode() map[string]int64 {
 	return capacity
 }
 
-func (c Cell) capacity(r room, replicas int, rack string) Capacity {
+func (c Cluster) capacity(r room, replicas int, rack string) Capacity {
 	left := r.left(replicas, rack)
 	return Capacity{Available: left, MaximumVolumeSize: min(left, block.MaxVolumeSize, quantum(c.maxFileSize(replicas, rack, false)))}
 }

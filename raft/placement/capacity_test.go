@@ -14,8 +14,8 @@ import (
 )
 
 // cluster builds a cluster of nodes with one disk each, written "node rack capacity".
-func cluster(overcommit uint32, nodes ...string) Cell {
-	c := Cell{Overcommit: overcommit}
+func cluster(overcommit uint32, nodes ...string) Cluster {
+	c := Cluster{Overcommit: overcommit}
 	for _, text := range nodes {
 		var name, rack string
 		var capacity int64
@@ -43,7 +43,7 @@ func TestCapacityTable(t *testing.T) {
 	uneven := cluster(1, "a r1 107374182400", "b r1 10737418240", "c r2 10737418240") // 100, 10, 10 GiB
 	for _, c := range []struct {
 		name      string
-		cluster   Cell
+		cluster   Cluster
 		demand    Demand
 		pinned    map[string]Demand
 		rack      string
@@ -75,7 +75,7 @@ func TestCapacityTable(t *testing.T) {
 		{"nor does one that is promised too much", uneven, Demand{}, map[string]Demand{"r1": {1: 500 * gib}}, "", 1, 10 * gib, 10 * gib},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			got := c.cluster.Capacity(Promises{Free: c.demand, Racks: c.pinned}, c.rack, c.replicas)
+			got := c.cluster.Capacity(Provisioned{Free: c.demand, Racks: c.pinned}, c.rack, c.replicas)
 			if want := (Capacity{c.available, c.maximum}); got != want {
 				t.Errorf("got %+v, want %+v", got, want)
 			}
@@ -87,18 +87,18 @@ func TestCapacityTable(t *testing.T) {
 func TestMaximumIsAcceptedAndNotMore(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := drawCluster(t, 1)
-		promised := drawPromises(t, c)
+		provisioned := drawProvisioned(t, c)
 		for r := 1; r <= MaxReplicas; r++ {
 			for _, rack := range append(c.racks(), "", "r9") {
-				most := c.Capacity(promised, rack, r).MaximumVolumeSize
+				most := c.Capacity(provisioned, rack, r).MaximumVolumeSize
 				p := policy(uint32(r))
 				if rack != "" {
 					p.Access = metapb.Policy_SAME_RACK
 				}
-				if err := c.CheckCreate(promised, p, rack, most); most > 0 && err != nil {
+				if err := c.CheckCreate(provisioned, p, rack, most); most > 0 && err != nil {
 					t.Fatalf("%d bytes with %d replicas in %q: %v", most, r, rack, err)
 				}
-				if err := c.CheckCreate(promised, p, rack, most+block.SizeQuantum); err == nil && most < block.MaxVolumeSize {
+				if err := c.CheckCreate(provisioned, p, rack, most+block.SizeQuantum); err == nil && most < block.MaxVolumeSize {
 					t.Fatalf("%d bytes with %d replicas in %q are too much and accepted", most+block.SizeQuantum, r, rack)
 				}
 			}
@@ -106,22 +106,22 @@ func TestMaximumIsAcceptedAndNotMore(t *testing.T) {
 	})
 }
 
-// drawPromises provisions random volumes that pass the capacity check.
-func drawPromises(t *rapid.T, c Cell) Promises {
-	promised := Promises{Racks: map[string]Demand{}}
+// drawProvisioned provisions random volumes that pass the capacity check.
+func drawProvisioned(t *rapid.T, c Cluster) Provisioned {
+	provisioned := Provisioned{Racks: map[string]Demand{}}
 	for range rapid.IntRange(0, 6).Draw(t, "volumes") {
 		rack := rapid.SampledFrom(append(c.racks(), "")).Draw(t, "in")
 		r := rapid.IntRange(1, MaxReplicas).Draw(t, "replicas")
-		most := c.Capacity(promised, rack, r).MaximumVolumeSize
+		most := c.Capacity(provisioned, rack, r).MaximumVolumeSize
 		if most == 0 {
 			continue
 		}
-		promise(&promised, rack, r, quantum(rapid.Int64Range(1, most).Draw(t, "size")))
+		provision(&provisioned, rack, r, quantum(rapid.Int64Range(1, most).Draw(t, "size")))
 	}
-	return promised
+	return provisioned
 }
 
-func promise(p *Promises, rack string, replicas int, size int64) {
+func provision(p *Provisioned, rack string, replicas int, size int64) {
 	if rack == "" {
 		p.Free[replicas] += size
 		return
@@ -136,13 +136,13 @@ func promise(p *Promises, rack string, replicas int, size int64) {
 func TestAcceptedFits(t *testing.T) {
 	const unit = block.SizeQuantum
 	rapid.Check(t, func(t *rapid.T) {
-		c := Cell{Overcommit: 1}
+		c := Cluster{Overcommit: 1}
 		for i, n := range rapid.SliceOfN(rapid.IntRange(0, 5), 1, 5).Draw(t, "units") {
 			name := fmt.Sprint("n", i)
 			c.Nodes = append(c.Nodes, &metapb.Node{Name: name, Rack: fmt.Sprint("r", rapid.IntRange(0, 2).Draw(t, "rack")), Up: true})
 			c.Disks = append(c.Disks, disk(name, i, int64(n)*unit))
 		}
-		promised := Promises{Racks: map[string]Demand{}}
+		provisioned := Provisioned{Racks: map[string]Demand{}}
 		var volumes []unitVolume
 		for range rapid.IntRange(1, 14).Draw(t, "volumes") {
 			v := unitVolume{rapid.SampledFrom(append(c.racks(), "", "")).Draw(t, "in"), rapid.IntRange(1, MaxReplicas).Draw(t, "replicas")}
@@ -150,13 +150,13 @@ func TestAcceptedFits(t *testing.T) {
 			if v.rack != "" {
 				p.Access = metapb.Policy_SAME_RACK
 			}
-			accepted := c.CheckGrowth(promised, p, v.rack, unit) == nil
+			accepted := c.CheckGrowth(provisioned, p, v.rack, unit) == nil
 			fits := placeable(c, append(slices.Clone(volumes), v))
 			if accepted && !fits || v.rack == "" && fits && !accepted {
 				t.Fatalf("%v beside %v: accepted %t, fits %t", v, volumes, accepted, fits)
 			}
 			if accepted {
-				promise(&promised, v.rack, v.replicas, unit)
+				provision(&provisioned, v.rack, v.replicas, unit)
 				volumes = append(volumes, v)
 			}
 		}
@@ -170,7 +170,7 @@ type unitVolume struct {
 }
 
 // placeable looks for a placement by augmenting paths: it is a flow from volumes to nodes.
-func placeable(c Cell, volumes []unitVolume) bool {
+func placeable(c Cluster, volumes []unitVolume) bool {
 	free := make([]int64, len(c.Nodes))
 	for i, d := range c.Disks {
 		free[i] = d.Capacity / block.SizeQuantum
@@ -215,28 +215,28 @@ func placeable(c Cell, volumes []unitVolume) bool {
 func TestRacksAddUp(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := drawCluster(t, 1)
-		promised := Promises{Racks: map[string]Demand{}}
+		provisioned := Provisioned{Racks: map[string]Demand{}}
 		for range 3 {
 			rack := rapid.SampledFrom(append(c.racks(), "", "")).Draw(t, "in")
-			promise(&promised, rack, 1, rapid.Int64Range(0, c.Capacity(promised, rack, 1).Available).Draw(t, "promised"))
+			provision(&provisioned, rack, 1, rapid.Int64Range(0, c.Capacity(provisioned, rack, 1).Available).Draw(t, "promised"))
 		}
 		sum := int64(0)
 		for _, rack := range c.racks() {
-			sum += c.Capacity(promised, rack, 1).Available
+			sum += c.Capacity(provisioned, rack, 1).Available
 		}
-		all := c.Capacity(promised, "", 1).Available
+		all := c.Capacity(provisioned, "", 1).Available
 		if rounding := int64(len(c.racks())+1) * 2 * block.SizeQuantum; sum > all || sum < all-rounding {
 			t.Fatalf("racks have %d, the cluster %d", sum, all)
 		}
-		if of := c.CapacityOfRacks(promised, 1).Available; of != sum {
+		if of := c.CapacityOfRacks(provisioned, 1).Available; of != sum {
 			t.Fatalf("racks have %d, together they say %d", sum, of)
 		}
 	})
 }
 
 // drawCluster draws nodes with one or two disks of at least so many bytes.
-func drawCluster(t *rapid.T, least int64) Cell {
-	c := Cell{Overcommit: rapid.Uint32Range(0, 20).Draw(t, "overcommit")}
+func drawCluster(t *rapid.T, least int64) Cluster {
+	c := Cluster{Overcommit: rapid.Uint32Range(0, 20).Draw(t, "overcommit")}
 	for i := range rapid.IntRange(1, 6).Draw(t, "nodes") {
 		name := fmt.Sprint("n", i)
 		c.Nodes = append(c.Nodes, &metapb.Node{Name: name, Rack: fmt.Sprint("r", rapid.IntRange(0, 2).Draw(t, "rack")), Up: true})
@@ -260,8 +260,8 @@ func TestRefusals(t *testing.T) {
 	failed.Disks[0].State = metapb.Disk_FAILED
 	inRack := policy(2)
 	inRack.Access = metapb.Policy_SAME_RACK
-	place := func(c Cell, p *metapb.Policy) error {
-		_, err := c.Place(Request{Policy: p, Runs: []block.RunIndex{0}, ExtentSize: 1 << 20, Near: "a"})
+	place := func(c Cluster, p *metapb.Policy) error {
+		_, err := c.Place(Request{Policy: p, ExtentGroups: []block.GroupIndex{0}, ExtentSize: 1 << 20, Near: "a"})
 		return err
 	}
 	for _, c := range []struct {
@@ -281,7 +281,7 @@ func TestRefusals(t *testing.T) {
 		{"two of three down to place", place(two, policy(3)), block.ErrUnavailable, "1 of 3 nodes with disks can be reached: start the others or add nodes"},
 		{"rack", full.feasible(inRack, ""), block.ErrPrecondition, "in any one rack: add nodes or use --replicas 1 or --access cluster"},
 		{"rack to place", place(full, inRack), block.ErrPrecondition, `in rack "r1"`},
-		{"no room", one.CheckCreate(Promises{}, policy(1), "", 2<<30), block.ErrNoSpace, "at most 1GiB more can be provisioned: add disks"},
+		{"no room", one.CheckCreate(Provisioned{}, policy(1), "", 2<<30), block.ErrNoSpace, "at most 1GiB more can be provisioned: add disks"},
 		{"replicas", place(one, policy(0)), block.ErrInvalid, "replicas must be 1 to 3"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

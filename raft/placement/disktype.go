@@ -14,7 +14,7 @@ import (
 const maxNamedTypes = 16
 
 // withDisksFor returns the cluster with only the disks of the type that a policy asks for.
-func (c Cell) withDisksFor(p *metapb.Policy) Cell {
+func (c Cluster) withDisksFor(p *metapb.Policy) Cluster {
 	if p.GetDiskType() != "" {
 		c.Disks = slices.DeleteFunc(slices.Clone(c.Disks), func(d *metapb.Disk) bool { return !OfType(d, p) })
 	}
@@ -22,7 +22,7 @@ func (c Cell) withDisksFor(p *metapb.Policy) Cell {
 }
 
 // ofType returns the provisioned space that must be on the disks that a policy asks for.
-func (p Promises) ofType(policy *metapb.Policy) Promises {
+func (p Provisioned) ofType(policy *metapb.Policy) Provisioned {
 	if policy.GetDiskType() == "" {
 		return p
 	}
@@ -31,7 +31,7 @@ func (p Promises) ofType(policy *metapb.Policy) Promises {
 
 // checkDiskType returns ErrInvalid, listing the known types, if no node has a disk of the type that
 // a policy asks for.
-func (c Cell) checkDiskType(p *metapb.Policy) error {
+func (c Cluster) checkDiskType(p *metapb.Policy) error {
 	if p.GetDiskType() == "" {
 		return nil
 	}
@@ -63,17 +63,17 @@ func countingType(p *metapb.Policy, err error) error {
 
 // CapacityFor returns the remaining space for volumes with a policy: in a rack or, if rack is
 // empty, wherever the policy allows. It is zero for an unknown disk type.
-func (c Cell) CapacityFor(promised Promises, p *metapb.Policy, rack string) Capacity {
-	capacity := func(c Cell, promised Promises) Capacity {
+func (c Cluster) CapacityFor(provisioned Provisioned, p *metapb.Policy, rack string) Capacity {
+	capacity := func(c Cluster, provisioned Provisioned) Capacity {
 		if rack == "" && p.GetAccess() == metapb.Policy_SAME_RACK {
-			return c.CapacityOfRacks(promised, int(p.GetReplicas()))
+			return c.CapacityOfRacks(provisioned, int(p.GetReplicas()))
 		}
-		return c.Capacity(promised, rack, int(p.GetReplicas()))
+		return c.Capacity(provisioned, rack, int(p.GetReplicas()))
 	}
-	all := capacity(c, promised)
+	all := capacity(c, provisioned)
 	if p.GetDiskType() == "" {
 		return all
 	}
-	typed := capacity(c.withDisksFor(p), promised.Types[p.DiskType])
+	typed := capacity(c.withDisksFor(p), provisioned.Types[p.DiskType])
 	return Capacity{Available: min(all.Available, typed.Available), MaximumVolumeSize: min(all.MaximumVolumeSize, typed.MaximumVolumeSize)}
 }

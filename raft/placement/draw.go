@@ -12,9 +12,9 @@ import (
 const loadTolerance = 0.01
 
 // draw takes the less loaded of two disks drawn with weights.
-func (p *placer) draw(from []*candidate, run block.RunIndex, replica int) *candidate {
+func (p *placer) draw(from []*candidate, group block.GroupIndex, replica int) *candidate {
 	seed := mix(binary.BigEndian.Uint64(p.q.Volume.UUID[:8]) ^
-		mix(binary.BigEndian.Uint64(p.q.Volume.UUID[8:])^mix(uint64(run)<<8|uint64(replica))))
+		mix(binary.BigEndian.Uint64(p.q.Volume.UUID[8:])^mix(uint64(group)<<8|uint64(replica))))
 	var first, second *candidate
 	best, next := math.Inf(-1), math.Inf(-1)
 	for _, d := range from {
@@ -39,7 +39,7 @@ func (p *placer) draw(from []*candidate, run block.RunIndex, replica int) *candi
 func gather(from []*candidate, drawn *candidate) *candidate {
 	best := drawn
 	for _, d := range from {
-		if d.node == drawn.node && d.member && !drawn.member && d.share() >= drawn.share()-loadTolerance &&
+		if d.node == drawn.node && d.hasRecord && !drawn.hasRecord && d.share() >= drawn.share()-loadTolerance &&
 			(best == drawn || d.share() > best.share()) {
 			best = d
 		}

@@ -11,7 +11,7 @@ import (
 // feasible checks that there are as many nodes with disks as replicas, whether up or down. It
 // returns ErrPrecondition if the cluster has too few, and ErrNoSpace if the given rack has too few
 // or their disks are full.
-func (c Cell) feasible(p *metapb.Policy, rack string) error {
+func (c Cluster) feasible(p *metapb.Policy, rack string) error {
 	want, counts := int(p.GetReplicas()), c.counts()
 	all := counts[rack]
 	if rack == "" && p.GetAccess() == metapb.Policy_SAME_RACK {
@@ -37,7 +37,7 @@ func (c Cell) feasible(p *metapb.Policy, rack string) error {
 func usable(d *metapb.Disk) bool { return d.Node != "" && d.State != metapb.Disk_FAILED && !d.Drained }
 
 // racks are the racks of the nodes, in order.
-func (c Cell) racks() []string {
+func (c Cluster) racks() []string {
 	var racks []string
 	for _, n := range c.Nodes {
 		racks = append(racks, n.Rack)
@@ -54,10 +54,10 @@ type nodeCount struct {
 
 // Equipped is the number of nodes, up or down, that have a usable disk in a rack, or in the cluster
 // if rack is empty.
-func (c Cell) Equipped(rack string) int { return c.counts()[rack].usable }
+func (c Cluster) Equipped(rack string) int { return c.counts()[rack].usable }
 
 // counts counts the nodes of each rack, and under "" those of the cluster.
-func (c Cell) counts() map[string]nodeCount {
+func (c Cluster) counts() map[string]nodeCount {
 	nodes := map[string]nodeCount{} // each 0 or 1
 	for _, d := range c.Disks {
 		if usable(d) {
@@ -82,7 +82,7 @@ func (c Cell) counts() map[string]nodeCount {
 }
 
 // shortage says why a request cannot be placed now, nil if it can.
-func (p *placer) shortage(c Cell) error {
+func (p *placer) shortage(c Cluster) error {
 	policy, want := p.q.Policy, int(p.q.Policy.GetReplicas())
 	least := MinReplicas(want)
 	now := withRoom(p.up)
@@ -113,7 +113,7 @@ func withRoom(nodes map[string]bool) (n int) {
 	return n
 }
 
-func (c Cell) tooFewNodes(p *metapb.Policy, rack string, nodes int, sentinel error) error {
+func (c Cluster) tooFewNodes(p *metapb.Policy, rack string, nodes int, sentinel error) error {
 	remedy := fmt.Sprintf("add nodes or use --replicas %d", nodes)
 	where := inRack(rack)
 	switch {
@@ -131,7 +131,7 @@ func (c Cell) tooFewNodes(p *metapb.Policy, rack string, nodes int, sentinel err
 }
 
 // afterRepairs returns the cluster as it will be when its failed and swapped disks are replaced.
-func (c Cell) afterRepairs() Cell {
+func (c Cluster) afterRepairs() Cluster {
 	c.Disks = slices.Clone(c.Disks)
 	for i, d := range c.Disks {
 		if d.Swapping || d.Node != "" && d.State == metapb.Disk_FAILED {

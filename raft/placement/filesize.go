@@ -16,7 +16,7 @@ func MaxFileSize(d *metapb.Disk) int64 { return cmp.Or(d.GetMaxFileSize(), block
 
 // CheckFileSize returns ErrTooLarge if too few nodes (of the rack, unless it is empty) have a disk
 // whose file system can hold a file of size bytes. Drained disks do not count.
-func (c Cell) CheckFileSize(p *metapb.Policy, rack string, size int64) error {
+func (c Cluster) CheckFileSize(p *metapb.Policy, rack string, size int64) error {
 	return checkFileSize(p, rack, size, c.withDisksFor(p).maxFileSize(int(p.GetReplicas()), rack, false))
 }
 
@@ -31,7 +31,7 @@ func checkFileSize(p *metapb.Policy, rack string, size, limit int64) error {
 
 // maxFileSize is the largest file that as many nodes as replicas can each hold; with fewer nodes,
 // that all of them can. Failed and full disks count, because those states can pass.
-func (c Cell) maxFileSize(replicas int, rack string, withDrained bool) int64 {
+func (c Cluster) maxFileSize(replicas int, rack string, withDrained bool) int64 {
 	eligible, largest := map[string]bool{}, map[string]int64{} // by node
 	for _, n := range c.Nodes {
 		eligible[n.Name] = rack == "" || n.Rack == rack
@@ -49,7 +49,7 @@ func (c Cell) maxFileSize(replicas int, rack string, withDrained bool) int64 {
 }
 
 // refusal is the error of Place for a shortage.
-func (p *placer) refusal(c Cell, shortage error) error {
+func (p *placer) refusal(c Cluster, shortage error) error {
 	if !p.limited {
 		return shortage
 	}
@@ -57,7 +57,7 @@ func (p *placer) refusal(c Cell, shortage error) error {
 	if err := checkFileSize(p.q.Policy, p.rack, p.q.FileSize, limit); err != nil {
 		return err
 	}
-	if len(p.q.Runs) > 1 { // the lower extent groups may fit on the excluded disks
+	if len(p.q.ExtentGroups) > 1 { // the lower extent groups may fit on the excluded disks
 		return fmt.Errorf("%w: some disks cannot hold the last of these extent groups: place them one at a time", block.ErrTooLarge)
 	}
 	return fmt.Errorf("%w; only disks whose file system can hold a file of %s qualify, such as XFS", shortage, block.FormatSize(p.q.FileSize))

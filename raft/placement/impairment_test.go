@@ -16,7 +16,7 @@ func TestImpairedDisksComeLast(t *testing.T) {
 		c := drawCluster(t, extent)
 		q := Request{
 			Policy: policy(rapid.Uint32Range(1, MaxReplicas).Draw(t, "replicas")), ExtentSize: extent,
-			Runs: []block.RunIndex{0}, Near: rapid.SampledFrom(c.Nodes).Draw(t, "near").Name,
+			ExtentGroups: []block.GroupIndex{0}, Near: rapid.SampledFrom(c.Nodes).Draw(t, "near").Name,
 		}
 		_, before := c.Place(q)
 		healthy := map[string]bool{} // by node
@@ -25,14 +25,14 @@ func TestImpairedDisksComeLast(t *testing.T) {
 				healthy[d.Node] = true
 			}
 		}
-		runs, err := c.Place(q)
+		groups, err := c.Place(q)
 		if (err == nil) != (before == nil) {
 			t.Fatalf("without impairments: %v; with them: %v", before, err)
 		}
-		for _, run := range runs {
-			good := slices.DeleteFunc(slices.Clone(run.Disks), func(id string) bool { return c.disk(id).Impaired() })
-			if len(good) != min(len(run.Disks), len(healthy)) {
-				t.Fatalf("%d of %v are healthy, and %d nodes have a healthy disk", len(good), run.Disks, len(healthy))
+		for _, group := range groups {
+			good := slices.DeleteFunc(slices.Clone(group.Disks), func(id string) bool { return c.disk(id).Impaired() })
+			if len(good) != min(len(group.Disks), len(healthy)) {
+				t.Fatalf("%d of %v are healthy, and %d nodes have a healthy disk", len(good), group.Disks, len(healthy))
 			}
 		}
 	})
@@ -42,8 +42,8 @@ func TestImpairedDisksComeLast(t *testing.T) {
 func TestPlaceWithOneDiskThatIsNotHung(t *testing.T) {
 	c := cluster(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824")
 	c.Disks[1].Impairment, c.Disks[2].Impairment = metapb.Disk_HUNG, metapb.Disk_HUNG
-	runs, err := c.Place(Request{Policy: policy(3), ExtentSize: extent, Runs: []block.RunIndex{0}, Near: "a"})
-	if err != nil || len(runs) != 1 || len(runs[0].Disks) != 3 || runs[0].Disks[0] != c.Disks[0].Id {
-		t.Fatalf("Place = %v, %v; want three disks, the healthy one first", runs, err)
+	groups, err := c.Place(Request{Policy: policy(3), ExtentSize: extent, ExtentGroups: []block.GroupIndex{0}, Near: "a"})
+	if err != nil || len(groups) != 1 || len(groups[0].Disks) != 3 || groups[0].Disks[0] != c.Disks[0].Id {
+		t.Fatalf("Place = %v, %v; want three disks, the healthy one first", groups, err)
 	}
 }

@@ -11,17 +11,17 @@ import (
 
 // Request is the input of Place and CanReplace.
 type Request struct {
-	Volume     block.VolumeID // seeds the draw
-	Policy     *metapb.Policy // every field filled in
-	Runs       []block.RunIndex
-	ExtentSize int64  // bytes a disk must have room for
-	Near       string // node that the first replica should be on, else in its rack; may be empty
+	Volume       block.VolumeID // seeds the draw
+	Policy       *metapb.Policy // every field filled in
+	ExtentGroups []block.GroupIndex
+	ExtentSize   int64  // bytes a disk must have room for
+	Near         string // node that the first replica should be on, else in its rack; may be empty
 	// Rack is the volume's rack. With access SAME_RACK all replicas must be in it, and empty means
 	// Near's rack. Otherwise one replica should be in it: the first, if no disk of Near qualifies.
 	Rack string
-	// Members are the volume's replica records. Placement prefers their disks, except those that the
+	// Replicas are the volume's replica records. Placement prefers their disks, except those that the
 	// current primary has not admitted.
-	Members    []*metapb.Member
+	Replicas   []*metapb.Replica
 	Generation uint64 // of the current primary
 	FileSize   int64  // bytes that an image file needs to hold the last extent group; 0: any disk will do
 
@@ -45,7 +45,7 @@ func MinReplicas(replicas int) int { return max(replicas-1, 1) }
 // It returns ErrPrecondition if the cluster has too few nodes for the policy, ErrUnavailable if too
 // few are up, and ErrNoSpace if disks are full. ErrTooLarge means that too few disks can hold a
 // file of q.FileSize; the lower extent groups of a batch may still fit.
-func (c Cell) Place(q Request) ([]*metapb.Run, error) {
+func (c Cluster) Place(q Request) ([]*metapb.ExtentGroup, error) {
 	want := q.Policy.GetReplicas()
 	if want < 1 || want > MaxReplicas {
 		return nil, fmt.Errorf("%w: replicas must be 1 to %d, not %d", block.ErrInvalid, MaxReplicas, want)
@@ -57,15 +57,15 @@ func (c Cell) Place(q Request) ([]*metapb.Run, error) {
 	} else if set = p.setWithFullDisk(); set == nil {
 		return nil, countingType(q.Policy, p.refusal(c, err))
 	}
-	runs := make([]*metapb.Run, 0, len(q.Runs))
-	for _, index := range q.Runs {
-		run := &metapb.Run{Index: uint32(index)}
+	groups := make([]*metapb.ExtentGroup, 0, len(q.ExtentGroups))
+	for _, index := range q.ExtentGroups {
+		group := &metapb.ExtentGroup{Index: uint32(index)}
 		for _, d := range set {
-			run.Disks = append(run.Disks, d.id)
+			group.Disks = append(group.Disks, d.id)
 		}
-		runs = append(runs, run)
+		groups = append(groups, group)
 	}
-	return runs, nil
+	return groups, nil
 }
 
 // chooseSet picks disks with room on want distinct nodes; there are enough. It starts from the
@@ -91,7 +91,7 @@ func (p *placer) keep(ids []string, want int, needed map[string]bool) (kept []*c
 	mayMiss := want - p.minLive()
 	for _, id := range ids {
 		d := p.byID[id]
-		if d == nil || !d.room || d.aboveHighWater || d.standing > away || len(kept) == want || onNode(kept, d.node) {
+		if d == nil || !d.room || d.aboveHighWater || d.standing > unreachable || len(kept) == want || onNode(kept, d.node) {
 			continue
 		}
 		if d.standing != ready {
@@ -135,7 +135,7 @@ func (p *placer) setWithFullDisk() []*candidate {
 	if len(full) == 0 {
 		return nil
 	}
-	return append(set, p.next(prefer(full, holdsRuns), set, MaxReplicas))
+	return append(set, p.next(prefer(full, holdsGroups), set, MaxReplicas))
 }
 
 // next chooses the disk for one more replica of a set that is to have want.
@@ -148,11 +148,11 @@ func (p *placer) next(from, chosen []*candidate, want int) *candidate {
 	from = p.candidates(from, chosen)
 	least := slices.MinFunc(from, func(a, b *candidate) int { return cmp.Compare(a.load, b.load) }).load
 	lightest := filter(from, func(d *candidate) bool { return d.load <= least+loadTolerance })
-	var run block.RunIndex
-	if len(p.q.Runs) > 0 {
-		run = p.q.Runs[0]
+	var group block.GroupIndex
+	if len(p.q.ExtentGroups) > 0 {
+		group = p.q.ExtentGroups[0]
 	}
-	return gather(from, p.draw(lightest, run, len(chosen)))
+	return gather(from, p.draw(lightest, group, len(chosen)))
 }
 
 func (p *placer) minLive() int { return MinReplicas(int(p.q.Policy.GetReplicas())) }
@@ -169,7 +169,7 @@ func (p *placer) candidates(from, chosen []*candidate) []*candidate {
 		from = prefer(from, func(d *candidate) bool { return unused(d.rack) })
 	}
 	from = prefer(from, func(d *candidate) bool { return !d.aboveHighWater })
-	from = prefer(from, holdsRuns)
+	from = prefer(from, holdsGroups)
 	first := len(chosen) == 0
 	from = prefer(from, func(d *candidate) bool { return first && d.node == p.q.Near })
 	from = prefer(from, func(d *candidate) bool { return d.rack == p.q.Rack && unused(d.rack) })

@@ -29,7 +29,7 @@ func TestPlaceKeepsThePromises(t *testing.T) {
 		p := policy(rapid.Uint32Range(1, MaxReplicas).Draw(t, "replicas"))
 		p.Spread = rapid.SampledFrom([]metapb.Policy_Spread{metapb.Policy_RACK, metapb.Policy_NODE}).Draw(t, "spread")
 		p.Access = rapid.SampledFrom([]metapb.Policy_Access{metapb.Policy_CLUSTER, metapb.Policy_SAME_RACK}).Draw(t, "access")
-		q := Request{Volume: block.VolumeID{UUID: block.UUID{1}}, Policy: p, ExtentSize: extent, Runs: []block.RunIndex{0, 1, 2, 77},
+		q := Request{Volume: block.VolumeID{UUID: block.UUID{1}}, Policy: p, ExtentSize: extent, ExtentGroups: []block.GroupIndex{0, 1, 2, 77},
 			Near: rapid.SampledFrom(c.Nodes).Draw(t, "near").Name}
 
 		eligible := map[string]*metapb.Disk{}
@@ -46,33 +46,33 @@ func TestPlaceKeepsThePromises(t *testing.T) {
 				down[d.Node] = true
 			}
 		}
-		runs, err := c.Place(q)
+		groups, err := c.Place(q)
 		if (err == nil) != (len(nodes) >= MinReplicas(int(p.Replicas)) && len(nodes)+len(down) >= int(p.Replicas)) {
 			t.Fatalf("%d eligible nodes, and %d that are down, for %d replicas: %v", len(nodes), len(down), p.Replicas, err)
 		}
 		present := min(int(p.Replicas), len(nodes)) // replicas that get a live node; only the rest go elsewhere
-		for i, run := range runs {
+		for i, group := range groups {
 			usedNodes, usedRacks := map[string]bool{}, map[string]bool{}
-			for at, id := range run.Disks {
+			for at, id := range group.Disks {
 				if eligible[id] == nil || nodes[eligible[id].Node] != (at < present) {
-					t.Fatalf("run %v has copy %d on disk %s, and %d nodes are up", run, at, id, len(nodes))
+					t.Fatalf("run %v has copy %d on disk %s, and %d nodes are up", group, at, id, len(nodes))
 				}
 				if usedNodes[eligible[id].Node] = true; at < present {
 					usedRacks[racks[eligible[id].Node]] = true
 				}
 			}
-			if run.Index != uint32(q.Runs[i]) || len(run.Disks) != int(p.Replicas) || len(usedNodes) != int(p.Replicas) {
-				t.Fatalf("run %v is not on %d nodes", run, p.Replicas)
+			if group.Index != uint32(q.ExtentGroups[i]) || len(group.Disks) != int(p.Replicas) || len(usedNodes) != int(p.Replicas) {
+				t.Fatalf("run %v is not on %d nodes", group, p.Replicas)
 			}
 			if p.Spread == metapb.Policy_RACK && len(usedRacks) < min(present, len(openRacks)) {
-				t.Fatalf("run %v is in %d of %d racks", run, len(usedRacks), len(openRacks))
+				t.Fatalf("run %v is in %d of %d racks", group, len(usedRacks), len(openRacks))
 			}
-			first := eligible[run.Disks[0]].Node
+			first := eligible[group.Disks[0]].Node
 			if nodes[q.Near] && first != q.Near || openRacks[racks[q.Near]] && racks[first] != racks[q.Near] {
-				t.Fatalf("run %v starts at %s, not near %s", run, first, q.Near)
+				t.Fatalf("run %v starts at %s, not near %s", group, first, q.Near)
 			}
 		}
-		if again, _ := c.Place(q); fmt.Sprint(again) != fmt.Sprint(runs) {
+		if again, _ := c.Place(q); fmt.Sprint(again) != fmt.Sprint(groups) {
 			t.Fatal("the same question has two answers")
 		}
 	})
@@ -110,26 +110,26 @@ func TestPlaceEvensOut(t *testing.T) {
 func TestPlaceGathers(t *testing.T) {
 	f := newFill(3, 3, 12, 3)
 	f.Nodes[1].Up = false
-	volumes, members := 0, 0
+	volumes, replicas := 0, 0
 	for ; f.used() < 0.6; volumes++ {
 		for range 8 {
 			f.place(t, 1, 8)
 		}
-		members += len(f.members)
+		replicas += len(f.records)
 	}
-	if each := float64(members) / float64(volumes) / 3; each > 1.5 {
+	if each := float64(replicas) / float64(volumes) / 3; each > 1.5 {
 		t.Errorf("a volume of 8 runs has %.2f members on each node", each)
 	}
 }
 
 // filling is a cluster of equal disks to which volumes are written in sequence.
 type filling struct {
-	Cell
+	Cluster
 	byID     map[string]*metapb.Disk
 	replicas uint32
 	volume   block.VolumeID
 	next     int // the volume's next extent group
-	members  []*metapb.Member
+	records  []*metapb.Replica
 }
 
 func newFill(nodes, racks, disks int, replicas uint32) *filling {
@@ -154,25 +154,25 @@ func (f *filling) used() float64 {
 }
 
 // place places the next extent groups, and starts a new volume after the given number.
-func (f *filling) place(t interface{ Fatal(args ...any) }, runs, size int) {
+func (f *filling) place(t interface{ Fatal(args ...any) }, groups, size int) {
 	if f.next >= size {
-		f.next, f.members = 0, nil
+		f.next, f.records = 0, nil
 		binary.BigEndian.PutUint32(f.volume.UUID[8:], binary.BigEndian.Uint32(f.volume.UUID[8:])+1)
 	}
-	q := Request{Volume: f.volume, Policy: policy(f.replicas), ExtentSize: extent, Members: f.members}
-	for range runs {
-		q.Runs = append(q.Runs, block.RunIndex(f.next))
+	q := Request{Volume: f.volume, Policy: policy(f.replicas), ExtentSize: extent, Replicas: f.records}
+	for range groups {
+		q.ExtentGroups = append(q.ExtentGroups, block.GroupIndex(f.next))
 		f.next++
 	}
 	placed, err := f.Place(q)
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, run := range placed {
-		for _, id := range run.Disks {
+	for _, group := range placed {
+		for _, id := range group.Disks {
 			f.byID[id].Available -= extent
-			if !slices.ContainsFunc(f.members, func(m *metapb.Member) bool { return m.DiskId == id }) {
-				f.members = append(f.members, &metapb.Member{DiskId: id, State: metapb.Member_IN})
+			if !slices.ContainsFunc(f.records, func(m *metapb.Replica) bool { return m.DiskId == id }) {
+				f.records = append(f.records, &metapb.Replica{DiskId: id, State: metapb.Replica_IN})
 			}
 		}
 	}
@@ -183,17 +183,17 @@ func (f *filling) place(t interface{ Fatal(args ...any) }, runs, size int) {
 func TestPlaceAvoidsWhatIsBehind(t *testing.T) {
 	c := cluster(1, "a r1 1073741824", "b r2 1073741824", "c r3 1073741824", "d r4 1073741824")
 	late, last := c.Disks[1].Id, c.Disks[3].Id
-	for _, m := range []*metapb.Member{{DiskId: late, State: metapb.Member_OUT, AdmittedGeneration: 2}, {DiskId: late, State: metapb.Member_IN, AdmittedGeneration: 1}} {
+	for _, m := range []*metapb.Replica{{DiskId: late, State: metapb.Replica_OUT, AdmittedGeneration: 2}, {DiskId: late, State: metapb.Replica_IN, AdmittedGeneration: 1}} {
 		for _, up := range []bool{true, false} {
 			c.Nodes[3].Up = up
-			runs, err := c.Place(Request{Policy: policy(3), Runs: []block.RunIndex{0, 1, 2, 3, 4, 5, 6, 7}, ExtentSize: 1 << 20, Near: "b",
-				Members: []*metapb.Member{m}, Generation: 2})
+			groups, err := c.Place(Request{Policy: policy(3), ExtentGroups: []block.GroupIndex{0, 1, 2, 3, 4, 5, 6, 7}, ExtentSize: 1 << 20, Near: "b",
+				Replicas: []*metapb.Replica{m}, Generation: 2})
 			if err != nil {
 				t.Fatal(err)
 			}
-			for _, run := range runs {
-				if slices.Contains(run.Disks, late) == up || slices.Contains(run.Disks, last) != up || run.Disks[0] == late {
-					t.Errorf("%v, the last node up %t: %v", m, up, run)
+			for _, group := range groups {
+				if slices.Contains(group.Disks, late) == up || slices.Contains(group.Disks, last) != up || group.Disks[0] == late {
+					t.Errorf("%v, the last node up %t: %v", m, up, group)
 				}
 			}
 		}
@@ -203,18 +203,18 @@ func TestPlaceAvoidsWhatIsBehind(t *testing.T) {
 // With constant usage figures, equally full disks get extent groups in proportion to their free
 // space.
 func TestPlaceFollowsTheWeights(t *testing.T) {
-	c := Cell{Nodes: []*metapb.Node{{Name: "n", Rack: "r", Up: true}}}
+	c := Cluster{Nodes: []*metapb.Node{{Name: "n", Rack: "r", Up: true}}}
 	for i, size := range []int64{1, 1, 3, 3} {
 		c.Disks = append(c.Disks, disk("n", i, size*1000*extent))
 	}
 	count := map[string]int{}
 	const asked = 4000
-	for i := range block.RunIndex(asked) {
-		runs, err := c.Place(Request{Volume: block.VolumeID{UUID: block.UUID{9}}, Policy: policy(1), Runs: []block.RunIndex{i}, ExtentSize: extent})
+	for i := range block.GroupIndex(asked) {
+		groups, err := c.Place(Request{Volume: block.VolumeID{UUID: block.UUID{9}}, Policy: policy(1), ExtentGroups: []block.GroupIndex{i}, ExtentSize: extent})
 		if err != nil {
 			t.Fatal(err)
 		}
-		count[runs[0].Disks[0]]++
+		count[groups[0].Disks[0]]++
 	}
 	for _, d := range c.Disks {
 		if got, weight := float64(count[d.Id])/asked, float64(d.Capacity)/(8000*extent); got < weight*0.8 || got > weight*1.2 {
@@ -227,10 +227,10 @@ func TestPlaceFollowsTheWeights(t *testing.T) {
 func TestPlaceHandlesWhatALargeBatchNeeds(t *testing.T) {
 	c := cluster(1, fmt.Sprint("a r1 ", extent+1))
 	q := Request{Policy: policy(1), ExtentSize: extent}
-	for i := range block.RunIndex(256) {
-		q.Runs = append(q.Runs, i)
+	for i := range block.GroupIndex(256) {
+		q.ExtentGroups = append(q.ExtentGroups, i)
 	}
-	if runs, err := c.Place(q); err != nil || len(runs) != 256 {
-		t.Fatal(len(runs), err)
+	if groups, err := c.Place(q); err != nil || len(groups) != 256 {
+		t.Fatal(len(groups), err)
 	}
 }

@@ -20,7 +20,7 @@ import (
 //
 // With access CLUSTER it returns the first rack of wish with a node that can take a replica now, or
 // "".
-func (c Cell) PickRack(promised Promises, p *metapb.Policy, size int64, wish []string) (string, error) {
+func (c Cluster) PickRack(provisioned Provisioned, p *metapb.Policy, size int64, wish []string) (string, error) {
 	if err := c.checkDiskType(p); err != nil {
 		return "", err
 	}
@@ -36,12 +36,12 @@ func (c Cell) PickRack(promised Promises, p *metapb.Policy, size int64, wish []s
 	}
 	racks := slices.Clone(wish)
 	if len(racks) == 0 {
-		racks = eligible.racksByRoom(promised.ofType(p), int(p.GetReplicas()))
+		racks = eligible.racksByRoom(provisioned.ofType(p), int(p.GetReplicas()))
 	}
 	picked, found := "", false
 	var refusals []error
 	for _, rack := range racks {
-		switch err := cmp.Or(c.CheckCreate(promised, p, rack, size), c.CheckFileSize(p, rack, size)); {
+		switch err := cmp.Or(c.CheckCreate(provisioned, p, rack, size), c.CheckFileSize(p, rack, size)); {
 		case err != nil:
 			refusals = append(refusals, err)
 		case ready[rack] >= int(p.GetReplicas()):
@@ -76,7 +76,7 @@ func refused(wish []string, refusals []error) error {
 }
 
 // ready counts the nodes of each rack that could take a replica now.
-func (c Cell) ready() map[string]int {
+func (c Cluster) ready() map[string]int {
 	room := map[string]bool{}
 	for _, d := range c.Disks {
 		if d.State == metapb.Disk_ONLINE && d.Available > 0 && !d.Impaired() {
@@ -93,8 +93,8 @@ func (c Cell) ready() map[string]int {
 }
 
 // racksByRoom returns the racks in descending order of remaining capacity.
-func (c Cell) racksByRoom(promised Promises, replicas int) []string {
-	r, racks, left := c.room(promised), c.racks(), map[string]int64{}
+func (c Cluster) racksByRoom(provisioned Provisioned, replicas int) []string {
+	r, racks, left := c.room(provisioned), c.racks(), map[string]int64{}
 	for _, rack := range racks {
 		left[rack] = r.left(replicas, rack)
 	}

@@ -18,15 +18,15 @@ func TestPickRack(t *testing.T) {
 	c.Nodes[4].Up = false
 	all := metapb.Policy_SAME_RACK
 	for _, test := range []struct {
-		name     string
-		access   metapb.Policy_Access
-		replicas uint32
-		size     int64
-		promised Promises
-		wish     []string
-		want     string
-		err      error
-		says     []string
+		name        string
+		access      metapb.Policy_Access
+		replicas    uint32
+		size        int64
+		provisioned Provisioned
+		wish        []string
+		want        string
+		err         error
+		says        []string
 	}{
 		{name: "the preferred rack", access: all, replicas: 1, size: gib, wish: []string{"r2", "r1"}, want: "r2"},
 		{name: "the first that can", access: all, replicas: 2, size: gib, wish: []string{"r2", "r1"}, want: "r1"},
@@ -36,7 +36,7 @@ func TestPickRack(t *testing.T) {
 		{name: "any: the roomiest", access: all, replicas: 1, size: gib, want: "r2"},
 		{name: "any: the roomiest that has nodes", access: all, replicas: 2, size: gib, want: "r1"},
 		{name: "what is promised there counts", access: all, replicas: 1, size: 5 * gib,
-			promised: Promises{Racks: map[string]Demand{"r2": {1: 99 * gib}}}, wish: []string{"r2", "r1"}, want: "r1"},
+			provisioned: Provisioned{Racks: map[string]Demand{"r2": {1: 99 * gib}}}, wish: []string{"r2", "r1"}, want: "r1"},
 		{name: "one rack that cannot", access: all, replicas: 2, size: gib, wish: []string{"r2"}, err: block.ErrNoSpace,
 			says: []string{"2 replicas on distinct nodes were requested, but only 1 node has a usable disk in rack \"r2\": add nodes or use --replicas 1 or --access cluster"}},
 		{name: "one rack too small", access: all, replicas: 1, size: 200 * gib, wish: []string{"r2"}, err: block.ErrNoSpace,
@@ -52,7 +52,7 @@ func TestPickRack(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			p := policy(test.replicas)
 			p.Access = test.access
-			got, err := c.PickRack(test.promised, p, test.size, test.wish)
+			got, err := c.PickRack(test.provisioned, p, test.size, test.wish)
 			if !errors.Is(err, test.err) || test.err == nil && err != nil || got != test.want {
 				t.Fatalf("got %q, %v", got, err)
 			}
@@ -80,13 +80,13 @@ func TestPlaceWithAWish(t *testing.T) {
 		p := policy(2)
 		p.Spread = spread
 		for _, near := range []string{"", "a", "c"} {
-			q := Request{Policy: p, Runs: []block.RunIndex{0, 1, 2, 3, 4, 5}, ExtentSize: 1 << 20, Near: near, Rack: "r2"}
-			runs, err := c.Place(q)
+			q := Request{Policy: p, ExtentGroups: []block.GroupIndex{0, 1, 2, 3, 4, 5}, ExtentSize: 1 << 20, Near: near, Rack: "r2"}
+			groups, err := c.Place(q)
 			testkit.Check(t, err)
-			for _, run := range runs {
-				first, second := rackOf[run.Disks[0]], rackOf[run.Disks[1]]
+			for _, group := range groups {
+				first, second := rackOf[group.Disks[0]], rackOf[group.Disks[1]]
 				if near == "" && first != "r2" || near == "a" && (first != "r1" || second != "r2") || near == "c" && (first != "r3" || second != "r2") {
-					t.Errorf("%v near %q: run %d lies in %s and %s", spread, near, run.Index, first, second)
+					t.Errorf("%v near %q: run %d lies in %s and %s", spread, near, group.Index, first, second)
 				}
 			}
 		}

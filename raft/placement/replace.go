@@ -20,35 +20,35 @@ const spared = 1 - HighWater
 // An out-of-sync or unreachable replica is replaced first. With spread RACK the target must be in a
 // rack without another replica, unless the cluster has fewer racks than replicas, so a rack failure
 // never puts two replicas in one rack.
-func (c Cell) CanReplace(q Request, run *metapb.Run) bool {
+func (c Cluster) CanReplace(q Request, group *metapb.ExtentGroup) bool {
 	p := c.placer(q)
-	var copies []*candidate // of the extent group, in its order
-	for _, id := range run.Disks {
+	var replicas []*candidate // of the extent group, in its order
+	for _, id := range group.Disks {
 		node := p.nodes[c.disk(id).GetNode()]
-		copies = append(copies, &candidate{id: id, node: node.GetName(), rack: node.GetRack()})
+		replicas = append(replicas, &candidate{id: id, node: node.GetName(), rack: node.GetRack()})
 	}
-	place := c.firstToReplace(p, copies)
+	place := c.firstToReplace(p, replicas)
 	if place < 0 {
 		return true
 	}
-	others := slices.Delete(copies, place, place+1)
-	apart := q.Policy.GetSpread() == metapb.Policy_RACK && p.rack == "" && c.lastingRacks(p) >= len(run.Disks)
+	others := slices.Delete(replicas, place, place+1)
+	apart := q.Policy.GetSpread() == metapb.Policy_RACK && p.rack == "" && c.lastingRacks(p) >= len(group.Disks)
 	return slices.ContainsFunc(p.disks, func(d *candidate) bool {
 		conflicts := func(o *candidate) bool { return o.node == d.node || apart && o.rack == d.rack }
-		return d.standing < away && !slices.ContainsFunc(others, conflicts) &&
+		return d.standing < unreachable && !slices.ContainsFunc(others, conflicts) &&
 			d.available-float64(q.ExtentSize) >= d.capacity*spared
 	})
 }
 
 // firstToReplace returns the position of the replica to replace first, or -1 if no disk is leaving.
-func (c Cell) firstToReplace(p *placer, copies []*candidate) int {
+func (c Cluster) firstToReplace(p *placer, replicas []*candidate) int {
 	place := -1
-	for i, copied := range copies {
+	for i, copied := range replicas {
 		d := c.disk(copied.id)
 		if !Leaves(d) {
 			continue
 		}
-		counts := slices.ContainsFunc(p.q.Members, func(m *metapb.Member) bool { return m.DiskId == d.Id && m.State == metapb.Member_IN })
+		counts := slices.ContainsFunc(p.q.Replicas, func(m *metapb.Replica) bool { return m.DiskId == d.Id && m.State == metapb.Replica_IN })
 		if !counts || d.State == metapb.Disk_FAILED || !p.nodes[d.Node].GetUp() {
 			return i
 		}
@@ -59,7 +59,7 @@ func (c Cell) firstToReplace(p *placer, copies []*candidate) int {
 	return place
 }
 
-func (c Cell) disk(id string) *metapb.Disk {
+func (c Cluster) disk(id string) *metapb.Disk {
 	if i := slices.IndexFunc(c.Disks, func(d *metapb.Disk) bool { return d.Id == id }); i >= 0 {
 		return c.Disks[i]
 	}
@@ -67,7 +67,7 @@ func (c Cell) disk(id string) *metapb.Disk {
 }
 
 // lastingRacks counts the racks that have an undrained disk, whether its node is up or down.
-func (c Cell) lastingRacks(p *placer) int {
+func (c Cluster) lastingRacks(p *placer) int {
 	racks := map[string]bool{}
 	for _, d := range c.Disks {
 		if n := p.nodes[d.Node]; n != nil && !d.Drained {

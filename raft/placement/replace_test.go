@@ -51,7 +51,7 @@ func TestCanReplace(t *testing.T) {
 			if c.spread != 0 {
 				q.Policy.Spread = c.spread
 			}
-			run := &metapb.Run{Index: 7}
+			group := &metapb.ExtentGroup{Index: 7}
 			for i, d := range all.Disks {
 				d.Drained, d.Lost = strings.Contains(c.drained, d.Node), strings.Contains(c.lost, d.Node)
 				all.Nodes[i].Up = !strings.Contains(c.down, d.Node)
@@ -59,15 +59,15 @@ func TestCanReplace(t *testing.T) {
 					d.State, d.Available = metapb.Disk_FULL, 0
 				}
 				if i < int(c.replicas) {
-					run.Disks = append(run.Disks, d.Id)
-					m := &metapb.Member{DiskId: d.Id, State: metapb.Member_IN, AdmittedGeneration: 1}
+					group.Disks = append(group.Disks, d.Id)
+					m := &metapb.Replica{DiskId: d.Id, State: metapb.Replica_IN, AdmittedGeneration: 1}
 					if strings.Contains(c.out, d.Node) && c.out != "" {
-						m.State = metapb.Member_OUT
+						m.State = metapb.Replica_OUT
 					}
-					q.Members = append(q.Members, m)
+					q.Replicas = append(q.Replicas, m)
 				}
 			}
-			if got := targets(all, q, run); got != c.want || all.CanReplace(q, run) != (c.want != "") {
+			if got := targets(all, q, group); got != c.want || all.CanReplace(q, group) != (c.want != "") {
 				t.Errorf("it can move to %q, want %q", got, c.want)
 			}
 		})
@@ -75,7 +75,7 @@ func TestCanReplace(t *testing.T) {
 }
 
 // targets returns the nodes whose disk lets CanReplace succeed when no other disk has room.
-func targets(c Cell, q Request, run *metapb.Run) (nodes string) {
+func targets(c Cluster, q Request, group *metapb.ExtentGroup) (nodes string) {
 	for _, only := range c.Disks {
 		alone := c
 		alone.Disks = nil
@@ -86,7 +86,7 @@ func targets(c Cell, q Request, run *metapb.Run) (nodes string) {
 			}
 			alone.Disks = append(alone.Disks, d)
 		}
-		if alone.CanReplace(q, run) {
+		if alone.CanReplace(q, group) {
 			nodes += only.Node
 		}
 	}
@@ -99,12 +99,12 @@ func TestPlaceAvoidsWhatLeaves(t *testing.T) {
 	c.Disks[2].Drained, c.Disks[3].Lost = true, true
 	place := func() string {
 		t.Helper()
-		runs, err := c.Place(Request{Policy: policy(3), Runs: []block.RunIndex{0}, ExtentSize: 1 << 20, Near: "c"})
+		groups, err := c.Place(Request{Policy: policy(3), ExtentGroups: []block.GroupIndex{0}, ExtentSize: 1 << 20, Near: "c"})
 		if err != nil {
 			t.Fatal(err)
 		}
 		var nodes []string
-		for _, id := range runs[0].Disks {
+		for _, id := range groups[0].Disks {
 			nodes = append(nodes, c.disk(id).Node)
 		}
 		slices.Sort(nodes)
@@ -118,7 +118,7 @@ func TestPlaceAvoidsWhatLeaves(t *testing.T) {
 	if got := place(); got != "abd" {
 		t.Errorf("placed on %s though d may come back", got)
 	}
-	if left := c.Capacity(Promises{}, "", 3); left.Available != 1<<30 {
+	if left := c.Capacity(Provisioned{}, "", 3); left.Available != 1<<30 {
 		t.Errorf("%d bytes are promised beside the disk that is drained", left.Available)
 	}
 }
@@ -128,17 +128,17 @@ func TestRebuildFillsNoDisk(t *testing.T) {
 	const gib = 1 << 30
 	all := cluster(1, "a r1 1099511627776", "b r2 1099511627776", "c r3 1099511627776", "d r3 1099511627776")
 	q := Request{Policy: policy(3), ExtentSize: gib, Near: "a", Generation: 1}
-	run := &metapb.Run{Index: 7}
+	group := &metapb.ExtentGroup{Index: 7}
 	for i, d := range all.Disks {
 		all.Nodes[i].Up = i != 2
 		if i < 3 {
-			run.Disks = append(run.Disks, d.Id)
-			q.Members = append(q.Members, &metapb.Member{DiskId: d.Id, State: metapb.Member_IN, AdmittedGeneration: 1})
+			group.Disks = append(group.Disks, d.Id)
+			q.Replicas = append(q.Replicas, &metapb.Replica{DiskId: d.Id, State: metapb.Replica_IN, AdmittedGeneration: 1})
 		}
 	}
 	all.Disks[2].Lost = true
 	all.Disks[3].Available = gib // of 1 TiB
-	if all.CanReplace(q, run) {
+	if all.CanReplace(q, group) {
 		t.Error("a run of 1 GiB goes to a disk that has 1 GiB left of 1 TiB")
 	}
 }

@@ -39,7 +39,7 @@ func TestPlaceKeepsTheReplicaSet(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			all := cluster(1, "a r1 1", "b r2 1", "c r3 1", "d r1 1", "e r2 1", "f r3 1")
-			q := Request{Policy: policy(3), Runs: []block.RunIndex{4, 5}, ExtentSize: extent, Near: "a", AllowFull: true}
+			q := Request{Policy: policy(3), ExtentGroups: []block.GroupIndex{4, 5}, ExtentSize: extent, Near: "a", AllowFull: true}
 			q.Policy.DiskType = "ssd"
 			for i, d := range all.Disks {
 				is := func(names string) bool { return strings.Contains(names, d.Node) }
@@ -56,7 +56,7 @@ func TestPlaceKeepsTheReplicaSet(t *testing.T) {
 					d.AssignedType = "hdd"
 				}
 				if is(c.out) {
-					q.Members = append(q.Members, &metapb.Member{DiskId: d.Id, State: metapb.Member_OUT})
+					q.Replicas = append(q.Replicas, &metapb.Replica{DiskId: d.Id, State: metapb.Replica_OUT})
 				}
 			}
 			for names := range strings.FieldsSeq(c.sets) {
@@ -66,18 +66,18 @@ func TestPlaceKeepsTheReplicaSet(t *testing.T) {
 				}
 				q.Sets = append(q.Sets, set)
 			}
-			runs, err := all.Place(q)
+			groups, err := all.Place(q)
 			if c.want == "" && !errors.Is(err, block.ErrNoSpace) || c.want != "" && err != nil {
-				t.Fatalf("placed %v: %v", runs, err)
+				t.Fatalf("placed %v: %v", groups, err)
 			}
-			for _, run := range runs {
+			for _, group := range groups {
 				var nodes []string
-				for _, id := range run.Disks {
+				for _, id := range group.Disks {
 					nodes = append(nodes, all.disk(id).Node)
 				}
 				slices.Sort(nodes)
 				if got := strings.Join(nodes, ""); got != c.want {
-					t.Errorf("extent group %d is on %s, want %s", run.Index, got, c.want)
+					t.Errorf("extent group %d is on %s, want %s", group.Index, got, c.want)
 				}
 			}
 		})
@@ -85,11 +85,11 @@ func TestPlaceKeepsTheReplicaSet(t *testing.T) {
 }
 
 func TestGrowthCountsForTheWholeFileSystem(t *testing.T) {
-	c := newFill(1, 1, 3, 1).Cell
+	c := newFill(1, 1, 3, 1).Cluster
 	c.Disks[0].FileSystem, c.Disks[1].FileSystem = "shared", "shared"
 	c.Disks[2].Available -= 100 * extent
-	runs, err := c.Place(Request{Policy: policy(1), Runs: []block.RunIndex{0}, Growth: map[string]int64{c.Disks[0].Id: 200 * extent}})
-	if err != nil || runs[0].Disks[0] != c.Disks[2].Id {
-		t.Errorf("placed %v, want disk %s: %v", runs, c.Disks[2].Id, err)
+	groups, err := c.Place(Request{Policy: policy(1), ExtentGroups: []block.GroupIndex{0}, Growth: map[string]int64{c.Disks[0].Id: 200 * extent}})
+	if err != nil || groups[0].Disks[0] != c.Disks[2].Id {
+		t.Errorf("placed %v, want disk %s: %v", groups, c.Disks[2].Id, err)
 	}
 }

@@ -12,7 +12,7 @@ import (
 // WithStandIn adds a copy of the largest node if exactly one node with a usable disk is missing for
 // a policy, in a rack unless that is empty. The remaining nodes alone then limit a volume's growth.
 // The result is only for capacity checks.
-func (c Cell) WithStandIn(p *metapb.Policy, rack string) Cell {
+func (c Cluster) WithStandIn(p *metapb.Policy, rack string) Cluster {
 	capacity := c.withDisksFor(p).capacityByNode()
 	remaining := slices.DeleteFunc(slices.Clone(c.Nodes), func(n *metapb.Node) bool {
 		_, hasDisk := capacity[n.Name]

@@ -235,8 +235,8 @@ func TestH80RefusalReachesTheCaller(t *testing.T) {
 		t.Errorf("older generation: %v", err)
 	}
 	late := &metapb.Fence{VolumeId: v.Id, Generation: second.fence.Generation, Version: second.fence.Version}
-	second.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: 0, Disks: []string{d.Id}}}}})
-	_, err = w.Propose(t.Context(), &metapb.ProposeRequest{Fence: late, Command: &metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{}}})
+	second.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Index: 0, Disks: []string{d.Id}}}}})
+	_, err = w.Propose(t.Context(), &metapb.ProposeRequest{Fence: late, Command: &metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{}}})
 	if !errors.Is(err, block.ErrStale) || !strings.Contains(err.Error(), "version") {
 		t.Errorf("older version: %v", err)
 	}
@@ -254,13 +254,13 @@ func TestH77MapAfterGrant(t *testing.T) {
 	w.register("n1", d)
 	v := w.create("v", 100*gib)
 	p := w.serve(v.Id, "n1", d)
-	for run := range uint32(20) {
-		p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: run, Disks: []string{d.Id}}}}})
+	for group := range uint32(20) {
+		p.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Index: group, Disks: []string{d.Id}}}}})
 		before := w.index()
 		m, err := w.Grant(t.Context(), &metapb.GrantRequest{VolumeId: v.Id, Node: "n1", Process: proc})
 		testkit.Check(t, err)
-		if m.Index <= before || len(m.Runs) != int(run)+1 || m.Grant.Opened || m.Grant.Generation != p.fence.Generation+1 {
-			t.Errorf("run %d: index %d after %d, %d runs, %v", run, m.Index, before, len(m.Runs), m.Grant)
+		if m.Index <= before || len(m.ExtentGroups) != int(group)+1 || m.Grant.Opened || m.Grant.Generation != p.fence.Generation+1 {
+			t.Errorf("run %d: index %d after %d, %d runs, %v", group, m.Index, before, len(m.ExtentGroups), m.Grant)
 		}
 		p = w.serve(v.Id, "n1", d)
 	}
@@ -294,7 +294,7 @@ func TestGrantIsRefused(t *testing.T) {
 		t.Errorf("the other is down, and nothing was written: %v", err)
 	}
 	p := w.serve(v.Id, "n2", d2)
-	p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: 0, Disks: []string{d2.Id}}}}})
+	p.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Index: 0, Disks: []string{d2.Id}}}}})
 	w.clock.pass(time.Minute)
 	if err := grant("n1", proc); !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), `"n2"`) {
 		t.Errorf("no copy: %v", err)
@@ -312,16 +312,16 @@ func TestPlaceRuns(t *testing.T) {
 	w.register("n2", d2)
 	v := w.create("v", 64*gib)
 	p := w.serve(v.Id, "n1", d1)
-	place := func(generation uint64, runs ...uint32) (*metapb.PlaceRunsResponse, error) {
-		return w.PlaceRuns(t.Context(), &metapb.PlaceRunsRequest{VolumeId: v.Id, Generation: generation, Runs: runs})
+	place := func(generation uint64, groups ...uint32) (*metapb.PlaceRunsResponse, error) {
+		return w.PlaceRuns(t.Context(), &metapb.PlaceRunsRequest{VolumeId: v.Id, Generation: generation, ExtentGroups: groups})
 	}
 	r, err := place(p.fence.Generation, 0, 1, 2)
-	if err != nil || len(r.Runs) != 3 {
+	if err != nil || len(r.ExtentGroups) != 3 {
 		t.Fatalf("%v, %v", r, err)
 	}
-	for _, run := range r.Runs {
-		if len(run.Disks) != 1 || run.Disks[0] != d1.Id {
-			t.Errorf("away from the primary: %v", run)
+	for _, group := range r.ExtentGroups {
+		if len(group.Disks) != 1 || group.Disks[0] != d1.Id {
+			t.Errorf("away from the primary: %v", group)
 		}
 	}
 	if _, err := place(p.fence.Generation-1, 0); !errors.Is(err, block.ErrStale) {

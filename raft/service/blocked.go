@@ -68,10 +68,10 @@ func (s *eventAPI) endInheritedBlockages(ctx context.Context, volume string) {
 	}
 	grant := v.Grant(id)
 	for _, b := range blockages(v, volume) {
-		waits := func(m *metapb.Member) bool {
-			return m.GetDiskId() == b.disk && m.GetState() == metapb.Member_IN && m.GetAdmittedGeneration() != grant.GetGeneration()
+		waits := func(m *metapb.Replica) bool {
+			return m.GetDiskId() == b.disk && m.GetState() == metapb.Replica_IN && m.GetAdmittedGeneration() != grant.GetGeneration()
 		}
-		if !b.inherited || slices.ContainsFunc(v.Members(id), waits) {
+		if !b.inherited || slices.ContainsFunc(v.ReplicaRecords(id), waits) {
 			continue
 		}
 		// The primary's command is committed, so a failure must not reach it.

@@ -33,12 +33,12 @@ func TestHistoryEndsABlockage(t *testing.T) {
 
 	m := testkit.Must(w.Grant(t.Context(), &metapb.GrantRequest{VolumeId: id, Node: "n1", Process: proc}))
 	p := &primary{w: w, fence: &metapb.Fence{VolumeId: id, Generation: m.Grant.Generation, Version: m.Volume.Version}}
-	p.must(&metapb.ProposeRequest_Takeover{Takeover: &metapb.Takeover{Members: []*metapb.Member{p.member(d[0]), p.member(d[1]), old.member(d[2])}}})
+	p.must(&metapb.ProposeRequest_Takeover{Takeover: &metapb.Takeover{Replicas: []*metapb.Replica{p.replica(d[0]), p.replica(d[1]), old.replica(d[2])}}})
 	want("admitted by the next primary", d[1], "Blocked Resumed")
 	want("still unreachable", d[2], "Blocked")
 
 	report(volumeBlocked, "n1", d[1])
-	wantError(t, p.leave(d[2], true), nil)
+	wantError(t, p.markOut(d[2], true), nil)
 	want("marked out by the next primary", d[2], "Blocked Resumed")
 	want("reported by the present primary", d[1], "Blocked Resumed Blocked")
 

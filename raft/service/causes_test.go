@@ -59,7 +59,7 @@ func tells(t *testing.T, c *metapb.Cause, secondsLeft int64, words ...string) {
 func (w *world) fill(prefix string, n int, on ...*metapb.Disk) (list []*primary) {
 	w.t.Helper()
 	for i := range n {
-		vol := w.createCopies(fmt.Sprintf("%s%02d", prefix, i), uint32(len(on)))
+		vol := w.createReplicated(fmt.Sprintf("%s%02d", prefix, i), uint32(len(on)))
 		p := w.serve(vol.Id, "n"+strings.TrimPrefix(on[0].Path, "/disk"), on...)
 		p.commit(on...)
 		list = append(list, p)
@@ -94,7 +94,7 @@ func TestOutageIsOneCause(t *testing.T) {
 
 	w.only(d[0], d[1], d[3])
 	for _, p := range volumes[:10] {
-		wantError(t, p.leave(d[2], false), nil)
+		wantError(t, p.markOut(d[2], false), nil)
 	}
 	w.complain("n1", condition(metapb.Condition_WARNING, "volume v00", "The replica is marked out.", "Bring the disk back."),
 		condition(metapb.Condition_WARNING, "metrics", "This node has 9 more problems.", "See its metrics."))
@@ -143,7 +143,7 @@ func TestResyncCause(t *testing.T) {
 	w, d := clusterOf(t, 3)
 	volumes := w.fill("v", 3, d...)
 	for _, p := range volumes {
-		wantError(t, p.leave(d[2], false), nil)
+		wantError(t, p.markOut(d[2], false), nil)
 	}
 	after := func(passed time.Duration) *metapb.Cause {
 		w.clock.pass(passed)
@@ -153,7 +153,9 @@ func TestResyncCause(t *testing.T) {
 	}
 	tells(t, after(0), 0, "node n3", "degraded", "Resyncing", "No action")
 	w.wantCauses("Resync 3/0")
-	join := func(p *primary) { p.must(&metapb.ProposeRequest_Join{Join: &metapb.Join{Member: p.member(d[2])}}) }
+	join := func(p *primary) {
+		p.must(&metapb.ProposeRequest_MarkIn{MarkIn: &metapb.MarkIn{Replica: p.replica(d[2])}})
+	}
 	join(volumes[0])
 	tells(t, after(4*time.Second), 8)
 
@@ -175,7 +177,7 @@ func TestRebuildBelongsToItsCause(t *testing.T) {
 	w, d, p := placedVolume(t, 4)
 	d[2].State, d[2].Problem = metapb.Disk_FAILED, "input/output error"
 	w.beat(d...)
-	wantError(t, p.leave(d[2], false), nil)
+	wantError(t, p.markOut(d[2], false), nil)
 	tells(t, w.wantCauses("DiskFailed 1/0")[0], 0, "n3:/disk3", "input/output error", "Waiting")
 	w.drain(&metapb.DrainRequest{Disk: d[2].Id})
 	w.plan()
@@ -219,7 +221,7 @@ func TestComplaintsAreNotHiddenByAnOutage(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
 	for _, p := range w.fill("v", 3, d...) {
-		wantError(t, p.leave(d[2], false), nil)
+		wantError(t, p.markOut(d[2], false), nil)
 	}
 	w.fill("other", 1, d[0])
 	w.only(d[0], d[1])
@@ -349,7 +351,7 @@ func TestBlockedVolumesThatAReportOmits(t *testing.T) {
 func TestResyncOnANearlyFullDisk(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	wantError(t, w.fill("v", 1, d...)[0].leave(d[2], false), nil)
+	wantError(t, w.fill("v", 1, d...)[0].markOut(d[2], false), nil)
 	d[2].Available = gib
 	w.beat(d...)
 	w.wantHealth("v00", metapb.VolumeHealth_RESYNCING, 2)

@@ -100,19 +100,19 @@ func findCompared(v *metadata.View, text string) (compared, error) {
 // group there. A step lies within one extent group, and on one side of the base's end.
 func (d *diff) stepAt(off int64) (end int64, allocated bool) {
 	g := d.view.Geometry()
-	end = min((int64(g.Run(off))+1)*g.RunSize(), off+block.MaxDiff, d.snapshot.GetSize())
+	end = min((int64(g.ExtentGroup(off))+1)*g.GroupSize(), off+block.MaxDiff, d.snapshot.GetSize())
 	if size := d.base.GetSize(); off < size {
 		end = min(end, size)
 	}
-	return end, d.runOf(d.base, off) != nil || d.runOf(d.snapshot, off) != nil
+	return end, d.extentGroupOf(d.base, off) != nil || d.extentGroupOf(d.snapshot, off) != nil
 }
 
-// runOf returns a snapshot's extent group at an offset, or nil if it has only zeros there.
-func (d *diff) runOf(c compared, off int64) *metapb.Run {
+// extentGroupOf returns a snapshot's extent group at an offset, or nil if it has only zeros there.
+func (d *diff) extentGroupOf(c compared, off int64) *metapb.ExtentGroup {
 	if off >= c.GetSize() {
 		return nil
 	}
-	return d.view.Run(c.id, d.view.Geometry().Run(off))
+	return d.view.ExtentGroup(c.id, d.view.Geometry().ExtentGroup(off))
 }
 
 // verifiedStep compares a range while neither snapshot changes its version, so that no image was
@@ -153,12 +153,12 @@ func (d *diff) step(ctx context.Context, m *block.ChangeMap) {
 	// The dirty bits come first: a reconciliation changes the data, and then clears them.
 	d.markUnequal(ctx, m, d.base, old, block.AssumeChanged)
 	d.markUnequal(ctx, m, d.snapshot, now, block.AssumeChanged)
-	for _, member := range now {
-		i := slices.IndexFunc(old, func(o *metapb.Member) bool { return o.GetDiskId() == member.GetDiskId() })
+	for _, replica := range now {
+		i := slices.IndexFunc(old, func(o *metapb.Replica) bool { return o.GetDiskId() == replica.GetDiskId() })
 		if i < 0 || old[i].GetChosen() {
 			continue
 		}
-		if ranges, ok := d.diffImage(ctx, m, d.snapshot, member, &metapb.DiffImagesRequest{Base: d.base.imageOn(old[i])}); ok {
+		if ranges, ok := d.diffImage(ctx, m, d.snapshot, replica, &metapb.DiffImagesRequest{Base: d.base.imageOn(old[i])}); ok {
 			for _, r := range ranges {
 				m.Mark(r.GetOffset(), r.GetLength(), r.Change())
 			}
@@ -175,20 +175,20 @@ func (d *diff) step(ctx context.Context, m *block.ChangeMap) {
 
 // inSync returns the in-sync replicas that hold a snapshot's extent group at off. An allocated group
 // has at least one.
-func (d *diff) inSync(c compared, off int64) (members []*metapb.Member) {
-	disks := d.runOf(c, off).GetDisks()
-	for _, m := range d.view.Members(c.id) {
-		if m.GetState() == metapb.Member_IN && slices.Contains(disks, m.GetDiskId()) {
-			members = append(members, m)
+func (d *diff) inSync(c compared, off int64) (replicas []*metapb.Replica) {
+	disks := d.extentGroupOf(c, off).GetDisks()
+	for _, m := range d.view.ReplicaRecords(c.id) {
+		if m.GetState() == metapb.Replica_IN && slices.Contains(disks, m.GetDiskId()) {
+			replicas = append(replicas, m)
 		}
 	}
-	return members
+	return replicas
 }
 
 // markData marks the blocks in which a snapshot has data, and those of which that is unknown.
-func (d *diff) markData(ctx context.Context, m *block.ChangeMap, c compared, members []*metapb.Member, data, unknown block.Change) {
-	for _, member := range members {
-		ranges, ok := d.diffImage(ctx, m, c, member, &metapb.DiffImagesRequest{})
+func (d *diff) markData(ctx context.Context, m *block.ChangeMap, c compared, replicas []*metapb.Replica, data, unknown block.Change) {
+	for _, replica := range replicas {
+		ranges, ok := d.diffImage(ctx, m, c, replica, &metapb.DiffImagesRequest{})
 		for _, r := range ranges {
 			if r.GetAssumed() {
 				m.Mark(r.GetOffset(), r.GetLength(), unknown)
@@ -205,12 +205,12 @@ func (d *diff) markData(ctx context.Context, m *block.ChangeMap, c compared, mem
 }
 
 // markUnequal marks the regions in which a snapshot's in-sync replicas may differ from each other.
-func (d *diff) markUnequal(ctx context.Context, m *block.ChangeMap, c compared, members []*metapb.Member, as block.Change) {
-	if c.GetSource().GetIdentical() || len(members) < 2 {
+func (d *diff) markUnequal(ctx context.Context, m *block.ChangeMap, c compared, replicas []*metapb.Replica, as block.Change) {
+	if c.GetSource().GetIdentical() || len(replicas) < 2 {
 		return
 	}
-	for _, member := range members {
-		ranges, ok := d.diffImage(ctx, m, c, member, &metapb.DiffImagesRequest{Dirty: true})
+	for _, replica := range replicas {
+		ranges, ok := d.diffImage(ctx, m, c, replica, &metapb.DiffImagesRequest{Dirty: true})
 		if !ok {
 			off, end := m.Bounds()
 			m.Mark(off, end-off, as)
@@ -222,20 +222,20 @@ func (d *diff) markUnequal(ctx context.Context, m *block.ChangeMap, c compared, 
 	}
 }
 
-func (c compared) imageOn(m *metapb.Member) *metapb.ImageRef {
+func (c compared) imageOn(m *metapb.Replica) *metapb.ImageRef {
 	return &metapb.ImageRef{VolumeId: c.GetId(), AdmittedGeneration: m.GetAdmittedGeneration(), Stamp: m.GetStamp()}
 }
 
 // diffImage completes a request for m's range of a snapshot's image, and sends it to the replica's
 // server. A replica that an operator chose after a loss is not asked, because its image may be
 // incomplete.
-func (d *diff) diffImage(ctx context.Context, m *block.ChangeMap, c compared, member *metapb.Member, in *metapb.DiffImagesRequest) (_ []*metapb.ChangedRange, ok bool) {
-	disk := query.Disk(d.view, member.GetDiskId())
-	if member.GetChosen() || d.silent[disk.GetId()] || !d.nodes.Usable(d.view, disk) {
+func (d *diff) diffImage(ctx context.Context, m *block.ChangeMap, c compared, replica *metapb.Replica, in *metapb.DiffImagesRequest) (_ []*metapb.ChangedRange, ok bool) {
+	disk := query.Disk(d.view, replica.GetDiskId())
+	if replica.GetChosen() || d.silent[disk.GetId()] || !d.nodes.Usable(d.view, disk) {
 		return nil, false
 	}
 	off, end := m.Bounds()
-	in.DiskId, in.Image, in.Offset, in.Length = disk.GetId(), c.imageOn(member), off, end-off
+	in.DiskId, in.Image, in.Offset, in.Length = disk.GetId(), c.imageOn(replica), off, end-off
 	ctx, cancel := halfOf(ctx, diffTimeout) // leaves time to ask another disk
 	defer cancel()
 	r, err := d.peers.askToDiff(ctx, d.view.Node(disk.GetNode()), in)

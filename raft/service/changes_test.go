@@ -49,7 +49,7 @@ func newDiffLab(t *testing.T, identical bool) *diffLab {
 	for _, d := range l.disks {
 		l.hear(d, l.servers.mate)
 	}
-	p := l.serve(l.createCopies("v", 2).Id, "n1", l.disks...)
+	p := l.serve(l.createReplicated("v", 2).Id, "n1", l.disks...)
 	p.commit(l.disks...)
 	l.a, l.b = p.snapshotNow("v", "a", identical), p.snapshotNow("v", "b", identical)
 	return l
@@ -58,11 +58,11 @@ func newDiffLab(t *testing.T, identical bool) *diffLab {
 func (p *primary) snapshotNow(volume, name string, identical bool) string {
 	p.w.t.Helper()
 	done := p.w.creating(p.w.t.Context(), snapshotOf(volume, name))
-	cut := p.asked()
-	p.must(&metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: cut.Volume.Id, Generation: 1, Identical: identical}})
-	p.finish(cut)
+	clone := p.asked()
+	p.must(&metapb.ProposeRequest_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: clone.Volume.Id, Generation: 1, Identical: identical}})
+	p.finish(clone)
 	wantError(p.w.t, (<-done).err, nil)
-	return cut.Volume.Id
+	return clone.Volume.Id
 }
 
 // expect compares a and b. It writes a range as FIRST+BLOCKS:CHANGE.
@@ -115,7 +115,7 @@ func TestDiffDiscardsAnAnswerFromAReplicaThatLeft(t *testing.T) {
 	p := l.serve(l.b, "n1", l.disks...)
 	l.expect("7+1:data", func(in *metapb.DiffImagesRequest) ([]*metapb.ChangedRange, error) {
 		if in.DiskId == l.disks[0].Id {
-			return nil, p.leave(l.disks[0], true)
+			return nil, p.markOut(l.disks[0], true)
 		}
 		return dataAt(7, 1), nil
 	})

@@ -132,7 +132,7 @@ func (s *snapshotAPI) awaitClone(ctx context.Context, vol *metapb.Volume) (*meta
 	id, source := query.ID(vol.GetId()), query.ID(vol.GetSource().GetVolumeId())
 	var noRoom error
 	refusal := func(v *metadata.View) error {
-		return cmp.Or(noRoom, v.MayCut(source), query.CheckSourceDisks(v, source, vol.GetSize()))
+		return cmp.Or(noRoom, v.MayClone(source), query.CheckSourceDisks(v, source, vol.GetSize()))
 	}
 	wait, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
@@ -169,8 +169,8 @@ func (s *snapshotAPI) awaitClone(ctx context.Context, vol *metapb.Volume) (*meta
 
 // hasFailedReplica reports whether an in-sync replica of a volume is on a disk that has failed.
 func hasFailedReplica(v *metadata.View, id block.VolumeID) bool {
-	return slices.ContainsFunc(v.Copies(id), func(m *metapb.Member) bool {
-		return m.GetState() == metapb.Member_IN && query.Disk(v, m.GetDiskId()).GetState() == metapb.Disk_FAILED
+	return slices.ContainsFunc(v.Replicas(id), func(m *metapb.Replica) bool {
+		return m.GetState() == metapb.Replica_IN && query.Disk(v, m.GetDiskId()).GetState() == metapb.Disk_FAILED
 	})
 }
 

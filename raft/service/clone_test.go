@@ -50,25 +50,25 @@ func (w *world) creating(ctx context.Context, in *metapb.CutVolumeRequest) <-cha
 }
 
 // asked waits until the primary's map lists a pending clone.
-func (p *primary) asked() *metapb.Cut {
+func (p *primary) asked() *metapb.PendingClone {
 	p.w.t.Helper()
 	id, _ := metapb.ParseVolumeID("volume id", p.fence.VolumeId)
 	ctx, cancel := context.WithTimeout(p.w.t.Context(), 20*time.Second)
 	defer cancel()
-	if _, err := p.w.service.store.machine.until(ctx, func(v *metadata.View) bool { return len(v.Map(id).GetCuts()) > 0 }); err != nil {
+	if _, err := p.w.service.store.machine.until(ctx, func(v *metadata.View) bool { return len(v.Map(id).GetPendingClones()) > 0 }); err != nil {
 		p.w.t.Fatal("no volume is to be made: ", err)
 	}
-	return p.refresh().Cuts[0]
+	return p.refresh().PendingClones[0]
 }
 
-func (p *primary) take(c *metapb.Cut) {
+func (p *primary) take(c *metapb.PendingClone) {
 	p.w.t.Helper()
-	p.must(&metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.Id, Generation: c.Generation + 1}})
+	p.must(&metapb.ProposeRequest_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: c.Volume.Id, Generation: c.Generation + 1}})
 }
 
-func (p *primary) finish(c *metapb.Cut) {
+func (p *primary) finish(c *metapb.PendingClone) {
 	p.w.t.Helper()
-	p.must(&metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: c.Volume.Id}})
+	p.must(&metapb.ProposeRequest_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: c.Volume.Id}})
 }
 
 // B095: concurrent and repeated requests create one snapshot, and return once it is usable.
@@ -79,8 +79,8 @@ func TestB095OneSnapshot(t *testing.T) {
 	for range 4 {
 		calls = append(calls, w.creating(t.Context(), snapshotOf("db", "snap")))
 	}
-	cut := p.asked()
-	p.take(cut)
+	clone := p.asked()
+	p.take(clone)
 	for _, c := range calls {
 		select {
 		case a := <-c:
@@ -88,15 +88,15 @@ func TestB095OneSnapshot(t *testing.T) {
 		default:
 		}
 	}
-	p.finish(cut)
+	p.finish(clone)
 	for _, c := range calls {
-		if a := <-c; a.err != nil || a.volume.Id != cut.Volume.Id || a.volume.Source.Pending || a.volume.Source.TakenAt == 0 || !a.volume.Snapshot || a.volume.Size != gib {
+		if a := <-c; a.err != nil || a.volume.Id != clone.Volume.Id || a.volume.Source.Pending || a.volume.Source.TakenAt == 0 || !a.volume.Snapshot || a.volume.Size != gib {
 			t.Errorf("%v, %v", a.volume, a.err)
 		}
 	}
 	entries := w.index()
 	for _, in := range []*metapb.CutVolumeRequest{snapshotOf("db", "snap"), {Source: byID(p.fence.VolumeId), Volume: &metapb.CreateVolumeRequest{Name: "snap"}, Snapshot: true}} {
-		if v, err := w.CutVolume(t.Context(), in); err != nil || v.Id != cut.Volume.Id {
+		if v, err := w.CutVolume(t.Context(), in); err != nil || v.Id != clone.Volume.Id {
 			t.Errorf("again: %v, %v", v, err)
 		}
 	}
@@ -111,7 +111,7 @@ func TestB095OneSnapshot(t *testing.T) {
 	if _, err := w.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: byName("db")}); err != nil {
 		t.Fatal(err)
 	}
-	if v, err := w.CutVolume(t.Context(), snapshotOf("db", "snap")); err != nil || v.Id != cut.Volume.Id {
+	if v, err := w.CutVolume(t.Context(), snapshotOf("db", "snap")); err != nil || v.Id != clone.Volume.Id {
 		t.Errorf("after its source: %v, %v", v, err)
 	}
 	if _, err := w.CutVolume(t.Context(), snapshotOf("db", "snap2")); code(err) != codes.NotFound {
@@ -158,15 +158,15 @@ func TestCutGoesOn(t *testing.T) {
 	if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), `"snap" is being created from volume "db"`) || !strings.Contains(err.Error(), `"n1"`) {
 		t.Errorf("got %v", err)
 	}
-	cut := p.asked()
-	p.take(cut)
+	clone := p.asked()
+	p.take(clone)
 	w.restart()
 	w.register("n1", disk(1, 100*gib))
 	again := w.creating(t.Context(), snapshotOf("db", "snap"))
 	p.refresh()
 	p.take(p.asked()) // the one before is not known to have been finished
-	p.finish(cut)
-	if a := <-again; a.err != nil || a.volume.Id != cut.Volume.Id {
+	p.finish(clone)
+	if a := <-again; a.err != nil || a.volume.Id != clone.Volume.Id {
 		t.Errorf("%v, %v", a.volume, a.err)
 	}
 }
@@ -185,9 +185,9 @@ func TestCutOfADeadPrimary(t *testing.T) {
 		t.Fatal(err)
 	}
 	p := w.serve(v, w.service.store.view().Grant(id).GetNode(), d...)
-	cut := p.asked()
-	p.take(cut)
-	p.finish(cut)
+	clone := p.asked()
+	p.take(clone)
+	p.finish(clone)
 	if a := <-done; a.err != nil || a.volume.Policy.Replicas != 3 {
 		t.Errorf("%v, %v", a.volume, a.err)
 	}

@@ -126,7 +126,7 @@ func TestSetFormat(t *testing.T) {
 			testkit.Check(t, set("v", a, metapb.Volume_STARTED))
 			p.refresh()
 		}
-		p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: 0, Disks: []string{d.Id}}}}})
+		p.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Index: 0, Disks: []string{d.Id}}}}})
 	}
 	entries := w.index()
 	for range 5 {
@@ -241,7 +241,7 @@ func TestVolumeConditions(t *testing.T) {
 	w.create("other", gib)
 	w.attach("v", "k1")
 	p := w.serve(v.Id, "n1", d)
-	p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: 0, Disks: []string{d.Id}}}}})
+	p.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Index: 0, Disks: []string{d.Id}}}}})
 	expect := func(name string, problems ...string) {
 		t.Helper()
 		list := w.volume(name).Conditions

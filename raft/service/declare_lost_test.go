@@ -15,10 +15,10 @@ import (
 func TestH38WhatMayBeDeclaredLost(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	v := w.createCopies("v", 3)
+	v := w.createReplicated("v", 3)
 	p := w.serve(v.Id, "n1", d...)
 	p.commit(d...)
-	testkit.Check(t, p.leave(d[2], true))
+	testkit.Check(t, p.markOut(d[2], true))
 	declare := func(disks ...*metapb.Disk) error {
 		_, err := w.DeclareLost(t.Context(), &metapb.DeclareLostRequest{Volume: byName("v"), Version: w.volume("v").Volume.Version, Disks: ids(disks...)})
 		return err
@@ -41,18 +41,18 @@ func TestH38WhatMayBeDeclaredLost(t *testing.T) {
 	if c := shown.Conditions; !strings.Contains(c[len(c)-1].Problem, "no reachable in-sync replica") || !strings.Contains(c[len(c)-1].Remedy, "declare-lost "+v.Id) {
 		t.Errorf("conditions %v", c)
 	}
-	if at := shown.Places[2]; at.Away || at.LeftAt == 0 || !shown.Places[0].Away || shown.Places[0].LeftAt != 0 {
+	if at := shown.Places[2]; at.Unreachable || at.LeftAt == 0 || !shown.Places[0].Unreachable || shown.Places[0].LeftAt != 0 {
 		t.Errorf("places %v", shown.Places)
 	}
 	testkit.Check(t, declare(d[2]))
-	if err := p.leave(d[1], true); !errors.Is(err, block.ErrStale) {
+	if err := p.markOut(d[1], true); !errors.Is(err, block.ErrStale) {
 		t.Errorf("the earlier primary still serves: %v", err)
 	}
 	if got := w.primary(v.Id); got != "n3" {
 		t.Errorf("%s is to serve", got)
 	}
 	w.beat(d...)
-	if m := w.volume("v").Members; m[0].State != metapb.Member_OUT || m[1].State != metapb.Member_OUT || m[2].State != metapb.Member_IN {
+	if m := w.volume("v").Replicas; m[0].State != metapb.Replica_OUT || m[1].State != metapb.Replica_OUT || m[2].State != metapb.Replica_IN {
 		t.Errorf("a copy that returned counts: %v", m)
 	}
 }

@@ -43,7 +43,9 @@ func (s *diskAPI) ListDisks(ctx context.Context, _ *metapb.ListDisksRequest) (*m
 	if err != nil {
 		return nil, err
 	}
-	gone := func(d *metapb.Disk) bool { return d.GetRemoved() && d.GetRuns() == 0 && !query.AwaitsSuccessor(v, d) }
+	gone := func(d *metapb.Disk) bool {
+		return d.GetRemoved() && d.GetExtentGroups() == 0 && !query.AwaitsSuccessor(v, d)
+	}
 	disks := slices.DeleteFunc(s.observer.observe(v).ShownDisks(s.nodes.Disks(v)), gone)
 	out := &metapb.ListDisksResponse{Disks: disks, Spaces: diskSpaces(s.space.Recent(v)), Latencies: map[string]*metapb.Latency{}}
 	for _, d := range disks {

@@ -22,7 +22,7 @@ func (w *world) removeDisk(d *metapb.Disk) error {
 func TestRemoveDiskKeepsDataAndRedundancy(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	w.serve(w.createCopies("v", 2).Id, "n1", d[:2]...).commit(d[:2]...)
+	w.serve(w.createReplicated("v", 2).Id, "n1", d[:2]...).commit(d[:2]...)
 	if err := w.removeDisk(d[1]); !errors.Is(err, block.ErrInUse) {
 		t.Errorf("removing a working replica: %v", err)
 	}
@@ -61,15 +61,15 @@ func TestRemoveDiskAsksASlowServer(t *testing.T) {
 func TestAnAllocationThatRacesWithARemovalFails(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 2)
-	p := w.serve(w.createCopies("v", 2).Id, "n1", d...)
+	p := w.serve(w.createReplicated("v", 2).Id, "n1", d...)
 	w.clock.pass(time.Minute) // so that the leader does not ask n2 to close the disk
 	testkit.Check(t, w.removeDisk(d[1]))
 	late := &metapb.PutDisks{Node: "n2", Disks: d[1:]}
 	if _, err := w.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: late}}); err != nil {
 		t.Fatal(err)
 	}
-	c := &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: []string{d[0].Id, d[1].Id}}}}
-	if err := p.propose(&metapb.ProposeRequest{Command: &metapb.ProposeRequest_CommitRuns{CommitRuns: c}}); !errors.Is(err, block.ErrPrecondition) {
+	c := &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Disks: []string{d[0].Id, d[1].Id}}}}
+	if err := p.propose(&metapb.ProposeRequest{Command: &metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: c}}); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("allocating on a removed disk: %v", err)
 	}
 }

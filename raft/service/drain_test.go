@@ -41,21 +41,21 @@ func (w *world) status() []*metapb.Condition {
 }
 
 // replace migrates an extent group off a leaving disk, as the primary does.
-func (p *primary) replace(run uint32) ([]string, error) {
+func (p *primary) replace(group uint32) ([]string, error) {
 	p.w.t.Helper()
 	p.w.plan()
-	next, err := p.w.ReplaceDisk(p.w.t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Run: run})
+	next, err := p.w.ReplaceDisk(p.w.t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, ExtentGroup: group})
 	if err != nil {
 		return nil, err
 	}
-	was := p.refresh().Runs[run].Disks
-	c := &metapb.MoveRun{Run: next}
+	was := p.refresh().ExtentGroups[group].Disks
+	c := &metapb.MoveExtentGroup{ExtentGroup: next}
 	for _, d := range next.Disks {
 		if !slices.Contains(was, d) {
-			c.Members = append(c.Members, p.member(&metapb.Disk{Id: d}))
+			c.Replicas = append(c.Replicas, p.replica(&metapb.Disk{Id: d}))
 		}
 	}
-	p.must(&metapb.ProposeRequest_MoveRun{MoveRun: c})
+	p.must(&metapb.ProposeRequest_MoveExtentGroup{MoveExtentGroup: c})
 	return next.Disks, nil
 }
 
@@ -63,10 +63,10 @@ func (p *primary) replace(run uint32) ([]string, error) {
 func TestDrain(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 4)
-	v := w.createCopies("v", 3)
+	v := w.createReplicated("v", 3)
 	p := w.serve(v.Id, "n1", d[:3]...)
 	p.commit(d[:3]...)
-	if got := w.drain(&metapb.DrainRequest{Node: "n3"}); len(got) != 1 || got[0].Id != d[2].Id || !got[0].Drained || got[0].Runs != 1 {
+	if got := w.drain(&metapb.DrainRequest{Node: "n3"}); len(got) != 1 || got[0].Id != d[2].Id || !got[0].Drained || got[0].ExtentGroups != 1 {
 		t.Fatalf("drained: %v", got)
 	}
 	w.plan()
@@ -78,8 +78,8 @@ func TestDrain(t *testing.T) {
 	}
 	says(t, w.status(), "disk "+d[2].Id, "n3:/disk3 (d0030000) is draining", "1 extent group of 1 volume", "Do not remove the disk yet")
 	shown := w.volume("v")
-	if !shown.Members[2].Leaving || shown.Places[2].Runs != 1 {
-		t.Errorf("members %v, places %v", shown.Members, shown.Places)
+	if !shown.Replicas[2].Leaving || shown.Places[2].ExtentGroups != 1 {
+		t.Errorf("members %v, places %v", shown.Replicas, shown.Places)
 	}
 	says(t, shown.Conditions, "volume v", "n3:/disk3 (d0030000) is draining", "moves automatically")
 
@@ -101,7 +101,7 @@ func TestDrain(t *testing.T) {
 		t.Errorf("what does not leave moved to %v, %v", disks, err)
 	}
 	says(t, w.status(), "disk "+d[2].Id, "is drained and holds no volume data: it can be removed", "`gabion node remove n3`", "--undo")
-	if m := w.volume("v").Members; len(m) != 3 || m[2].DiskId != d[3].Id {
+	if m := w.volume("v").Replicas; len(m) != 3 || m[2].DiskId != d[3].Id {
 		t.Errorf("a disk without data is shown as a copy: %v", m)
 	}
 	if err := w.grant(v.Id, "n3"); !errors.Is(err, block.ErrPrecondition) {
@@ -118,7 +118,7 @@ func TestDrain(t *testing.T) {
 		t.Errorf("something is wrong still: %v", list)
 	}
 	w.beat(d[2])
-	if m := p.refresh().Members; !m[2].Leftover || m[2].Leaving || m[3].Leftover {
+	if m := p.refresh().Replicas; !m[2].Leftover || m[2].Leaving || m[3].Leftover {
 		t.Errorf("the disk turned up again: %v", m)
 	}
 }
@@ -127,7 +127,7 @@ func TestDrain(t *testing.T) {
 func TestDrainRefused(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	v := w.createCopies("v", 3)
+	v := w.createReplicated("v", 3)
 	w.serve(v.Id, "n1", d...).commit(d...)
 	for _, c := range []struct {
 		in   *metapb.DrainRequest

@@ -14,11 +14,11 @@ import (
 )
 
 const (
-	tib        = 1 << 40
-	ext4Limit  = 16*tib - 4096
-	xfsLimit   = block.MaxVolumeSize
-	runAtLimit = 16<<10 - 1 // holds the last byte of the largest ext4 file
-	highRun    = 17 << 10
+	tib                = 1 << 40
+	ext4Limit          = 16*tib - 4096
+	xfsLimit           = block.MaxVolumeSize
+	extentGroupAtLimit = 16<<10 - 1 // holds the last byte of the largest ext4 file
+	highExtentGroup    = 17 << 10
 )
 
 // reportLimits sends a heartbeat for each node of clusterOf, with the largest file of its disk.
@@ -35,13 +35,13 @@ func (w *world) tryCreate(name string, size int64, p *metapb.Policy) error {
 	return second(w.CreateVolume(w.t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: size, Policy: p}))
 }
 
-func (p *primary) commitRun(index uint32, disks ...*metapb.Disk) {
+func (p *primary) commitExtentGroup(index uint32, disks ...*metapb.Disk) {
 	p.w.t.Helper()
-	p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: index, Disks: ids(disks...)}}}})
+	p.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Index: index, Disks: ids(disks...)}}}})
 }
 
-func (p *primary) placeRuns(runs ...uint32) (*metapb.PlaceRunsResponse, error) {
-	return p.w.PlaceRuns(p.w.t.Context(), &metapb.PlaceRunsRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Runs: runs})
+func (p *primary) placeExtentGroups(groups ...uint32) (*metapb.PlaceRunsResponse, error) {
+	return p.w.PlaceRuns(p.w.t.Context(), &metapb.PlaceRunsRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, ExtentGroups: groups})
 }
 
 // wantError fails unless err is want (which may be nil) and has all the words.
@@ -84,18 +84,18 @@ func TestFileSizeLimitsPlacement(t *testing.T) {
 	w, d := clusterOf(t, 2)
 	w.reportLimits(d, ext4Limit, xfsLimit)
 	p := w.serve(w.create("v", 20*tib).Id, "n1", d...)
-	for run, want := range map[uint32]*metapb.Disk{runAtLimit - 1: d[0], runAtLimit: d[1], highRun: d[1]} {
-		if got := testkit.Must(p.placeRuns(run)).Runs[0].Disks[0]; got != want.Id {
-			t.Errorf("run %d is on %s, want %s", run, got, want.Id)
+	for group, want := range map[uint32]*metapb.Disk{extentGroupAtLimit - 1: d[0], extentGroupAtLimit: d[1], highExtentGroup: d[1]} {
+		if got := testkit.Must(p.placeExtentGroups(group)).ExtentGroups[0].Disks[0]; got != want.Id {
+			t.Errorf("run %d is on %s, want %s", group, got, want.Id)
 		}
 	}
 	d[1].State, d[1].Available = metapb.Disk_FULL, 0
 	w.reportLimits(d, ext4Limit, xfsLimit)
-	wantError(t, second(p.placeRuns(highRun)), block.ErrNoSpace, "XFS") // waiting can help
-	wantError(t, second(p.placeRuns(0, highRun)), block.ErrTooLarge, "one at a time")
+	wantError(t, second(p.placeExtentGroups(highExtentGroup)), block.ErrNoSpace, "XFS") // waiting can help
+	wantError(t, second(p.placeExtentGroups(0, highExtentGroup)), block.ErrTooLarge, "one at a time")
 	w.reportLimits(d, ext4Limit, ext4Limit)
-	wantError(t, second(p.placeRuns(highRun)), block.ErrTooLarge, "XFS")
-	wantError(t, second(p.placeRuns(0)), nil)
+	wantError(t, second(p.placeExtentGroups(highExtentGroup)), block.ErrTooLarge, "XFS")
+	wantError(t, second(p.placeExtentGroups(0)), nil)
 }
 
 func TestFileSizeLimitsDrain(t *testing.T) {
@@ -103,13 +103,13 @@ func TestFileSizeLimitsDrain(t *testing.T) {
 	w, d := clusterOf(t, 3)
 	w.reportLimits(d, xfsLimit, ext4Limit, ext4Limit)
 	p := w.serve(w.create("v", 20*tib).Id, "n1", d[0])
-	p.commitRun(0, d[0])
-	p.commitRun(highRun, d[0])
+	p.commitExtentGroup(0, d[0])
+	p.commitExtentGroup(highExtentGroup, d[0])
 	wantError(t, second(w.Drain(t.Context(), &metapb.DrainRequest{Node: "n1"})), block.ErrPrecondition, "17TiB", "XFS")
 	w.reportLimits(d, xfsLimit, ext4Limit, xfsLimit)
 	w.drain(&metapb.DrainRequest{Node: "n1"})
 	w.plan()
-	r := testkit.Must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Run: highRun}))
+	r := testkit.Must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, ExtentGroup: highExtentGroup}))
 	if r.Disks[0] != d[2].Id {
 		t.Fatalf("the run moves to %v", r.Disks)
 	}
@@ -118,7 +118,7 @@ func TestFileSizeLimitsDrain(t *testing.T) {
 	w.plan()
 	low := testkit.Must(w.ReplaceDisk(t.Context(), &metapb.ReplaceDiskRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation})) // ext4 can hold it
 	p.refresh()
-	p.must(&metapb.ProposeRequest_MoveRun{MoveRun: &metapb.MoveRun{Run: low, Members: []*metapb.Member{p.member(d[1])}}})
+	p.must(&metapb.ProposeRequest_MoveExtentGroup{MoveExtentGroup: &metapb.MoveExtentGroup{ExtentGroup: low, Replicas: []*metapb.Replica{p.replica(d[1])}}})
 	w.plan()
 	says(t, w.status(), "disk "+d[0].Id, "Volume v cannot move", "free space", "node n3", "XFS")
 }
@@ -130,7 +130,7 @@ func TestFileSizeLimitsAllocatedData(t *testing.T) {
 	w, d := clusterOf(t, 2)
 	w.reportLimits(d, ext4Limit, xfsLimit)
 	v := w.create("v", ext4Limit)
-	w.serve(v.Id, "n1", d[0]).commitRun(runAtLimit, d[0])
+	w.serve(v.Id, "n1", d[0]).commitExtentGroup(extentGroupAtLimit, d[0])
 	remedy := "gabion disk drain " + d[0].Id
 	ctx, cancel := contextFor(t, defaultDeadline)
 	defer cancel()

@@ -76,9 +76,9 @@ func TestNoFlushForRepeatedOrRefusedRequests(t *testing.T) {
 	in := snapshotOf("db", "snap")
 	in.SkipFlush = true
 	done := w.creating(t.Context(), in)
-	cut := p.asked()
-	p.take(cut)
-	p.finish(cut)
+	clone := p.asked()
+	p.take(clone)
+	p.finish(clone)
 	if a := <-done; a.err != nil || a.volume.Source.Flush != nil {
 		t.Fatalf("without a flush: %v, %v", a.volume, a.err)
 	}

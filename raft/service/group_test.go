@@ -71,8 +71,8 @@ func TestGroupBarrier(t *testing.T) {
 func TestPendingGroupNamesTheSourceThatItWaitsFor(t *testing.T) {
 	t.Parallel()
 	a, b, ofA, _ := pendingGroup(t)
-	a.must(&metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: ofA, Generation: 1, Attempt: 1}})
-	a.must(&metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: ofA}})
+	a.must(&metapb.ProposeRequest_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: ofA, Generation: 1, Attempt: 1}})
+	a.must(&metapb.ProposeRequest_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: ofA}})
 	ctx, cancel := context.WithTimeout(t.Context(), 2500*time.Millisecond)
 	defer cancel()
 	_, err := a.w.service.CutGroup(ctx, &metapb.CutGroupRequest{Name: "g", SourceIds: []string{a.fence.VolumeId, b.fence.VolumeId}})

@@ -60,13 +60,13 @@ func TestResign(t *testing.T) {
 	}
 
 	p := w.serve(v, "n2", d...)
-	testkit.Check(t, errors.Join(p.leave(d[0], true), p.leave(d[2], true)))
+	testkit.Check(t, errors.Join(p.markOut(d[0], true), p.markOut(d[2], true)))
 	for _, to := range []string{"", "n1"} {
 		if _, err := w.resign(v, to); !errors.Is(err, block.ErrPrecondition) {
 			t.Errorf("the last complete copy was given up for %q: %v", to, err)
 		}
 	}
-	p.must(&metapb.ProposeRequest_Join{Join: &metapb.Join{Member: p.member(d[2])}})
+	p.must(&metapb.ProposeRequest_MarkIn{MarkIn: &metapb.MarkIn{Replica: p.replica(d[2])}})
 	all[2].server.Stop()
 	w.clock.pass(liveness.ProbeAfter)
 	if _, err := w.resign(v, ""); !errors.Is(err, block.ErrPrecondition) {
@@ -137,7 +137,7 @@ func TestH72DetachFromADeadPrimary(t *testing.T) {
 	_, id, _ := query.VolumeByID(view, v)
 	next := view.Grant(id)
 	p := &primary{w: w, fence: &metapb.Fence{VolumeId: v, Generation: next.Generation, Version: view.Volume(id).Version}}
-	p.must(&metapb.ProposeRequest_Takeover{Takeover: &metapb.Takeover{Members: []*metapb.Member{p.member(d[0]), p.member(d[1]), p.member(d[2])}}})
+	p.must(&metapb.ProposeRequest_Takeover{Takeover: &metapb.Takeover{Replicas: []*metapb.Replica{p.replica(d[0]), p.replica(d[1]), p.replica(d[2])}}})
 	p.must(&metapb.ProposeRequest_ConfirmDetach{ConfirmDetach: &metapb.ConfirmDetach{AttachmentId: a.Id}})
 	if err := <-detached; err != nil {
 		t.Error(err)

@@ -248,15 +248,15 @@ func (w *world) serve(id, node string, disks ...*metapb.Disk) *primary {
 	p := &primary{w: w, fence: &metapb.Fence{VolumeId: id, Generation: m.Grant.Generation, Version: m.Volume.Version}}
 	takeover := &metapb.Takeover{}
 	for _, d := range disks {
-		takeover.Members = append(takeover.Members, p.member(d))
+		takeover.Replicas = append(takeover.Replicas, p.replica(d))
 	}
 	p.must(&metapb.ProposeRequest_Takeover{Takeover: takeover})
 	return p
 }
 
-// member is the record of a disk as this primary admits it.
-func (p *primary) member(d *metapb.Disk) *metapb.Member {
-	return &metapb.Member{DiskId: d.Id, State: metapb.Member_IN, AdmittedGeneration: p.fence.Generation,
+// replica is the record of a disk as this primary admits it.
+func (p *primary) replica(d *metapb.Disk) *metapb.Replica {
+	return &metapb.Replica{DiskId: d.Id, State: metapb.Replica_IN, AdmittedGeneration: p.fence.Generation,
 		Incarnation: &metapb.Incarnation{Boot: proc, Process: proc, Instance: proc}}
 }
 
@@ -281,21 +281,21 @@ func (p *primary) must(command any) {
 	switch c := command.(type) {
 	case *metapb.ProposeRequest_Takeover:
 		r.Command = c
-	case *metapb.ProposeRequest_CommitRuns:
+	case *metapb.ProposeRequest_CommitExtentGroups:
 		r.Command = c
 	case *metapb.ProposeRequest_ConfirmSize:
 		r.Command = c
 	case *metapb.ProposeRequest_ConfirmDetach:
 		r.Command = c
-	case *metapb.ProposeRequest_Leave:
+	case *metapb.ProposeRequest_MarkOut:
 		r.Command = c
-	case *metapb.ProposeRequest_Join:
+	case *metapb.ProposeRequest_MarkIn:
 		r.Command = c
-	case *metapb.ProposeRequest_MoveRun:
+	case *metapb.ProposeRequest_MoveExtentGroup:
 		r.Command = c
-	case *metapb.ProposeRequest_TakeCut:
+	case *metapb.ProposeRequest_TakeClone:
 		r.Command = c
-	case *metapb.ProposeRequest_FinishCut:
+	case *metapb.ProposeRequest_FinishClone:
 		r.Command = c
 	}
 	if err := p.propose(r); err != nil {

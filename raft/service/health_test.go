@@ -31,7 +31,7 @@ func (w *world) only(disks ...*metapb.Disk) {
 func TestHealthFollowsAnOutage(t *testing.T) {
 	t.Parallel()
 	w, d, p := placedVolume(t, 3)
-	w.createCopies("empty", 2)
+	w.createReplicated("empty", 2)
 	if page := testkit.Must(w.ListVolumes(t.Context(), &metapb.ListVolumesRequest{})); page.Health != nil {
 		t.Errorf("health was not requested: %v", page.Health)
 	}
@@ -41,13 +41,13 @@ func TestHealthFollowsAnOutage(t *testing.T) {
 	w.only(d[0], d[1])
 	w.wantHealth("v", metapb.VolumeHealth_DEGRADED, 2)
 	w.wantHealth("empty", metapb.VolumeHealth_HEALTHY, 2)
-	wantError(t, p.leave(d[2], false), nil)
+	wantError(t, p.markOut(d[2], false), nil)
 	w.wantHealth("v", metapb.VolumeHealth_DEGRADED, 2)
 	w.only(d[2])
 	w.wantHealth("v", metapb.VolumeHealth_BLOCKED, 0)
 	w.beat(d...)
 	w.wantHealth("v", metapb.VolumeHealth_RESYNCING, 2)
-	p.must(&metapb.ProposeRequest_Join{Join: &metapb.Join{Member: p.member(d[2])}})
+	p.must(&metapb.ProposeRequest_MarkIn{MarkIn: &metapb.MarkIn{Replica: p.replica(d[2])}})
 	w.wantHealth("v", metapb.VolumeHealth_HEALTHY, 3)
 }
 
@@ -55,7 +55,7 @@ func TestHealthOfARebuild(t *testing.T) {
 	t.Parallel()
 	w, d, p := placedVolume(t, 4)
 	w.only(d[0], d[1], d[3])
-	wantError(t, p.leave(d[2], false), nil)
+	wantError(t, p.markOut(d[2], false), nil)
 	w.drain(&metapb.DrainRequest{Node: "n3"})
 	w.plan()
 	w.wantHealth("v", metapb.VolumeHealth_RESYNCING, 2)

@@ -36,7 +36,7 @@ func TestImpairedDisksAreLostUntilTheyRecover(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w, d, look := rebuilding(t, 4)
-			w.serve(w.createCopies("v", 3).Id, "n2", d[:3]...).commit(d[:3]...)
+			w.serve(w.createReplicated("v", 3).Id, "n2", d[:3]...).commit(d[:3]...)
 			for range 12 {
 				w.beatWith(d, tc.impairments...)
 				look()
@@ -66,7 +66,7 @@ func TestNodeWithAHungDiskIsNotReady(t *testing.T) {
 func TestIntermittentlyHungDiskIsLost(t *testing.T) {
 	t.Parallel()
 	w, d, look := rebuilding(t, 4)
-	w.serve(w.createCopies("v", 3).Id, "n2", d[:3]...).commit(d[:3]...)
+	w.serve(w.createReplicated("v", 3).Id, "n2", d[:3]...).commit(d[:3]...)
 	for round := 0; !w.lost(d[0]); round++ {
 		if round == 60 {
 			t.Fatal("a disk that hangs most of the time was never replaced")
@@ -85,7 +85,7 @@ func TestIntermittentlyHungDiskIsLost(t *testing.T) {
 func TestResignationAvoidsImpairedDisks(t *testing.T) {
 	t.Parallel()
 	w, d, _ := rebuilding(t, 3)
-	v := w.createCopies("v", 3)
+	v := w.createReplicated("v", 3)
 	w.serve(v.Id, "n1", d...).commit(d...)
 	giveUp := func() (string, error) {
 		r, err := w.Resign(t.Context(), &metapb.ResignRequest{VolumeId: v.Id, Generation: w.volume("v").GetGrant().GetGeneration()})
@@ -136,7 +136,7 @@ func TestStartedNodeSettlesWhileVolumesAreAttached(t *testing.T) {
 	if got := left(); got != 0 {
 		t.Errorf("without attachments: %v", got)
 	}
-	w.createCopies("v", 3)
+	w.createReplicated("v", 3)
 	w.attach("v", "n1")
 	w.clock.pass(5 * time.Second)
 	if got := left(); got <= 0 || got > 10*time.Second {

@@ -14,11 +14,11 @@ import (
 // These limits keep every message that is not paged within what its receiver accepts. DESIGN.md
 // says which message each one bounds, and docs/reference/limits.md states them for users.
 const (
-	maxNodes         = 1024
-	maxDisks         = 16384   // ever registered: the state never forgets a disk
-	maxVolumeRuns    = 1 << 17 // twice as many as the largest volume has with the default extent size
-	maxAttachments   = 5000    // of a volume
-	maxPendingClones = 1024    // of a source
+	maxNodes              = 1024
+	maxDisks              = 16384   // ever registered: the state never forgets a disk
+	maxVolumeExtentGroups = 1 << 17 // twice as many as the largest volume has with the default extent size
+	maxAttachments        = 5000    // of a volume
+	maxPendingClones      = 1024    // of a source
 	// maxPendingMembers is for all group snapshots together. Each may hold one of the maxStreams
 	// calls of its primary's connection.
 	maxPendingMembers = 512
@@ -104,7 +104,7 @@ func checkCreation(v *metadata.View, vol *metapb.Volume) error {
 // checkSource refuses another clone of a volume that has too many pending, or whose disks cannot
 // hold one of that size.
 func checkSource(v *metadata.View, id block.VolumeID, size int64) error {
-	if source := v.Volume(id); len(source.GetCuts()) >= maxPendingClones {
+	if source := v.Volume(id); len(source.GetPendingClones()) >= maxPendingClones {
 		return fmt.Errorf("%w: volume %q can have at most %d unfinished snapshots and clones: wait for them, or delete some",
 			block.ErrNoSpace, source.GetName(), maxPendingClones)
 	}
@@ -132,7 +132,7 @@ func checkGroup(v *metadata.View, g *metapb.CreateGroup) error {
 }
 
 func checkGrowth(v *metadata.View, vol *metapb.Volume) error {
-	return cmp.Or(checkSize(v, vol), query.CheckLastRun(v, query.ID(vol.GetId()), vol.GetWantedSize()))
+	return cmp.Or(checkSize(v, vol), query.CheckLastExtentGroup(v, query.ID(vol.GetId()), vol.GetWantedSize()))
 }
 
 func checkPolicyChange(v *metadata.View, vol *metapb.Volume) error {
@@ -151,5 +151,5 @@ func checkSize(v *metadata.View, vol *metapb.Volume) error {
 	return query.CheckFileSize(v, vol)
 }
 
-// maxMappedSize is the size of a volume with maxVolumeRuns, in bytes.
-func maxMappedSize(v *metadata.View) int64 { return maxVolumeRuns * v.Geometry().RunSize() }
+// maxMappedSize is the size of a volume with maxVolumeExtentGroups, in bytes.
+func maxMappedSize(v *metadata.View) int64 { return maxVolumeExtentGroups * v.Geometry().GroupSize() }

@@ -94,13 +94,13 @@ func TestSmallExtentsLimitVolumeSize(t *testing.T) {
 
 func TestMemberLimit(t *testing.T) {
 	t.Parallel()
-	var c placement.Cell
-	var members []*metapb.Member
-	for i := range query.MaxMembers + 1 {
+	var c placement.Cluster
+	var replicas []*metapb.Replica
+	for i := range query.MaxDisksPerVolume + 1 {
 		c.Disks = append(c.Disks, &metapb.Disk{Id: numberedID(0xe0, i)})
-		members = append(members, &metapb.Member{DiskId: c.Disks[i].Id})
+		replicas = append(replicas, &metapb.Replica{DiskId: c.Disks[i].Id})
 	}
-	if below, at := query.WithinMemberLimit(c, members[2:]), query.WithinMemberLimit(c, members[1:]); !slices.Equal(below.Disks, c.Disks) || !slices.Equal(at.Disks, c.Disks[1:]) {
+	if below, at := query.WithinDiskLimit(c, replicas[2:]), query.WithinDiskLimit(c, replicas[1:]); !slices.Equal(below.Disks, c.Disks) || !slices.Equal(at.Disks, c.Disks[1:]) {
 		t.Errorf("%d disks are eligible below the limit, and %d at it", len(below.Disks), len(at.Disks))
 	}
 }
@@ -111,20 +111,20 @@ func TestLargestMessagesFit(t *testing.T) {
 	const maxAnswer, most = 64 << 20, math.MaxInt64 // what released clients accept
 	text, name := strings.Repeat("t", 1024), strings.Repeat("n", 253)
 	life := &metapb.Incarnation{Boot: proc, Process: proc, Instance: proc}
-	members := slices.Repeat([]*metapb.Member{{DiskId: proc, State: metapb.Member_IN, Incarnation: life, AdmittedGeneration: most, MovedGeneration: most}},
-		query.MaxMembers+maxRuns*placement.MaxReplicas)
+	replicas := slices.Repeat([]*metapb.Replica{{DiskId: proc, State: metapb.Replica_IN, Incarnation: life, AdmittedGeneration: most, MovedGeneration: most}},
+		query.MaxDisksPerVolume+maxExtentGroups*placement.MaxReplicas)
 	attachments := slices.Repeat([]*metapb.Attachment{{Id: proc, VolumeId: proc, Node: name, CreatedAt: most, TokenDigest: newToken()}}, maxAttachments)
 	long := strings.Repeat(text, 100)
 	conditions := diagnosis.Bound(slices.Repeat([]*metapb.Condition{{Object: long, Problem: long, Remedy: long}}, maxDisks))
 	for m, limit := range map[proto.Message]int{
-		&metapb.Takeover{Members: members}: maxRequest,
+		&metapb.Takeover{Replicas: replicas}: maxRequest,
 		&metapb.VolumeMap{
-			Members: members, Attachments: attachments, Cuts: slices.Repeat([]*metapb.Cut{{Volume: &metapb.Volume{Name: text}}}, maxPendingClones),
-			Runs: slices.Repeat([]*metapb.Run{{Index: maxVolumeRuns, Disks: []string{proc, proc, proc}}}, maxVolumeRuns),
+			Replicas: replicas, Attachments: attachments, PendingClones: slices.Repeat([]*metapb.PendingClone{{Volume: &metapb.Volume{Name: text}}}, maxPendingClones),
+			ExtentGroups: slices.Repeat([]*metapb.ExtentGroup{{Index: maxVolumeExtentGroups, Disks: []string{proc, proc, proc}}}, maxVolumeExtentGroups),
 		}: maxAnswer,
 		&metapb.GetVolumeResponse{
-			Members: members, Attachments: attachments, Conditions: conditions,
-			Places: slices.Repeat([]*metapb.Place{{Node: name, Rack: name, Path: text}}, len(members)),
+			Replicas: replicas, Attachments: attachments, Conditions: conditions,
+			Places: slices.Repeat([]*metapb.Place{{Node: name, Rack: name, Path: text}}, len(replicas)),
 		}: maxAnswer,
 		&metapb.ListDisksResponse{Disks: slices.Repeat([]*metapb.Disk{{Id: proc, Node: name, Path: text, Problem: text, IoMode: text, Incarnation: life}}, maxDisks)}: maxAnswer,
 		&metapb.ListNodesResponse{Nodes: slices.Repeat([]*metapb.Node{{Name: name, Rack: name, Version: strings.Repeat(text, 8)}}, maxNodes)}:                         maxAnswer,

@@ -186,7 +186,7 @@ func TestServersJoinAndLeave(t *testing.T) {
 	t.Parallel()
 	n1, n2, n3, end := threeVoters(t)
 	s, err := n3.GetStatus(t.Context(), &metapb.GetStatusRequest{}) // forwarded
-	if err != nil || s.GetEndurance() != "3 voters in 3 racks; survives the loss of any one server or rack" || s.GetNodesWithoutDisks() != 3 {
+	if err != nil || s.GetFaultTolerance() != "3 voters in 3 racks; survives the loss of any one server or rack" || s.GetNodesWithoutDisks() != 3 {
 		t.Errorf("status: %v, %v", s, err)
 	}
 	if _, err := n2.RemoveNode(t.Context(), &metapb.RemoveNodeRequest{Name: "n3"}); !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), "is up") {

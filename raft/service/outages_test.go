@@ -13,7 +13,7 @@ import (
 func TestNewLeaderGrantsNothingToANodeThatWasDown(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	v := w.createCopies("v", 2)
+	v := w.createReplicated("v", 2)
 	w.serve(v.Id, "n2", d[1:]...).commit(d[1:]...)
 	w.restart()
 	w.volume("v") // waits for the new term

@@ -67,15 +67,15 @@ func (s *restoreAPI) admitOverwrite(ctx context.Context, v *metadata.View, vol *
 
 // checkPlaceable returns why a volume without data could not place an extent group on empty disks.
 func (s *restoreAPI) checkPlaceable(v *metadata.View, vol *metapb.Volume) error {
-	q, cell := query.PlacementRequest(v, query.ID(vol.GetId()), v.Cluster().GetExtentSize()), s.nodes.Topology(v)
-	q.Runs, q.Members, q.Near, cell.Disks = []block.RunIndex{0}, nil, "", slices.Clone(cell.Disks)
-	for i, d := range cell.Disks {
+	q, cluster := query.PlacementRequest(v, query.ID(vol.GetId()), v.Cluster().GetExtentSize()), s.nodes.Topology(v)
+	q.ExtentGroups, q.Replicas, q.Near, cluster.Disks = []block.GroupIndex{0}, nil, "", slices.Clone(cluster.Disks)
+	for i, d := range cluster.Disks {
 		d = proto.CloneOf(d)
-		if d.Available, cell.Disks[i] = d.Capacity, d; d.State != metapb.Disk_FAILED {
+		if d.Available, cluster.Disks[i] = d.Capacity, d; d.State != metapb.Disk_FAILED {
 			d.State = metapb.Disk_ONLINE
 		}
 	}
-	_, err := placeOrFewer(q, cell.Place, q.Policy.GetReplicas(), func() bool { return query.LacksDisk(v, block.VolumeID{}) })
+	_, err := placeOrFewer(q, cluster.Place, q.Policy.GetReplicas(), func() bool { return query.LacksDisk(v, block.VolumeID{}) })
 	if errors.Is(err, block.ErrUnavailable) { // which clients would retry
 		return fmt.Errorf("%w: %v", block.ErrPrecondition, err)
 	}

@@ -11,13 +11,13 @@ import (
 )
 
 // disksFor asks where an extent group would be allocated.
-func (p *primary) disksFor(run uint32) []string {
+func (p *primary) disksFor(group uint32) []string {
 	p.w.t.Helper()
-	r, err := p.w.PlaceRuns(p.w.t.Context(), &metapb.PlaceRunsRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, Runs: []uint32{run}})
+	r, err := p.w.PlaceRuns(p.w.t.Context(), &metapb.PlaceRunsRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, ExtentGroups: []uint32{group}})
 	if err != nil {
 		p.w.t.Fatal(err)
 	}
-	return r.Runs[0].Disks
+	return r.ExtentGroups[0].Disks
 }
 
 // No volume has written anything, and only some have committed their placement.
@@ -62,9 +62,9 @@ func TestNewGroupsFollowTheMove(t *testing.T) {
 	t.Parallel()
 	w, d, p := drainingVolume(t, 8)
 	target := p.refresh().Move.GetToDisk()
-	for run := uint32(1); run < 8; run++ {
-		if got := p.disksFor(run); !slices.Equal(got, []string{d[0].Id, d[1].Id, target}) {
-			t.Errorf("extent group %d goes to %v during a move to %s", run, got, target)
+	for group := uint32(1); group < 8; group++ {
+		if got := p.disksFor(group); !slices.Equal(got, []string{d[0].Id, d[1].Id, target}) {
+			t.Errorf("extent group %d goes to %v during a move to %s", group, got, target)
 		}
 	}
 	w.plan()

@@ -90,7 +90,7 @@ func TestPreallocatedVolumeGrowsWhileADiskIsReplaced(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w, d := clusterOf(t, 3)
-			id := w.createCopies("db", 3).Id
+			id := w.createReplicated("db", 3).Id
 			w.serve(id, "n1", d...).commit(d...)
 			testkit.Check(t, w.setPreallocate("db", true))
 			lose(w, d[2])
@@ -109,9 +109,9 @@ func TestCloneThatNoLongerFitsIsRefused(t *testing.T) {
 	w, p := filled(t)
 	first := w.creating(t.Context(), cloneOfDB("clone", false, nil))
 	id := p.asked().Volume.Id
-	p.must(&metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: id, Generation: 1, Age: int64(attemptReported)}})
+	p.must(&metapb.ProposeRequest_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: id, Generation: 1, Age: int64(attemptReported)}})
 	pending := w.service.store.view().VolumeByName("clone")
-	p.must(&metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: id, Generation: 2}})
+	p.must(&metapb.ProposeRequest_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: id, Generation: 2}})
 	report := func(available int64) *metadata.View {
 		d := disk(1, 100*gib)
 		d.Available, d.Reflink = available, false

@@ -53,8 +53,8 @@ func (s *primaryAPI) ReadMap(ctx context.Context, in *metapb.ReadMapRequest) (*m
 	if err != nil {
 		return nil, err
 	}
-	if in.OnlyRun != nil {
-		return v.RunMap(id, block.RunIndex(in.GetOnlyRun())), nil
+	if in.OnlyExtentGroup != nil {
+		return v.ExtentGroupMap(id, block.GroupIndex(in.GetOnlyExtentGroup())), nil
 	}
 	return mapOf(v, id)
 }
@@ -90,18 +90,18 @@ func (s *primaryAPI) granted(ctx context.Context, volume string, g uint64) (v *m
 }
 
 // ReplaceDisk implements the API.
-func (s *primaryAPI) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest) (*metapb.Run, error) {
+func (s *primaryAPI) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequest) (*metapb.ExtentGroup, error) {
 	v, vol, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
 	if err != nil {
 		return nil, err
 	}
-	run := v.Run(id, block.RunIndex(in.GetRun()))
-	if run == nil {
-		return nil, fmt.Errorf("%w: extent group %d of volume %q is not allocated", block.ErrPrecondition, in.GetRun(), vol.GetName())
+	group := v.ExtentGroup(id, block.GroupIndex(in.GetExtentGroup()))
+	if group == nil {
+		return nil, fmt.Errorf("%w: extent group %d of volume %q is not allocated", block.ErrPrecondition, in.GetExtentGroup(), vol.GetName())
 	}
-	next := v.NextPlacement(id, block.RunIndex(in.GetRun()))
+	next := v.NextPlacement(id, block.GroupIndex(in.GetExtentGroup()))
 	if next == nil {
-		return run, nil
+		return group, nil
 	}
 	s.mover.Attempted(id, v.Move(id).GetToDisk())
 	return next, nil
@@ -117,14 +117,14 @@ func (s *primaryAPI) Propose(ctx context.Context, in *metapb.ProposeRequest) (*m
 	if err != nil {
 		return nil, err
 	}
-	switch leave := f.GetLeave(); {
-	case leave.GetFull():
-		if err := s.mover.CheckFullLeave(v, f.GetFence(), leave.GetDiskId()); err != nil {
+	switch markOut := f.GetMarkOut(); {
+	case markOut.GetFull():
+		if err := s.mover.CheckFullMarkOut(v, f.GetFence(), markOut.GetDiskId()); err != nil {
 			return nil, err
 		}
-		leave.Least = placement.MaxReplicas - 1
-	case leave != nil:
-		leave.Least = s.minInSync(v, f.GetFence().GetVolumeId(), leave)
+		markOut.Least = placement.MaxReplicas - 1
+	case markOut != nil:
+		markOut.Least = s.minInSync(v, f.GetFence().GetVolumeId(), markOut)
 	}
 	r, index, err := s.store.commit(ctx, &metapb.Command{Kind: &metapb.Command_Fenced{Fenced: f}})
 	if err != nil {
@@ -135,10 +135,10 @@ func (s *primaryAPI) Propose(ctx context.Context, in *metapb.ProposeRequest) (*m
 		return nil, err
 	}
 	s.mover.Committed(v, f)
-	if leave := f.GetLeave(); leave != nil && !leave.GetFull() {
-		s.nodes.MarkedOut(query.Disk(v, leave.GetDiskId()).GetNode())
+	if markOut := f.GetMarkOut(); markOut != nil && !markOut.GetFull() {
+		s.nodes.MarkedOut(query.Disk(v, markOut.GetDiskId()).GetNode())
 	}
-	if f.GetTakeover() != nil || f.GetLeave() != nil {
+	if f.GetTakeover() != nil || f.GetMarkOut() != nil {
 		s.events.endInheritedBlockages(ctx, vol.GetId())
 	}
 	return &metapb.ProposeResponse{Index: index, Version: vol.GetVersion()}, nil
@@ -148,7 +148,7 @@ func (s *primaryAPI) Propose(ctx context.Context, in *metapb.ProposeRequest) (*m
 // primary every other node looks dead, so its report alone cannot go below the policy's minimum.
 // That takes either the replica's own report that it restarted, or this leader finding it
 // unavailable too. A primary whose own disk is hung is no better than the replica.
-func (s *primaryAPI) minInSync(v *metadata.View, volume string, c *metapb.Leave) uint32 {
+func (s *primaryAPI) minInSync(v *metadata.View, volume string, c *metapb.MarkOut) uint32 {
 	leadership, _ := s.consensus.Leadership()
 	vol, id, _ := query.VolumeByID(v, volume) // the state machine refuses a missing volume
 	unavailable := s.nodes.ObservedUnavailable(v, c.GetDiskId(), leadership.Term) || s.nodes.PortUnreachable(query.Disk(v, c.GetDiskId()).GetNode())
@@ -156,55 +156,55 @@ func (s *primaryAPI) minInSync(v *metadata.View, volume string, c *metapb.Leave)
 		return 1
 	}
 	present := int(vol.GetPolicy().GetReplicas())
-	if present == int(vol.Wanted().GetReplicas())-1 && query.LacksDisk(v, id) { // see placeRuns
+	if present == int(vol.Wanted().GetReplicas())-1 && query.LacksDisk(v, id) { // see placeExtentGroups
 		return uint32(present)
 	}
 	return uint32(placement.MinReplicas(present))
 }
 
-const maxRuns = 256
+const maxExtentGroups = 256
 
 // PlaceRuns implements the API. An extent group that is already allocated keeps its placement.
 func (s *primaryAPI) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest) (*metapb.PlaceRunsResponse, error) {
-	if n := len(in.GetRuns()); n == 0 || n > maxRuns {
-		return nil, fmt.Errorf("%w: %d extent groups were requested; one call can place 1 to %d", block.ErrInvalid, n, maxRuns)
+	if n := len(in.GetExtentGroups()); n == 0 || n > maxExtentGroups {
+		return nil, fmt.Errorf("%w: %d extent groups were requested; one call can place 1 to %d", block.ErrInvalid, n, maxExtentGroups)
 	}
 	v, vol, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
 	if err != nil {
 		return nil, err
 	}
 	out, q := &metapb.PlaceRunsResponse{}, query.PlacementRequest(v, id, v.Cluster().GetExtentSize())
-	for _, r := range in.GetRuns() {
-		if int64(r) >= v.Geometry().Runs(vol.GetWantedSize()) {
+	for _, r := range in.GetExtentGroups() {
+		if int64(r) >= v.Geometry().ExtentGroups(vol.GetWantedSize()) {
 			return nil, fmt.Errorf("%w: volume %q of %d bytes has no extent group %d", block.ErrInvalid, vol.GetName(), vol.GetWantedSize(), r)
 		}
-		if allocated := v.Run(id, block.RunIndex(r)); allocated != nil {
-			out.Runs = append(out.Runs, allocated)
+		if allocated := v.ExtentGroup(id, block.GroupIndex(r)); allocated != nil {
+			out.ExtentGroups = append(out.ExtentGroups, allocated)
 			continue
 		}
-		q.Runs = append(q.Runs, block.RunIndex(r))
+		q.ExtentGroups = append(q.ExtentGroups, block.GroupIndex(r))
 		q.FileSize = max(q.FileSize, query.FileSizeFor(v, r, vol.GetWantedSize()))
 	}
-	if len(q.Runs) > 0 {
-		placed, err := s.placeRuns(v, q)
+	if len(q.ExtentGroups) > 0 {
+		placed, err := s.placeExtentGroups(v, q)
 		if err != nil {
 			return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
 		}
-		out.Runs = append(out.Runs, placed...)
+		out.ExtentGroups = append(out.ExtentGroups, placed...)
 	}
 	return out, nil
 }
 
-// placeRuns places extent groups on one of the volume's replica sets, or chooses its first.
-func (s *primaryAPI) placeRuns(v *metadata.View, q placement.Request) ([]*metapb.Run, error) {
-	vol, topology := v.Volume(q.Volume), query.WithinMemberLimit(s.nodes.Topology(v), q.Members)
+// placeExtentGroups places extent groups on one of the volume's replica sets, or chooses its first.
+func (s *primaryAPI) placeExtentGroups(v *metadata.View, q placement.Request) ([]*metapb.ExtentGroup, error) {
+	vol, topology := v.Volume(q.Volume), query.WithinDiskLimit(s.nodes.Topology(v), q.Replicas)
 	q.Sets, q.Size, q.AllowFull = v.ReplicaSets(q.Volume), vol.GetWantedSize(), true
 	account := s.space.Last // a write waits
 	if vol.Preallocated() {
 		account = s.space.Current
 	}
-	topology = account(v).ForPlacement(topology, vol, q.Runs)
-	place := func(q placement.Request) ([]*metapb.Run, error) {
+	topology = account(v).ForPlacement(topology, vol, q.ExtentGroups)
+	place := func(q placement.Request) ([]*metapb.ExtentGroup, error) {
 		if len(q.Sets) == 0 {
 			return s.growth.PlaceFirst(v, topology, q)
 		}
@@ -217,8 +217,8 @@ func (s *primaryAPI) placeRuns(v *metadata.View, q placement.Request) ([]*metapb
 // placeOrFewer repeats a refused placement with fewer replicas. Neither a replica that the volume
 // does not have yet, nor one whose disk awaits its replacement, may block writes. The planner adds
 // it later.
-func placeOrFewer(q placement.Request, place func(placement.Request) ([]*metapb.Run, error), present uint32, lacksDisk func() bool) ([]*metapb.Run, error) {
-	runs, err := place(q)
+func placeOrFewer(q placement.Request, place func(placement.Request) ([]*metapb.ExtentGroup, error), present uint32, lacksDisk func() bool) ([]*metapb.ExtentGroup, error) {
+	groups, err := place(q)
 	fewer := present
 	if errors.Is(err, block.ErrPrecondition) && lacksDisk() {
 		fewer = min(fewer, uint32(placement.MinReplicas(int(q.Policy.GetReplicas()))))
@@ -228,13 +228,13 @@ func placeOrFewer(q placement.Request, place func(placement.Request) ([]*metapb.
 		q.Policy.Replicas = fewer
 		return place(q)
 	}
-	return runs, err
+	return groups, err
 }
 
 // ReportFull implements the API.
 func (s *primaryAPI) ReportFull(ctx context.Context, in *metapb.ReportFullRequest) (*metapb.ReportFullResponse, error) {
-	if n := len(in.GetRuns()); n > maxRuns {
-		return nil, fmt.Errorf("%w: %d extent groups were reported; one call can name at most %d", block.ErrInvalid, n, maxRuns)
+	if n := len(in.GetExtentGroups()); n > maxExtentGroups {
+		return nil, fmt.Errorf("%w: %d extent groups were reported; one call can name at most %d", block.ErrInvalid, n, maxExtentGroups)
 	}
 	v, _, id, err := s.granted(ctx, in.GetVolumeId(), in.GetGeneration())
 	if err != nil {
@@ -247,7 +247,7 @@ func (s *primaryAPI) ReportFull(ctx context.Context, in *metapb.ReportFullReques
 	if retry, err := s.reclaimer.ForWrite(ctx, v.Volume(id), disk.GetId()); retry || err != nil {
 		return &metapb.ReportFullResponse{Remedy: metapb.ReportFullResponse_MOVE}, err
 	}
-	w := planner.Waiting{Volume: id, Disk: disk.GetId(), Runs: in.GetRuns()}
+	w := planner.Waiting{Volume: id, Disk: disk.GetId(), ExtentGroups: in.GetExtentGroups()}
 	return &metapb.ReportFullResponse{Remedy: s.mover.ReportFull(v, w)}, nil
 }
 

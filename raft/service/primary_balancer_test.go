@@ -26,7 +26,7 @@ type balancing struct {
 
 func newBalancing(t *testing.T) *balancing {
 	w, d := clusterOf(t, 3)
-	b := &balancing{world: w, disks: d, id: w.createCopies("v", 3).Id, balancer: w.service.leader.Balancer}
+	b := &balancing{world: w, disks: d, id: w.createReplicated("v", 3).Id, balancer: w.service.leader.Balancer}
 	b.n1 = w.serve(b.id, "n1", d...)
 	b.n1.commit(d...)
 	w.consumer("in-r2", "r2", 0)
@@ -70,9 +70,9 @@ func TestWhereTheBalancerMovesAPrimary(t *testing.T) {
 		"target stops":               {"n2", "", func(b *balancing) { b.stopping = "n2" }},
 		"third replica stops":        {"n2", "", func(b *balancing) { b.stopping = "n3" }},
 		"third replica is down":      {"n2", "", func(b *balancing) { b.disks = b.disks[:2] }},
-		"third replica resyncs":      {"n2", "", func(b *balancing) { wantError(b.t, b.n1.leave(b.disks[2], true), nil) }},
+		"third replica resyncs":      {"n2", "", func(b *balancing) { wantError(b.t, b.n1.markOut(b.disks[2], true), nil) }},
 		"third replica is out and down": {"n2", "n2", func(b *balancing) {
-			wantError(b.t, b.n1.leave(b.disks[2], true), nil)
+			wantError(b.t, b.n1.markOut(b.disks[2], true), nil)
 			b.disks = b.disks[:2]
 		}},
 		"target gave up": {"n1", "", func(b *balancing) {
@@ -136,7 +136,7 @@ func TestNewPrimariesFollowConsumersAndLoad(t *testing.T) {
 		t.Errorf("the successor is %s", next)
 	}
 	sentTo := func(volume, consumer string) string {
-		b.createCopies(volume, 3)
+		b.createReplicated(volume, 3)
 		return b.attach(volume, consumer).Endpoints[0].Node
 	}
 	if node, rack := sentTo("a", "n3"), sentTo("b", "in-r2"); node != "n3" || rack != "n2" {

@@ -62,7 +62,7 @@ func mates(t *testing.T, count int) (w *world, disks []*metapb.Disk, all []*mate
 		all = append(all, newMate(t))
 		w.hear(d, all[i])
 	}
-	v := w.createCopies("v", uint32(count))
+	v := w.createReplicated("v", uint32(count))
 	w.serve(v.Id, "n2", disks...).commit(disks...)
 	return w, disks, all, v.Id
 }

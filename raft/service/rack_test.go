@@ -95,8 +95,8 @@ func TestB064Racks(t *testing.T) {
 		t.Errorf("a primary of another rack: %v", err)
 	}
 	p := w.serve(a.Volume.Id, "n3", disk(3, 50*gib))
-	r, err := w.PlaceRuns(t.Context(), &metapb.PlaceRunsRequest{VolumeId: a.Volume.Id, Generation: p.fence.Generation, Runs: []uint32{0}})
-	if err != nil || r.Runs[0].Disks[0] != disk(3, 0).Id {
+	r, err := w.PlaceRuns(t.Context(), &metapb.PlaceRunsRequest{VolumeId: a.Volume.Id, Generation: p.fence.Generation, ExtentGroups: []uint32{0}})
+	if err != nil || r.ExtentGroups[0].Disks[0] != disk(3, 0).Id {
 		t.Errorf("%v, %v", r, err)
 	}
 }

@@ -50,8 +50,8 @@ func rackFor(v *metadata.View, nodes *liveness.Tracker, c *metapb.CreateVolume, 
 	if len(requested) > 0 && !slices.ContainsFunc(requested, v.KnowsRack) {
 		return "", &unknownRackError{requested: requested, known: knownRacks(v)}
 	}
-	topology := placement.Cell{Nodes: nodes.WithLiveness(v.Nodes()), Disks: v.Disks(), Overcommit: v.Cluster().GetOvercommit()}
-	return topology.PickRack(v.Promises(), c.GetPolicy(), c.GetSize(), requested)
+	topology := placement.Cluster{Nodes: nodes.WithLiveness(v.Nodes()), Disks: v.Disks(), Overcommit: v.Cluster().GetOvercommit()}
+	return topology.PickRack(v.ProvisionedSizes(), c.GetPolicy(), c.GetSize(), requested)
 }
 
 // unknownRackError reports that none of the requested racks exists. It wraps block.ErrNoSpace,

@@ -59,11 +59,11 @@ func drainingVolume(t *testing.T, nodes int) (*world, []*metapb.Disk, *primary) 
 func TestRebalanceShowsProgress(t *testing.T) {
 	t.Parallel()
 	w, d, p := placedVolume(t, 4)
-	p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: 1, Disks: p.disksFor(1)}}}})
+	p.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Index: 1, Disks: p.disksFor(1)}}}})
 	id := p.fence.VolumeId
 	if _, err := w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n3", Disks: d[2:3], Contents: []*metapb.DiskContent{{
 		DiskId: d[2].Id, Used: map[string]int64{id: gib},
-		Details: map[string]*metapb.ImageUsage{id: {Exclusive: gib, Charged: gib, Runs: []uint32{0, 1}, RunCharged: []int64{gib / 2, gib / 2}}},
+		Details: map[string]*metapb.ImageUsage{id: {Exclusive: gib, Charged: gib, ExtentGroups: []uint32{0, 1}, GroupCharged: []int64{gib / 2, gib / 2}}},
 	}}}); err != nil {
 		t.Fatal(err)
 	}
@@ -162,14 +162,14 @@ func TestFullDiskRemedies(t *testing.T) {
 				full.State, full.Available = metapb.Disk_FULL, 0
 			}
 			w.beat(d...)
-			r, err := w.ReportFull(t.Context(), &metapb.ReportFullRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, DiskId: d[0].Id, Runs: []uint32{0}})
+			r, err := w.ReportFull(t.Context(), &metapb.ReportFullRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, DiskId: d[0].Id, ExtentGroups: []uint32{0}})
 			if err != nil || r.Remedy != c.want {
 				t.Fatalf("the remedy is %v, %v", r, err)
 			}
 			if w.plan(); p.refresh().Move.GetUrgent() != (c.want == metapb.ReportFullResponse_MOVE) {
 				t.Errorf("the move is %v", p.refresh().Move)
 			}
-			err = p.propose(&metapb.ProposeRequest{Command: &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: d[0].Id, Full: true}}})
+			err = p.propose(&metapb.ProposeRequest{Command: &metapb.ProposeRequest_MarkOut{MarkOut: &metapb.MarkOut{DiskId: d[0].Id, Full: true}}})
 			if !errors.Is(err, c.leave) {
 				t.Errorf("marking the replica out: %v, want %v", err, c.leave)
 			}

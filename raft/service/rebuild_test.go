@@ -34,7 +34,7 @@ func (w *world) lost(d *metapb.Disk) bool {
 func TestLostDisks(t *testing.T) {
 	t.Parallel()
 	w, d, look := rebuilding(t, 4)
-	v := w.createCopies("v", 3)
+	v := w.createReplicated("v", 3)
 	w.serve(v.Id, "n1", d[:3]...).commit(d[:3]...)
 	w.clock.pass(time.Minute)
 	look() // they are down
@@ -80,7 +80,7 @@ func TestEntrust(t *testing.T) {
 	w, d, look := rebuilding(t, 4)
 	const volumes = grantsAtOnce + 3
 	for i := range volumes {
-		v := w.createCopies(fmt.Sprint("v", i), 3)
+		v := w.createReplicated(fmt.Sprint("v", i), 3)
 		w.serve(v.Id, "n3", d[:3]...).commit(d[:3]...)
 	}
 	w.clock.pass(time.Minute)

@@ -122,9 +122,9 @@ func (s *recoveryAPI) DeclareLost(ctx context.Context, in *metapb.DeclareLostReq
 	reachable := func(disk string) bool {
 		return !s.nodes.Failed(v, disk) && s.prober.Answers(ctx, v, query.Disk(v, disk).GetNode())
 	}
-	copies := v.Copies(id)
+	replicas := v.Replicas(id)
 	for _, disk := range in.GetDisks() {
-		if !slices.ContainsFunc(copies, func(m *metapb.Member) bool { return m.GetDiskId() == disk }) {
+		if !slices.ContainsFunc(replicas, func(m *metapb.Replica) bool { return m.GetDiskId() == disk }) {
 			return nil, fmt.Errorf("%w: disk %.80s holds no replica of volume %q", block.ErrInvalid, disk, vol.GetName())
 		}
 		if query.Disk(v, disk) != nil && !reachable(disk) {
@@ -132,10 +132,10 @@ func (s *recoveryAPI) DeclareLost(ctx context.Context, in *metapb.DeclareLostReq
 		}
 	}
 	lost := false
-	for run, disks := range query.InSyncDisks(v, id, reachable) {
+	for group, disks := range query.InSyncDisks(v, id, reachable) {
 		lost = lost || len(disks) == 0
 		if len(disks) > 0 && !slices.ContainsFunc(disks, func(d string) bool { return slices.Contains(in.GetDisks(), d) }) && len(in.GetDisks()) > 0 {
-			return nil, fmt.Errorf("%w: disk %s has a reachable in-sync replica of extent group %d of volume %q: include it in the replicas to keep", block.ErrPrecondition, disks[0], run, vol.GetName())
+			return nil, fmt.Errorf("%w: disk %s has a reachable in-sync replica of extent group %d of volume %q: include it in the replicas to keep", block.ErrPrecondition, disks[0], group, vol.GetName())
 		}
 	}
 	if !lost {

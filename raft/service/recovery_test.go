@@ -20,8 +20,8 @@ func imageOf(t *testing.T, vol *metapb.Volume, secondIn bool) *metapb.FoundImage
 	first, second := block.DiskID{UUID: block.UUID{0xd0, 1}}, block.DiskID{UUID: block.UUID{0xd0, 2}}
 	l := &block.Layout{
 		Volume: id, Generation: 7, Serial: 1, Version: 9, Size: 2 * gib, LayoutLabel: block.LayoutLabel{Name: vol.Name, Description: vol.Description()},
-		Members: []block.LayoutMember{{Disk: first, In: true, Admitted: 7}, {Disk: second, In: secondIn, Admitted: 7}},
-		Runs:    []block.LayoutRun{{Disks: []block.DiskID{first, second}}},
+		Replicas:     []block.LayoutReplica{{Disk: first, In: true, Admitted: 7}, {Disk: second, In: secondIn, Admitted: 7}},
+		ExtentGroups: []block.LayoutGroup{{Disks: []block.DiskID{first, second}}},
 	}
 	record, encoding := l.Encode()
 	testkit.Check(t, errors.Join(err, encoding))

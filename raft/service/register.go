@@ -181,7 +181,7 @@ func sameDisks(v *metadata.View, node string, disks []*metapb.Disk) bool {
 		}
 		next := proto.CloneOf(d)
 		next.Node = node
-		metadata.KeepMarks(old, next) // the return of a lost disk is a change
+		metadata.KeepUnreported(old, next) // the return of a lost disk is a change
 		moved := next.GetAvailable() - old.GetAvailable()
 		if max(moved, -moved) < old.GetCapacity()/100 && placement.AboveHighWater(old) == placement.AboveHighWater(next) {
 			next.Available = old.GetAvailable()

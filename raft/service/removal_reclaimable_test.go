@@ -90,7 +90,7 @@ func TestRemovalRulesForDeletedVolumes(t *testing.T) {
 			outcome, left := row.remove(c), 0
 			v := c.service.store.view()
 			for vol := range v.Deleted() {
-				left += len(v.Copies(query.ID(vol.GetId())))
+				left += len(v.Replicas(query.ID(vol.GetId())))
 			}
 			if !regexp.MustCompile(row.outcome).MatchString(outcome) || left != row.left {
 				t.Errorf("got %q with %d replicas left, want %q with %d", outcome, left, row.outcome, row.left)
@@ -155,7 +155,7 @@ func TestStatusCountsOnlyLiveData(t *testing.T) {
 
 func TestDeadNodeIsDrainedDespiteDeletedVolumes(t *testing.T) {
 	c := newRemovalCase(t, 1, deleted("v"), onlyUp(1, 2))
-	if disks := c.drain(&metapb.DrainRequest{Node: "n3"}); disks[0].Runs != 0 {
+	if disks := c.drain(&metapb.DrainRequest{Node: "n3"}); disks[0].ExtentGroups != 0 {
 		t.Errorf("the drain waits: %v", disks)
 	}
 }

@@ -31,7 +31,7 @@ func newRemovalCase(t *testing.T, replicas int, changes ...func(*removalCase)) *
 	c := new(removalCase)
 	if c.world, c.disks = clusterOf(t, 3); replicas > 0 {
 		on := c.disks[3-replicas:]
-		c.primary = c.serve(c.createCopies("v", uint32(replicas)).Id, "n3", on...)
+		c.primary = c.serve(c.createReplicated("v", uint32(replicas)).Id, "n3", on...)
 		c.primary.commit(on...)
 	}
 	for _, change := range changes {
@@ -56,7 +56,7 @@ func failedDisk(n int) func(*removalCase) {
 }
 
 func replicaOut(n int) func(*removalCase) {
-	return func(c *removalCase) { testkit.Check(c.t, c.primary.leave(c.disks[n-1], true)) }
+	return func(c *removalCase) { testkit.Check(c.t, c.primary.markOut(c.disks[n-1], true)) }
 }
 
 func departing(node string, stage metapb.Departure_Stage) func(*removalCase) {
@@ -248,7 +248,7 @@ func TestSwapRulesWithAPolicyProblem(t *testing.T) {
 	c.clock.pass(time.Minute)
 	c.beat(c.disks[:2]...)
 	c.registerIn("r2", "n3", c.disks[2])
-	c.serve(c.createCopies("v", 3).Id, "n1", c.disks...).commit(c.disks...)
+	c.serve(c.createReplicated("v", 3).Id, "n1", c.disks...).commit(c.disks...)
 	c.expectWaitForAPlan()
 }
 

@@ -33,7 +33,7 @@ func (w *world) beat(disks ...*metapb.Disk) {
 	}
 }
 
-func (w *world) createCopies(name string, replicas uint32) *metapb.Volume {
+func (w *world) createReplicated(name string, replicas uint32) *metapb.Volume {
 	w.t.Helper()
 	v, err := w.CreateVolume(w.t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: gib, Policy: &metapb.Policy{Replicas: replicas}})
 	testkit.Check(w.t, err)
@@ -49,12 +49,12 @@ func ids(disks ...*metapb.Disk) (list []string) {
 
 func (p *primary) commit(disks ...*metapb.Disk) {
 	p.w.t.Helper()
-	p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Index: 0, Disks: ids(disks...)}}}})
+	p.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Index: 0, Disks: ids(disks...)}}}})
 }
 
-func (p *primary) leave(d *metapb.Disk, restarted bool) error {
+func (p *primary) markOut(d *metapb.Disk, restarted bool) error {
 	// The minimum replica count that the primary sends is ignored.
-	return p.propose(&metapb.ProposeRequest{Command: &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: d.Id, Restarted: restarted, Least: 1}}})
+	return p.propose(&metapb.ProposeRequest{Command: &metapb.ProposeRequest_MarkOut{MarkOut: &metapb.MarkOut{DiskId: d.Id, Restarted: restarted, Least: 1}}})
 }
 
 // H51, H97: two of three replicas suffice. One suffices only if the other two report a restart
@@ -62,22 +62,22 @@ func (p *primary) leave(d *metapb.Disk, restarted bool) error {
 func TestH51H97WhoMayLeave(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	v := w.createCopies("v", 3)
+	v := w.createReplicated("v", 3)
 	p := w.serve(v.Id, "n1", d...)
 	p.commit(d...)
 	refused := func(when string) {
 		t.Helper()
-		err := p.leave(d[1], false)
+		err := p.markOut(d[1], false)
 		if !errors.Is(err, block.ErrPrecondition) || !strings.Contains(err.Error(), "would have 1 of the 2 in-sync replicas") || !strings.Contains(err.Error(), "start the servers") {
 			t.Fatalf("%s: %v", when, err)
 		}
 	}
-	testkit.Check(t, p.leave(d[2], false))
-	testkit.Check(t, p.leave(d[2], false)) // again
+	testkit.Check(t, p.markOut(d[2], false))
+	testkit.Check(t, p.markOut(d[2], false)) // again
 	refused("two are left")
 
-	testkit.Check(t, p.leave(d[1], true))
-	p.must(&metapb.ProposeRequest_Join{Join: &metapb.Join{Member: p.member(d[1])}})
+	testkit.Check(t, p.markOut(d[1], true))
+	p.must(&metapb.ProposeRequest_MarkIn{MarkIn: &metapb.MarkIn{Replica: p.replica(d[1])}})
 	refused("it came back")
 
 	w.clock.pass(time.Minute)
@@ -89,9 +89,9 @@ func TestH51H97WhoMayLeave(t *testing.T) {
 	refused("nobody has listened yet")
 	w.clock.pass(time.Minute)
 	w.beat(d[0])
-	testkit.Check(t, p.leave(d[1], false))
+	testkit.Check(t, p.markOut(d[1], false))
 	w.clock.pass(time.Minute)
-	if err := p.leave(d[0], true); !errors.Is(err, block.ErrPrecondition) { // H96
+	if err := p.markOut(d[0], true); !errors.Is(err, block.ErrPrecondition) { // H96
 		t.Errorf("the last one left: %v", err)
 	}
 }
@@ -100,13 +100,13 @@ func TestH51H97WhoMayLeave(t *testing.T) {
 func TestFailedDiskLeaves(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	v := w.createCopies("v", 3)
+	v := w.createReplicated("v", 3)
 	p := w.serve(v.Id, "n1", d...)
 	p.commit(d...)
-	testkit.Check(t, p.leave(d[2], false))
+	testkit.Check(t, p.markOut(d[2], false))
 	d[1].State, d[1].Problem = metapb.Disk_FAILED, "it clicks"
 	w.beat(d[1])
-	if err := p.leave(d[1], false); err != nil {
+	if err := p.markOut(d[1], false); err != nil {
 		t.Error(err)
 	}
 }
@@ -114,16 +114,16 @@ func TestFailedDiskLeaves(t *testing.T) {
 // Extent groups are still placed while a node is down, including that node's replica.
 func TestPlaceRunsWhileANodeIsDown(t *testing.T) {
 	w, d := clusterOf(t, 3)
-	v := w.createCopies("v", 3)
+	v := w.createReplicated("v", 3)
 	p := w.serve(v.Id, "n1", d[0], d[1])
 	place := func() ([]string, error) {
 		ctx, cancel := contextFor(t, 300*time.Millisecond) // clients try again what is unavailable
 		defer cancel()
-		r, err := w.PlaceRuns(ctx, &metapb.PlaceRunsRequest{VolumeId: v.Id, Generation: p.fence.Generation, Runs: []uint32{0}})
+		r, err := w.PlaceRuns(ctx, &metapb.PlaceRunsRequest{VolumeId: v.Id, Generation: p.fence.Generation, ExtentGroups: []uint32{0}})
 		if err != nil {
 			return nil, err
 		}
-		return r.Runs[0].Disks, nil
+		return r.ExtentGroups[0].Disks, nil
 	}
 	w.clock.pass(time.Minute)
 	w.beat(d[0], d[1])
@@ -131,12 +131,12 @@ func TestPlaceRunsWhileANodeIsDown(t *testing.T) {
 	if err != nil || len(placed) != 3 || placed[0] != d[0].Id || placed[2] != d[2].Id {
 		t.Fatalf("placed on %v, %v", placed, err)
 	}
-	p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: placed}},
-		Members: []*metapb.Member{{DiskId: d[2].Id, State: metapb.Member_OUT}}}})
-	if m := w.volume("v").Members; m[2].State != metapb.Member_OUT || m[2].Incarnation != nil {
+	p.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Disks: placed}},
+		Replicas: []*metapb.Replica{{DiskId: d[2].Id, State: metapb.Replica_OUT}}}})
+	if m := w.volume("v").Replicas; m[2].State != metapb.Replica_OUT || m[2].Incarnation != nil {
 		t.Errorf("members %v", m)
 	}
-	w.createCopies("w", 3)
+	w.createReplicated("w", 3)
 	v, p = w.volume("w").Volume, w.serve(w.volume("w").Volume.Id, "n1", d[0])
 	w.clock.pass(time.Minute)
 	w.beat(d[0])
@@ -150,10 +150,10 @@ func TestPlaceRunsWhileANodeIsDown(t *testing.T) {
 func TestWhoServesCopies(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 4)
-	v := w.createCopies("v", 3)
+	v := w.createReplicated("v", 3)
 	p := w.serve(v.Id, "n2", d[:3]...)
 	p.commit(d[:3]...)
-	testkit.Check(t, p.leave(d[2], false))
+	testkit.Check(t, p.markOut(d[2], false))
 	endpoints := func(want ...string) {
 		t.Helper()
 		var got []string
@@ -190,10 +190,10 @@ func TestDegradedVolumes(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 2)
 	for i := range conditionsNamed + 2 {
-		v := w.createCopies(fmt.Sprintf("v%02d", i), 2)
+		v := w.createReplicated(fmt.Sprintf("v%02d", i), 2)
 		p := w.serve(v.Id, "n1", d...)
 		p.commit(d...)
-		testkit.Check(t, p.leave(d[1], false))
+		testkit.Check(t, p.markOut(d[1], false))
 	}
 	expect := func(list []*metapb.Condition, count int, says ...string) {
 		t.Helper()
@@ -234,12 +234,12 @@ func TestDegradedVolumes(t *testing.T) {
 func TestPrimaryWithoutACopyRestarts(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 2)
-	v := w.createCopies("v", 1)
+	v := w.createReplicated("v", 1)
 	p := w.serve(v.Id, "n1")
 	d[0].State, d[0].Available = metapb.Disk_FULL, 0
 	w.beat(d...)
-	r, err := w.PlaceRuns(t.Context(), &metapb.PlaceRunsRequest{VolumeId: v.Id, Generation: p.fence.Generation, Runs: []uint32{0}})
-	if err != nil || r.Runs[0].Disks[0] != d[1].Id {
+	r, err := w.PlaceRuns(t.Context(), &metapb.PlaceRunsRequest{VolumeId: v.Id, Generation: p.fence.Generation, ExtentGroups: []uint32{0}})
+	if err != nil || r.ExtentGroups[0].Disks[0] != d[1].Id {
 		t.Fatalf("placed on %v: %v", r, err)
 	}
 	p.commit(d[1])
@@ -254,7 +254,7 @@ func TestPrimaryWithoutACopyRestarts(t *testing.T) {
 func TestPrimaryGotANewDisk(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 2)
-	v := w.createCopies("v", 2)
+	v := w.createReplicated("v", 2)
 	w.serve(v.Id, "n1", d...).commit(d...)
 	w.clock.pass(time.Minute)
 	w.beat(d[1])

@@ -22,7 +22,7 @@ func (s *restoreAPI) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceRe
 	if err != nil {
 		return nil, err
 	}
-	out := &metapb.ReserveSpaceResponse{RunSize: v.Geometry().RunSize()}
+	out := &metapb.ReserveSpaceResponse{GroupSize: v.Geometry().GroupSize()}
 	if in.GetCheck() != metapb.ReserveSpaceRequest_CHECK_UNSPECIFIED {
 		return out, s.checkRestore(ctx, v, vol, in, writes)
 	}
@@ -33,8 +33,8 @@ func (s *restoreAPI) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceRe
 	if out.Freeing, err = s.reserve(ctx, vol, need, standing); errors.Is(err, block.ErrNoSpace) && standing == space.Accepted {
 		out.Freeing, err = s.reserve(ctx, vol, s.space.Last(v).LessMargin(need), standing)
 	}
-	if runs := in.GetRuns(); len(runs) > 0 {
-		out.Free = s.space.Last(v).LeastFree(v.Run(id, block.RunIndex(runs[0])).GetDisks())
+	if groups := in.GetExtentGroups(); len(groups) > 0 {
+		out.Free = s.space.Last(v).LeastFree(v.ExtentGroup(id, block.GroupIndex(groups[0])).GetDisks())
 	}
 	return out, err
 }
@@ -45,7 +45,7 @@ func (s *restoreAPI) checkRestore(ctx context.Context, v *metadata.View, vol *me
 		VolumeId: vol.GetId(), SnapshotId: block.NewUUID().String(), Load: &metapb.Load{Origin: "a check"},
 		Discard: in.GetCheck() == metapb.ReserveSpaceRequest_DISCARDING,
 	}
-	if err := s.admitOverwrite(ctx, v, vol, probe); err != nil || len(in.GetRuns()) == 0 {
+	if err := s.admitOverwrite(ctx, v, vol, probe); err != nil || len(in.GetExtentGroups()) == 0 {
 		return err
 	}
 	return s.space.Check(v, vol, leader.Restore{Discard: probe.Discard, Writes: writes}, standingOf(in))
@@ -62,16 +62,16 @@ func standingOf(in *metapb.ReserveSpaceRequest) space.Standing {
 }
 
 func requestedWrites(vol *metapb.Volume, in *metapb.ReserveSpaceRequest) (space.Writes, error) {
-	runs, sizes := in.GetRuns(), in.GetRunBytes()
-	if len(runs) != len(sizes) {
-		return nil, fmt.Errorf("%w: the request has %d extent groups and %d sizes", block.ErrInvalid, len(runs), len(sizes))
+	groups, sizes := in.GetExtentGroups(), in.GetGroupBytes()
+	if len(groups) != len(sizes) {
+		return nil, fmt.Errorf("%w: the request has %d extent groups and %d sizes", block.ErrInvalid, len(groups), len(sizes))
 	}
 	writes, total := space.Writes{}, int64(0)
-	for i, run := range runs {
+	for i, group := range groups {
 		if sizes[i] < 0 || sizes[i] > 2*vol.GetWantedSize()-total { // an estimate may be too high
-			return nil, fmt.Errorf("%w: extent group %d cannot take %d bytes", block.ErrInvalid, run, sizes[i])
+			return nil, fmt.Errorf("%w: extent group %d cannot take %d bytes", block.ErrInvalid, group, sizes[i])
 		}
-		writes[block.RunIndex(run)] += sizes[i]
+		writes[block.GroupIndex(group)] += sizes[i]
 		total += sizes[i]
 	}
 	return writes, nil

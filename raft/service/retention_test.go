@@ -15,9 +15,9 @@ func clonedWorld(t *testing.T, period time.Duration) *world {
 	w, p := filled(t, func(config *Config) { config.DeleteRetention = &period })
 	w.clock.pass(time.Millisecond)
 	created := w.creating(t.Context(), &metapb.CutVolumeRequest{Source: byName("db"), Volume: &metapb.CreateVolumeRequest{Name: "clone"}})
-	cut := p.asked()
-	p.take(cut)
-	p.finish(cut)
+	clone := p.asked()
+	p.take(clone)
+	p.finish(clone)
 	testkit.Check(t, (<-created).err)
 	return w
 }

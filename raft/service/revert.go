@@ -137,7 +137,7 @@ func (s *restoreAPI) revertAwaitsReports(v *metadata.View, vol, snapshot *metapb
 		return false
 	}
 	var most space.Need
-	for _, m := range v.Copies(query.ID(snapshot.GetId())) {
+	for _, m := range v.Replicas(query.ID(snapshot.GetId())) {
 		if !query.Disk(v, m.GetDiskId()).GetReflink() {
 			most.Add(m.GetDiskId(), 2*vol.GetWantedSize()) // the changes themselves, and their copies
 		}
@@ -180,15 +180,15 @@ func (s *restoreAPI) checkReachable(ctx context.Context, v *metadata.View, snaps
 // unreachable returns the disks of an extent group whose in-sync replicas are all down, or nil.
 func (s *restoreAPI) unreachable(ctx context.Context, v *metadata.View, volume block.VolumeID) []string {
 	var usable []string
-	for _, m := range v.Copies(volume) {
+	for _, m := range v.Replicas(volume) {
 		d := query.Disk(v, m.GetDiskId())
-		if m.GetState() == metapb.Member_IN && s.nodes.Usable(v, d) && s.prober.Answers(ctx, v, d.GetNode()) {
+		if m.GetState() == metapb.Replica_IN && s.nodes.Usable(v, d) && s.prober.Answers(ctx, v, d.GetNode()) {
 			usable = append(usable, d.GetId())
 		}
 	}
-	for run := range v.Runs(volume) {
-		if !slices.ContainsFunc(run.GetDisks(), func(id string) bool { return slices.Contains(usable, id) }) {
-			return run.GetDisks()
+	for group := range v.ExtentGroups(volume) {
+		if !slices.ContainsFunc(group.GetDisks(), func(id string) bool { return slices.Contains(usable, id) }) {
+			return group.GetDisks()
 		}
 	}
 	return nil

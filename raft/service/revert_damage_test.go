@@ -42,7 +42,7 @@ type revertLab struct {
 	id, snapshot string
 }
 
-const revertSize = 2 * block.ExtentsPerRun * block.DefaultExtentSize
+const revertSize = 2 * block.ExtentsPerGroup * block.DefaultExtentSize
 
 func newRevertLab(t *testing.T, load *metapb.Load) *revertLab {
 	l := new(revertLab)
@@ -51,8 +51,8 @@ func newRevertLab(t *testing.T, load *metapb.Load) *revertLab {
 		Name: "db", Size: revertSize, Policy: &metapb.Policy{Replicas: 3}, Load: load,
 	})).Id
 	l.source = l.serve(l.id, "n2", l.disks...)
-	runs := []*metapb.Run{{Index: 0, Disks: ids(l.disks...)}, {Index: 1, Disks: ids(l.disks...)}}
-	l.source.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: runs}})
+	groups := []*metapb.ExtentGroup{{Index: 0, Disks: ids(l.disks...)}, {Index: 1, Disks: ids(l.disks...)}}
+	l.source.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: groups}})
 	return l
 }
 
@@ -64,10 +64,10 @@ func snapshottedLab(t *testing.T) *revertLab {
 
 // finishSnapshot completes the snapshot that a command has requested.
 func (l *revertLab) finishSnapshot() {
-	cut := l.source.asked()
-	l.source.take(cut)
-	l.source.finish(cut)
-	l.snapshot = cut.Volume.Id
+	clone := l.source.asked()
+	l.source.take(clone)
+	l.source.finish(clone)
+	l.snapshot = clone.Volume.Id
 }
 
 // answer sets the answer of each disk, or one for all.
@@ -88,9 +88,9 @@ func (l *revertLab) accepts(call func(context.Context) error) {
 	l.t.Helper()
 	p, done := l.serve(l.snapshot, "n2", l.disks...), make(chan error, 1)
 	go func() { done <- call(l.t.Context()) }()
-	cut := p.asked()
-	p.take(cut)
-	p.finish(cut)
+	clone := p.asked()
+	p.take(clone)
+	p.finish(clone)
 	wantError(l.t, <-done, nil)
 }
 
@@ -130,7 +130,7 @@ func TestRevertNeedsAnIntactReplicaOfEachExtentGroup(t *testing.T) {
 	}
 
 	l.answer(intact, corrupt, corrupt)
-	wantError(t, l.serve(l.snapshot, "n2", l.disks...).leave(l.disks[0], true), nil)
+	wantError(t, l.serve(l.snapshot, "n2", l.disks...).markOut(l.disks[0], true), nil)
 	l.refuses(l.revert, block.ErrPrecondition, "cannot be opened")
 
 	l.answer(intact)
@@ -174,7 +174,7 @@ func TestCheckOfASnapshotBecomesOutdated(t *testing.T) {
 
 	l.answer(intact, corrupt, corrupt)
 	testkit.Must(l.service.leader.Checks.Await(t.Context(), query.ID(l.snapshot)))
-	wantError(t, l.serve(l.snapshot, "n2", l.disks...).leave(l.disks[0], true), nil)
+	wantError(t, l.serve(l.snapshot, "n2", l.disks...).markOut(l.disks[0], true), nil)
 	l.refuses(l.revert, block.ErrPrecondition, "cannot be opened")
 }
 

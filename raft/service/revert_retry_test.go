@@ -75,7 +75,7 @@ func TestCheckOfASnapshotIsRepeatedForAReplacedReplica(t *testing.T) {
 	t.Parallel()
 	l := new(revertLab)
 	l.world, l.disks, l.servers, _ = mates(t, 3)
-	l.id = l.createCopies("db", 2).Id
+	l.id = l.createReplicated("db", 2).Id
 	l.source = l.serve(l.id, "n2", l.disks[:2]...)
 	l.source.commit(l.disks[:2]...)
 	l.snapshot = l.source.snapshotNow("db", "snap", true)
@@ -83,9 +83,9 @@ func TestCheckOfASnapshotIsRepeatedForAReplacedReplica(t *testing.T) {
 	testkit.Must(l.service.leader.Checks.Await(t.Context(), query.ID(l.snapshot)))
 
 	p := l.serve(l.snapshot, "n2", l.disks[:2]...)
-	wantError(t, p.leave(l.disks[0], true), nil)
-	p.must(&metapb.ProposeRequest_MoveRun{MoveRun: &metapb.MoveRun{
-		Run: &metapb.Run{Disks: ids(l.disks[2], l.disks[1])}, Members: []*metapb.Member{p.member(l.disks[2])},
+	wantError(t, p.markOut(l.disks[0], true), nil)
+	p.must(&metapb.ProposeRequest_MoveExtentGroup{MoveExtentGroup: &metapb.MoveExtentGroup{
+		ExtentGroup: &metapb.ExtentGroup{Disks: ids(l.disks[2], l.disks[1])}, Replicas: []*metapb.Replica{p.replica(l.disks[2])},
 	}})
 	if !testkit.Must(l.service.leader.Checks.Await(t.Context(), query.ID(l.snapshot))).Lost {
 		t.Error("the check relies on a replica that is gone")

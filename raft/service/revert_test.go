@@ -24,7 +24,7 @@ func TestRevertOutlivesItsCaller(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	gone := make(chan error)
 	go func() { _, err := w.service.RevertVolume(ctx, in); gone <- err }()
-	_, err = w.service.store.machine.until(t.Context(), func(v *metadata.View) bool { return len(v.Volume(id).GetCuts()) > 0 })
+	_, err = w.service.store.machine.until(t.Context(), func(v *metadata.View) bool { return len(v.Volume(id).GetPendingClones()) > 0 })
 	wantError(t, err, nil)
 	cancel()
 	if <-gone == nil {
@@ -53,9 +53,9 @@ func TestRevertOutlivesItsCaller(t *testing.T) {
 	w.wantCauses("NodeDown 1/0", "RevertSlow 1/1")
 
 	p := w.serve(snapshot, node, d...)
-	cut := p.asked()
-	p.take(cut)
-	p.finish(cut)
+	clone := p.asked()
+	p.take(clone)
+	p.finish(clone)
 	entries := w.index()
 	if vol, err := w.RevertVolume(t.Context(), in); err != nil || vol.Revert.Pending || w.index() != entries {
 		t.Errorf("the repeated call: %v, %v", vol, err)
@@ -66,7 +66,7 @@ func TestRevertNeedsAReachableSnapshot(t *testing.T) {
 	t.Parallel()
 	w, d, all, v := mates(t, 3)
 	p := w.serve(v, "n2", d...)
-	wantError(t, p.leave(d[0], true), nil)
+	wantError(t, p.markOut(d[0], true), nil)
 	snapshot := p.snapshotNow("v", "snap", true)
 	all[1].server.Stop()
 	all[2].server.Stop()
@@ -74,7 +74,7 @@ func TestRevertNeedsAReachableSnapshot(t *testing.T) {
 	w.hear(d[0], all[0])
 	_, err := w.RevertVolume(t.Context(), &metapb.RevertVolumeRequest{VolumeId: v, SnapshotId: snapshot, Version: w.volume("v").Volume.Version})
 	wantError(t, err, block.ErrPrecondition, "was not reverted", "no reachable in-sync replica")
-	if got := w.volume("v"); got.Volume.Revert != nil || got.BornExtents == 0 {
+	if got := w.volume("v"); got.Volume.Revert != nil || got.AllocatedExtents == 0 {
 		t.Errorf("the volume lost its data: %v", got)
 	}
 }
@@ -87,9 +87,9 @@ func TestRevertOfASuspendedOverwriteNeedsItsSnapshot(t *testing.T) {
 	overwrite := &metapb.OverwriteVolumeRequest{VolumeId: v, SnapshotId: proc, Load: &metapb.Load{Origin: "backup"}}
 	_, err := w.service.store.proposeUndo(t.Context(), &metapb.UndoCommand{Kind: &metapb.UndoCommand_Overwrite{Overwrite: overwrite}})
 	wantError(t, err, nil)
-	cut := p.asked()
-	p.take(cut)
-	p.finish(cut)
+	clone := p.asked()
+	p.take(clone)
+	p.finish(clone)
 	recovered, err := metadata.NewEpoch(w.service.store.view(), metadata.Epoch{Number: 1, Keep: []string{"n1"}})
 	wantError(t, err, nil)
 	w.create("lost", gib) // takes the log index that the new epoch has used

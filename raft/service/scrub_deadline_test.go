@@ -27,7 +27,7 @@ func TestEachDiskOfAServerRunsOneScrub(t *testing.T) {
 	g.register("n1", disks...)
 	for i, name := range []string{"a", "b", "c"} {
 		g.clock.pass(time.Millisecond)
-		g.serve(g.createCopies(name, 1).Id, "n1", disks[i%2]).commit(disks[i%2])
+		g.serve(g.createReplicated(name, 1).Id, "n1", disks[i%2]).commit(disks[i%2])
 	}
 	g.afterReport(7*day, &metapb.ReportDisksRequest{Node: "n1", Disks: disks})
 	g.scrubbing("a", "b")

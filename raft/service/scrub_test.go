@@ -46,7 +46,7 @@ func (g *guarded) after(d time.Duration) {
 func (g *guarded) filled(name string, on ...*metapb.Disk) *primary {
 	g.t.Helper()
 	g.clock.pass(time.Millisecond)
-	p := g.serve(g.createCopies(name, uint32(len(on))).Id, "n"+strings.TrimPrefix(on[0].Path, "/disk"), on...)
+	p := g.serve(g.createReplicated(name, uint32(len(on))).Id, "n"+strings.TrimPrefix(on[0].Path, "/disk"), on...)
 	p.commit(on...)
 	return p
 }
@@ -116,7 +116,7 @@ func TestScrubVolume(t *testing.T) {
 	if s := g.volume("a").Volume.Integrity.Running; s.BytesDone != gib/4 || s.BytesTotal != gib {
 		t.Errorf("progress: %v", s)
 	}
-	p.must(&metapb.ProposeRequest_CommitRuns{CommitRuns: &metapb.CommitRuns{}}) // at the version from before the report
+	p.must(&metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{}}) // at the version from before the report
 	if cancelled, again := g.mustScrub("b", true), g.mustScrub("b", true); cancelled.GetId() != 1 || again != nil {
 		t.Errorf("cancelled %v, then %v", cancelled, again)
 	}
@@ -158,7 +158,7 @@ func TestScrubSchedule(t *testing.T) {
 	old, wide := g.filled("old", d[0]), g.filled("wide", d[0], d[1])
 	young, apart := g.filled("young", d[1]), g.filled("apart", d[3])
 	degraded := g.filled("degraded", d[2], d[3])
-	testkit.Check(t, degraded.leave(d[3], true))
+	testkit.Check(t, degraded.markOut(d[3], true))
 	g.after(6 * day)
 	g.scrubbing()
 	g.after(day)
@@ -255,7 +255,7 @@ func TestScrubOfADegradedVolume(t *testing.T) {
 	g.after(minPartialRest)
 	g.scrubbing("a")
 	p.refresh()
-	testkit.Check(t, p.leave(g.disks[1], true))
+	testkit.Check(t, p.markOut(g.disks[1], true))
 	g.after(time.Second)
 	g.after(2 * scrubStuckAfter)
 	g.scrubbing("a")

@@ -70,7 +70,7 @@ func TestDefaultReplicasChange(t *testing.T) {
 	t.Parallel()
 	w, _, _ := rebuilding(t, 3)
 	w.create("old", gib)
-	w.createCopies("explicit", 2)
+	w.createReplicated("explicit", 2)
 	for i, step := range []struct {
 		node       string
 		flag, want uint32

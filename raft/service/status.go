@@ -92,7 +92,7 @@ func (s *statusAPI) addDeleted(v *metadata.View, out *metapb.GetStatusResponse) 
 	for vol := range v.Deleted() {
 		out.Volumes--
 		out.DeletedVolumes++
-		for _, m := range v.Members(query.ID(vol.GetId())) {
+		for _, m := range v.ReplicaRecords(query.ID(vol.GetId())) {
 			out.DeletedUsed += s.nodes.Usage.Charged(vol.GetId(), m.GetDiskId())
 		}
 	}

@@ -25,7 +25,7 @@ func TestDeadNodeIsOneConditionOfAVolume(t *testing.T) {
 	w.wantOneCondition("v00", "It is degraded", "primary, node n1, is down")
 	w.only(d[0], d[1])
 	w.wantOneCondition("v00", "It is degraded", "Node n3 is down")
-	wantError(t, p.leave(d[2], false), nil)
+	wantError(t, p.markOut(d[2], false), nil)
 	w.complain("n1", condition(metapb.Condition_WARNING, "volume v00", "The replica on disk "+d[2].Id+" is marked out.", "Bring it back."))
 	w.wantOneCondition("v00", "newer writes are missing", "Node n3 is down", "Start `gabion server`")
 }
@@ -33,7 +33,7 @@ func TestDeadNodeIsOneConditionOfAVolume(t *testing.T) {
 func TestUnwrittenVolumeCountsReachableNodes(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	w.createCopies("empty", 3)
+	w.createReplicated("empty", 3)
 	w.wantHealth("empty", metapb.VolumeHealth_HEALTHY, 3)
 	w.only(d[0], d[1])
 	w.wantHealth("empty", metapb.VolumeHealth_HEALTHY, 2)

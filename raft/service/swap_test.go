@@ -17,12 +17,12 @@ func TestAFailedDiskOfThreeBlocksNoFirstWrite(t *testing.T) {
 	p.commit(d...)
 	d[2].State = metapb.Disk_FAILED
 	w.beat(d...)
-	testkit.Check(t, p.leave(d[2], false))
-	if placed, err := p.placeRuns(1); err != nil || len(placed.Runs[0].Disks) != 2 {
+	testkit.Check(t, p.markOut(d[2], false))
+	if placed, err := p.placeExtentGroups(1); err != nil || len(placed.ExtentGroups[0].Disks) != 2 {
 		t.Fatalf("got %v, %v", placed, err)
 	}
-	p.commitRun(1, d[:2]...)
-	if p.leave(d[1], false) == nil {
+	p.commitExtentGroup(1, d[:2]...)
+	if p.markOut(d[1], false) == nil {
 		t.Error("the primary's word alone has left one replica of three")
 	}
 	w.wantCauses("DiskFailed 1/0")
@@ -30,13 +30,13 @@ func TestAFailedDiskOfThreeBlocksNoFirstWrite(t *testing.T) {
 
 	d[1].State = metapb.Disk_FAILED
 	w.beat(d...)
-	wantError(t, second(p.placeRuns(2)), block.ErrPrecondition)
+	wantError(t, second(p.placeExtentGroups(2)), block.ErrPrecondition)
 }
 
 func TestTheStateMachineSwapsNoLastReplica(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 2)
-	w.serve(w.createCopies("v", 2).Id, "n1", d...).commit(d...)
+	w.serve(w.createReplicated("v", 2).Id, "n1", d...).commit(d...)
 	testkit.Check(t, w.service.commitRemoval(t.Context(), d[1].Id, true))
 	wantError(t, w.service.commitRemoval(t.Context(), d[0].Id, true), block.ErrInUse)
 	w.restart()

@@ -16,7 +16,7 @@ import (
 func TestTimeoutNamesCause(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 2)
-	v := w.createCopies("v", 2)
+	v := w.createReplicated("v", 2)
 	w.serve(v.Id, "n1", d...).commit(d...)
 	blames := func(words ...string) {
 		t.Helper()
@@ -92,11 +92,11 @@ func TestSnapshotRefusalNamesCause(t *testing.T) {
 func TestStatusNamesObstacleToRecovery(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	p := w.serve(w.createCopies("v", 2).Id, "n1", d[:2]...)
+	p := w.serve(w.createReplicated("v", 2).Id, "n1", d[:2]...)
 	p.commit(d[:2]...)
 	d[1].State, d[2].State = metapb.Disk_FAILED, metapb.Disk_FULL
 	w.beat(d...)
-	wantError(t, p.leave(d[1], false), nil)
+	wantError(t, p.markOut(d[1], false), nil)
 	says(t, w.status(), "volume v", "cannot resync", "gabion disk replace "+d[1].Id)
 	w.drain(&metapb.DrainRequest{Node: "n2"})
 	says(t, w.status(), "volume v", "degraded", "add disks to node n3")
@@ -110,7 +110,7 @@ func TestStatusNamesObstacleToRecovery(t *testing.T) {
 func TestSnapshotBesideAFailedDisk(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	w.serve(w.createCopies("v", 3).Id, "n1", d...).commit(d...)
+	w.serve(w.createReplicated("v", 3).Id, "n1", d...).commit(d...)
 	d[2].State, d[2].Reflink = metapb.Disk_FAILED, false
 	w.beat(d...)
 	ctx, cancel := contextFor(t, 2*time.Second)

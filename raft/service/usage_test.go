@@ -21,10 +21,10 @@ func TestUsageDetail(t *testing.T) {
 		testkit.Must(w.ReportDisks(t.Context(), &metapb.ReportDisksRequest{Node: "n1", Disks: d, Contents: []*metapb.DiskContent{c}}))
 		return w.service.leader.Nodes.Usage.Detail("v", d[0].Id)
 	}
-	good := &metapb.ImageUsage{Exclusive: 1, Charged: 5, Runs: []uint32{0, 7}, RunCharged: []int64{2, 3}}
+	good := &metapb.ImageUsage{Exclusive: 1, Charged: 5, ExtentGroups: []uint32{0, 7}, GroupCharged: []int64{2, 3}}
 	for _, bad := range []*metapb.ImageUsage{
-		nil, {Exclusive: -1}, {Pinned: -1}, {Unshared: -1}, {Exclusive: 2, Charged: 1}, {Runs: []uint32{0}},
-		{Runs: []uint32{0}, RunCharged: []int64{-1}}, {Runs: []uint32{1, 1}, RunCharged: []int64{0, 0}},
+		nil, {Exclusive: -1}, {Pinned: -1}, {Unshared: -1}, {Exclusive: 2, Charged: 1}, {ExtentGroups: []uint32{0}},
+		{ExtentGroups: []uint32{0}, GroupCharged: []int64{-1}}, {ExtentGroups: []uint32{1, 1}, GroupCharged: []int64{0, 0}},
 	} {
 		if got := report(good); !proto.Equal(got, good) {
 			t.Errorf("got %v, want %v", got, good)

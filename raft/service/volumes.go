@@ -100,20 +100,20 @@ func (s *volumeAPI) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) 
 	if err != nil {
 		return nil, err
 	}
-	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), BornExtents: v.BornExtents(id), Members: v.Copies(id), Move: v.Move(id)}
+	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), AllocatedExtents: v.AllocatedExtents(id), Replicas: v.Replicas(id), Move: v.Move(id)}
 	out.Attachments, out.Checksums = shown(v.Users(id)), vol.GetPolicy().WantsChecksums()
 	out.Conditions, out.Preallocation = s.observer.volumeConditions(v, id), s.preallocationOf(v, vol)
-	runs := map[string]int64{}
-	for run := range v.Runs(id) {
-		for _, disk := range run.GetDisks() {
-			runs[disk]++
+	groups := map[string]int64{}
+	for group := range v.ExtentGroups(id) {
+		for _, disk := range group.GetDisks() {
+			groups[disk]++
 		}
 	}
 	latencies := s.nodes.ReplicaLatencies(v, id)
-	for _, m := range out.Members {
+	for _, m := range out.Replicas {
 		p := s.place(v, id, m)
 		p.Latency, p.DiskLatency = latencies[m.GetDiskId()], s.nodes.DiskLatency(query.Disk(v, m.GetDiskId()))
-		p.Runs, p.Exclusive = runs[m.GetDiskId()], s.exclusive(vol, m)
+		p.ExtentGroups, p.Exclusive = groups[m.GetDiskId()], s.exclusive(vol, m)
 		out.Places = append(out.Places, p)
 	}
 	return out, nil
@@ -121,7 +121,7 @@ func (s *volumeAPI) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) 
 
 // used returns the bytes of all replicas of a volume.
 func (s *volumeAPI) used(v *metadata.View, id block.VolumeID) (sum int64) {
-	for _, m := range v.Members(id) {
+	for _, m := range v.ReplicaRecords(id) {
 		sum += s.nodes.Usage.Used(id.String(), m.GetDiskId())
 	}
 	return sum
@@ -129,7 +129,7 @@ func (s *volumeAPI) used(v *metadata.View, id block.VolumeID) (sum int64) {
 
 // exclusive returns the bytes of some replicas of a volume that no other volume shares, or nil
 // unless all of them have been measured.
-func (s *volumeAPI) exclusive(vol *metapb.Volume, replicas ...*metapb.Member) *int64 {
+func (s *volumeAPI) exclusive(vol *metapb.Volume, replicas ...*metapb.Replica) *int64 {
 	var sum int64
 	for _, m := range replicas {
 		measured := s.nodes.Usage.Detail(vol.GetId(), m.GetDiskId())
@@ -191,7 +191,7 @@ func (s *volumeAPI) listPage(v *metadata.View, volumes []*metapb.Volume, limit i
 		}
 		id := query.ID(vol.GetId())
 		vol = proto.CloneOf(vol)
-		vol.Used, vol.Exclusive = s.used(v, id), s.exclusive(vol, v.Copies(id)...)
+		vol.Used, vol.Exclusive = s.used(v, id), s.exclusive(vol, v.Replicas(id)...)
 		out.Volumes, size = append(out.Volumes, vol), size+proto.Size(vol)
 		if health != nil {
 			h := health.Of(id)
@@ -234,7 +234,7 @@ func (s *volumeAPI) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeReq
 	if _, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: c}}); err != nil {
 		return nil, err
 	}
-	if err := query.CheckLastRun(v, id, in.GetSize()); err != nil { // for a resize accepted earlier
+	if err := query.CheckLastExtentGroup(v, id, in.GetSize()); err != nil { // for a resize accepted earlier
 		return nil, fmt.Errorf("volume %q: %w", vol.GetName(), err)
 	}
 	return s.confirmer.awaitSize(ctx, vol, in.GetSize())
@@ -273,13 +273,13 @@ func resolve(v *metadata.View, ref *metapb.VolumeRef) (block.VolumeID, error) {
 }
 
 // place returns the location and state of a replica's disk.
-func (s *volumeAPI) place(v *metadata.View, id block.VolumeID, m *metapb.Member) *metapb.Place {
+func (s *volumeAPI) place(v *metadata.View, id block.VolumeID, m *metapb.Replica) *metapb.Place {
 	d := query.Disk(v, m.GetDiskId())
 	p := &metapb.Place{
 		Node: d.GetNode(), Rack: v.Node(d.GetNode()).GetRack(), Path: d.GetPath(),
-		Away: !s.nodes.Usable(v, d), Used: s.nodes.Usage.Used(id.String(), m.GetDiskId()),
+		Unreachable: !s.nodes.Usable(v, d), Used: s.nodes.Usage.Used(id.String(), m.GetDiskId()),
 	}
-	if m.GetState() == metapb.Member_OUT {
+	if m.GetState() == metapb.Replica_OUT {
 		p.LeftAt = leftAt(v, id, m.GetDiskId())
 	}
 	return p

@@ -616,7 +616,7 @@ func TestReportsThatMatter(t *testing.T) {
 func TestUsed(t *testing.T) {
 	t.Parallel()
 	w, d := clusterOf(t, 3)
-	v := w.createCopies("v", 2)
+	v := w.createReplicated("v", 2)
 	w.serve(v.Id, "n1", d[0], d[1]).commit(d[0], d[1])
 	for node, used := range map[string]int64{"n1": 5, "n2": 6, "n3": 7} {
 		var contents []*metapb.DiskContent
@@ -661,10 +661,10 @@ func TestReadMapOfOneRun(t *testing.T) {
 	g := newGuarded(t, 1)
 	p := g.filled("a", g.disks...)
 	whole := p.refresh()
-	for run, want := range map[uint32]int{0: 1, 1: 0} {
-		m := testkit.Must(g.ReadMap(t.Context(), &metapb.ReadMapRequest{VolumeId: p.fence.VolumeId, OnlyRun: &run}))
-		if len(m.Runs) != want || m.Volume.Version != whole.Volume.Version || len(m.Members) != 1 {
-			t.Errorf("the map of run %d is {%v}, want %d runs of {%v}", run, m, want, whole)
+	for group, want := range map[uint32]int{0: 1, 1: 0} {
+		m := testkit.Must(g.ReadMap(t.Context(), &metapb.ReadMapRequest{VolumeId: p.fence.VolumeId, OnlyExtentGroup: &group}))
+		if len(m.ExtentGroups) != want || m.Volume.Version != whole.Volume.Version || len(m.Replicas) != 1 {
+			t.Errorf("the map of run %d is {%v}, want %d runs of {%v}", group, m, want, whole)
 		}
 	}
 }

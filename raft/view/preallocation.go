@@ -22,7 +22,7 @@ func PreallocationOf(r *metapb.GetVolumeResponse) *Preallocation {
 	}
 	p := &Preallocation{State: "complete", Total: from.GetTotal(), Reserved: from.GetReserved(), Ready: from.GetReady()}
 	switch {
-	case r.GetBornExtents() == 0:
+	case r.GetAllocatedExtents() == 0:
 		p.State = "waiting"
 	case p.Reserved < p.Total:
 		p.State = "reserving"

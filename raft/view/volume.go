@@ -88,23 +88,23 @@ type (
 	}
 	Details struct {
 		Volume
-		BornExtents int64        `json:"born_extents"`
-		Attachments []Attachment `json:"attachments"`
-		Primary     *Primary     `json:"primary,omitempty"`
-		Members     []Member     `json:"members"`
-		Conditions  []Condition  `json:"conditions"`
-		Move        *Move        `json:"move,omitempty"`
-		Integrity   Integrity    `json:"integrity"`
+		AllocatedExtents int64        `json:"born_extents"`
+		Attachments      []Attachment `json:"attachments"`
+		Primary          *Primary     `json:"primary,omitempty"`
+		ReplicaList      []Replica    `json:"members"`
+		Conditions       []Condition  `json:"conditions"`
+		Move             *Move        `json:"move,omitempty"`
+		Integrity        Integrity    `json:"integrity"`
 
 		Preallocation *Preallocation `json:"preallocation,omitempty"`
 	}
 	// Move is the planned change to one replica of a volume.
 	Move struct {
-		FromDisk string `json:"from_disk,omitempty"` // absent: a replica is added
-		ToDisk   string `json:"to_disk,omitempty"`   // absent: a replica is dropped
-		Runs     int64  `json:"runs"`                // extent groups left
-		Reason   string `json:"reason"`
-		Urgent   bool   `json:"urgent,omitempty"` // a write waits for it
+		FromDisk     string `json:"from_disk,omitempty"` // absent: a replica is added
+		ToDisk       string `json:"to_disk,omitempty"`   // absent: a replica is dropped
+		ExtentGroups int64  `json:"runs"`                // extent groups left
+		Reason       string `json:"reason"`
+		Urgent       bool   `json:"urgent,omitempty"` // a write waits for it
 	}
 	Attachment struct {
 		ID        string    `json:"id"`
@@ -121,19 +121,19 @@ type (
 		Opened     bool   `json:"opened"`
 		Pinned     bool   `json:"pinned,omitempty"` // an operator chose the node
 	}
-	Member struct {
-		DiskID    string `json:"disk_id"`
-		Node      string `json:"node,omitempty"` // absent: no server has the disk
-		Rack      string `json:"rack,omitempty"`
-		State     string `json:"state"`               // in: in sync; out: missing writes
-		Away      bool   `json:"away,omitempty"`      // its server is down or its disk failed
-		Used      int64  `json:"used"`                // bytes on disk
-		Exclusive *int64 `json:"exclusive,omitempty"` // the part of Used that is not shared, if measured
+	Replica struct {
+		DiskID      string `json:"disk_id"`
+		Node        string `json:"node,omitempty"` // absent: no server has the disk
+		Rack        string `json:"rack,omitempty"`
+		State       string `json:"state"`               // in: in sync; out: missing writes
+		Unreachable bool   `json:"away,omitempty"`      // its server is down or its disk failed
+		Used        int64  `json:"used"`                // bytes on disk
+		Exclusive   *int64 `json:"exclusive,omitempty"` // the part of Used that is not shared, if measured
 		// Generation is the last primary generation in which the replica was in sync.
-		Generation uint64    `json:"generation"`
-		LeftAt     time.Time `json:"left_at,omitzero"`  // when it was marked out, if known
-		Leaving    bool      `json:"leaving,omitempty"` // its data is moving to other disks
-		Runs       int64     `json:"runs"`              // extent groups on this disk
+		Generation   uint64    `json:"generation"`
+		LeftAt       time.Time `json:"left_at,omitzero"`  // when it was marked out, if known
+		Leaving      bool      `json:"leaving,omitempty"` // its data is moving to other disks
+		ExtentGroups int64     `json:"runs"`              // extent groups on this disk
 		// RolledBack means that it is marked in, but its disk has older content that is not served.
 		RolledBack bool `json:"rolled_back,omitempty"`
 
@@ -144,8 +144,8 @@ type (
 
 // The names of enumerated values, as tables and JSON show them.
 var (
-	memberStates = map[metapb.Member_State]string{metapb.Member_IN: "in", metapb.Member_OUT: "out"}
-	formats      = map[metapb.Volume_Format]string{metapb.Volume_STARTED: "started", metapb.Volume_DONE: "done"}
+	replicaStates = map[metapb.Replica_State]string{metapb.Replica_IN: "in", metapb.Replica_OUT: "out"}
+	formats       = map[metapb.Volume_Format]string{metapb.Volume_STARTED: "started", metapb.Volume_DONE: "done"}
 )
 
 // String returns NAMESPACE/NAME, or "" for no claim.
@@ -213,34 +213,34 @@ func VolumeOf(v *metapb.Volume) Volume {
 // DetailsOf converts a volume with its replicas, attachments and problems.
 func DetailsOf(r *metapb.GetVolumeResponse) Details {
 	d := Details{
-		Volume: VolumeOf(r.GetVolume()), BornExtents: r.GetBornExtents(), Integrity: integrityOf(r), Preallocation: PreallocationOf(r),
-		Attachments: All(AttachmentOf, r.GetAttachments()), Members: []Member{}, Conditions: All(ConditionOf, r.GetConditions()),
+		Volume: VolumeOf(r.GetVolume()), AllocatedExtents: r.GetAllocatedExtents(), Integrity: integrityOf(r), Preallocation: PreallocationOf(r),
+		Attachments: All(AttachmentOf, r.GetAttachments()), ReplicaList: []Replica{}, Conditions: All(ConditionOf, r.GetConditions()),
 	}
 	if g := r.GetGrant(); g.GetNode() != "" {
 		d.Primary = &Primary{g.GetNode(), g.GetGeneration(), g.GetOpened(), g.GetPinned()}
 	}
 	if m := r.GetMove(); m != nil {
-		d.Move = &Move{m.GetFromDisk(), m.GetToDisk(), int64(len(m.GetRuns())), strings.ToLower(m.GetReason().String()), m.GetUrgent()}
+		d.Move = &Move{m.GetFromDisk(), m.GetToDisk(), int64(len(m.GetExtentGroups())), strings.ToLower(m.GetReason().String()), m.GetUrgent()}
 	}
-	for i, m := range r.GetMembers() {
-		view := Member{DiskID: m.GetDiskId(), State: memberStates[m.GetState()], Generation: m.GetAdmittedGeneration(), RolledBack: m.GetRolledBack()}
+	for i, m := range r.GetReplicas() {
+		view := Replica{DiskID: m.GetDiskId(), State: replicaStates[m.GetState()], Generation: m.GetAdmittedGeneration(), RolledBack: m.GetRolledBack()}
 		if at := r.GetPlaces(); i < len(at) {
-			view.Node, view.Rack, view.Away, view.LeftAt = at[i].GetNode(), at[i].GetRack(), at[i].GetAway(), Time(at[i].GetLeftAt())
-			view.Used, view.Exclusive, view.Leaving, view.Runs = at[i].GetUsed(), at[i].Exclusive, m.GetLeaving(), at[i].GetRuns()
+			view.Node, view.Rack, view.Unreachable, view.LeftAt = at[i].GetNode(), at[i].GetRack(), at[i].GetUnreachable(), Time(at[i].GetLeftAt())
+			view.Used, view.Exclusive, view.Leaving, view.ExtentGroups = at[i].GetUsed(), at[i].Exclusive, m.GetLeaving(), at[i].GetExtentGroups()
 			view.Latency, view.DiskLatency = LatencyOf(at[i].GetLatency()), LatencyOf(at[i].GetDiskLatency())
 			d.Used += view.Used
 		}
-		d.Members = append(d.Members, view)
+		d.ReplicaList = append(d.ReplicaList, view)
 	}
-	d.Exclusive = totalExclusive(d.Members)
+	d.Exclusive = totalExclusive(d.ReplicaList)
 	return d
 }
 
 // InSync reports whether the metadata counts the replica as having all writes.
-func (m Member) InSync() bool { return m.State == memberStates[metapb.Member_IN] }
+func (m Replica) InSync() bool { return m.State == replicaStates[metapb.Replica_IN] }
 
 // totalExclusive returns nil unless all replicas have been measured.
-func totalExclusive(replicas []Member) *int64 {
+func totalExclusive(replicas []Replica) *int64 {
 	var sum int64
 	for _, m := range replicas {
 		if m.Exclusive == nil {

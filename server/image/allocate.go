@@ -6,17 +6,17 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// Birth durably allocates every extent of the groups, zero-filled, at g, which must be the sealed
+// Allocate durably allocates every extent of the groups, zero-filled, at g, which must be the sealed
 // generation. It is idempotent. ErrPrecondition: an extent allocated in an older generation has
 // been written, and is left untouched. ErrStale: g is below the sealed generation. ErrNoSpace: no
 // extent can be assumed to be allocated.
-func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
+func (i *Image) Allocate(g block.Generation, groups []block.GroupIndex) error {
 	what := fmt.Sprintf("allocate extents of volume %s at generation %d", i.handle.Name, g)
 	return i.handle.Operation(what, func() error {
-		if err := i.content.Vacate(runs, nil); err != nil {
+		if err := i.content.Vacate(groups, nil); err != nil {
 			return err
 		}
-		return i.index.Birth(g, runs)
+		return i.index.Allocate(g, groups)
 	})
 }
 
@@ -28,13 +28,13 @@ func (i *Image) Birth(g block.Generation, runs []block.RunIndex) error {
 // If the disk was rolled back, groups must list every group committed here. All are then fully marked
 // behind, and Content becomes g. g must be the sealed generation. Restore is idempotent and returns
 // the errors of Allocate.
-func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
+func (i *Image) Restore(g block.Generation, groups []block.GroupIndex) error {
 	what := fmt.Sprintf("restore extent groups of volume %s at generation %d", i.handle.Name, g)
 	return i.handle.Operation(what, func() error {
-		if err := i.content.Vacate(runs, i.Lost(runs)); err != nil {
+		if err := i.content.Vacate(groups, i.Lost(groups)); err != nil {
 			return err
 		}
-		return i.index.Restore(g, runs)
+		return i.index.Restore(g, groups)
 	})
 }
 
@@ -43,24 +43,24 @@ func (i *Image) Restore(g block.Generation, runs []block.RunIndex) error {
 // after a crash Unsettled reports them. Arrive discards the data of any earlier call, including one
 // of the same attempt. ErrPrecondition: an extent was written here and is not migrating, so Settle
 // must run first. Other errors are those of Allocate.
-func (i *Image) Arrive(g block.Generation, runs []block.RunIndex) error {
+func (i *Image) Arrive(g block.Generation, groups []block.GroupIndex) error {
 	what := fmt.Sprintf("receive extent groups of volume %s at generation %d", i.handle.Name, g)
-	return i.handle.Operation(what, func() error { return i.arrive(g, runs) })
+	return i.handle.Operation(what, func() error { return i.arrive(g, groups) })
 }
 
 // arrive first gives the snapshots what they need of the groups, because saves must not hold the
 // extents.
-func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
-	if err := i.content.PreserveBlank(runs); err != nil {
+func (i *Image) arrive(g block.Generation, groups []block.GroupIndex) error {
+	if err := i.content.PreserveBlank(groups); err != nil {
 		return err
 	}
-	if err := i.index.DiscardArrivals(g, runs); err != nil {
+	if err := i.index.DiscardArrivals(g, groups); err != nil {
 		return err
 	}
-	if err := i.content.Vacate(runs, nil); err != nil {
+	if err := i.content.Vacate(groups, nil); err != nil {
 		return err
 	}
-	return i.index.Arrive(g, runs)
+	return i.index.Arrive(g, groups)
 }
 
 // Settle durably ends migrations. The extent groups in here become this disk's own. Those in gone
@@ -68,20 +68,20 @@ func (i *Image) arrive(g block.Generation, runs []block.RunIndex) error {
 // ErrStale or ErrPrecondition. Settle is idempotent, and after a crash Unsettled reports the
 // remaining work. The caller must start no more writes to a group in gone; Settle waits for those
 // in progress. ErrInvalid: a group is in both lists.
-func (i *Image) Settle(g block.Generation, here, gone []block.RunIndex) error {
+func (i *Image) Settle(g block.Generation, here, gone []block.GroupIndex) error {
 	return i.handle.Operation(fmt.Sprintf("finish migrating extent groups of volume %s at generation %d", i.handle.Name, g), func() error {
-		return i.disk.device.Freeing(func() error { return i.settleRuns(g, here, gone) })
+		return i.disk.device.Freeing(func() error { return i.settleGroups(g, here, gone) })
 	})
 }
 
-func (i *Image) settleRuns(g block.Generation, here, gone []block.RunIndex) error {
+func (i *Image) settleGroups(g block.Generation, here, gone []block.GroupIndex) error {
 	if err := i.content.PreserveBlank(gone); err != nil {
 		return err
 	}
 	if err := i.index.Settle(g, here, gone); err != nil {
 		return err
 	}
-	return i.content.ReclaimRuns(gone)
+	return i.content.ReclaimExtentGroups(gone)
 }
 
 // Unsettled compares the image with the extent groups committed on this disk. Both results are
@@ -90,7 +90,7 @@ func (i *Image) settleRuns(g block.Generation, here, gone []block.RunIndex) erro
 // extents outside the committed groups. A group is committed before it is written, so strangers
 // prove that the caller's metadata is older than this disk. If the volume has left the disk, groups
 // also lists those with only preallocated blocks, which likewise follow the commit.
-func (i *Image) Unsettled(committed []block.RunIndex, moved block.Generation) (runs []block.RunIndex, strangers []block.ExtentIndex, err error) {
+func (i *Image) Unsettled(committed []block.GroupIndex, moved block.Generation) (groups []block.GroupIndex, strangers []block.ExtentIndex, err error) {
 	if err := i.handle.Enter(); err != nil {
 		return nil, nil, err
 	}

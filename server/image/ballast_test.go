@@ -10,7 +10,7 @@ import (
 )
 
 func TestRestartOnAFullDiskWithoutBallast(t *testing.T) {
-	k := newKin(t, true, kinRun)
+	k := newKin(t, true, kinGroup)
 	k.diverge()
 	age(t, k.image(volA))
 	k.mem.Kill()

@@ -8,7 +8,7 @@ import (
 )
 
 func TestTrimUnderASnapshotCopiesNothing(t *testing.T) {
-	for _, size := range []int64{kinRun, 10 * kinRun} {
+	for _, size := range []int64{kinGroup, 10 * kinGroup} {
 		k := newKin(t, true, size)
 		k.write(volA, 0, size)
 		k.snapshot(volB)

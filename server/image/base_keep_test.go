@@ -18,7 +18,7 @@ import (
 func newKeptWreck(t *testing.T) *wreck {
 	w := newWreck(t)
 	w.restart()
-	testkit.Check(t, getImage(t, w.disk, volA).Settle(1, nil, []block.RunIndex{0}))
+	testkit.Check(t, getImage(t, w.disk, volA).Settle(1, nil, []block.GroupIndex{0}))
 	w.restart()
 	return w
 }
@@ -63,8 +63,8 @@ func TestWhenKeptExtentsAreStrays(t *testing.T) {
 			w := newKeptWreck(t)
 			c.change(w)
 			w.restart()
-			if runs := getImage(t, w.disk, volA).strayRuns(); len(runs) > 0 != c.stray {
-				t.Fatalf("stray extent groups: %v", runs)
+			if groups := getImage(t, w.disk, volA).strayGroups(); len(groups) > 0 != c.stray {
+				t.Fatalf("stray extent groups: %v", groups)
 			}
 		})
 	}
@@ -139,11 +139,11 @@ func TestLostChainSearchAndBases(t *testing.T) {
 func TestWhichBlocksOfABaseAreFreed(t *testing.T) {
 	const size = 2 * block.MaxFill
 	stay := func(*Image) error { return nil }
-	leave := func(i *Image) error { return i.Settle(1, nil, allRuns(i)) }
+	leave := func(i *Image) error { return i.Settle(1, nil, allGroups(i)) }
 	retire := func(i *Image) error { return i.disk.Quarantine(volA, "test") }
 	revert := func(i *Image) error {
-		cut := block.Cut{Volume: volA, Size: i.Size(), Generation: 2, Runs: allRuns(i)}
-		return errors.Join(retire(i), testkit.Must(i.disk.Image(volB)).Cut(cut))
+		clone := block.Clone{Volume: volA, Size: i.Size(), Generation: 2, ExtentGroups: allGroups(i)}
+		return errors.Join(retire(i), testkit.Must(i.disk.Image(volB)).StartClone(clone))
 	}
 	returns := func(i *Image) error {
 		looks := 0

@@ -26,21 +26,21 @@ func TestOpenOfARetiredBaseSyncsItsDirectory(t *testing.T) {
 }
 
 func TestAllocationBeyondTheFileSizeLimitSparesKeptExtents(t *testing.T) {
-	k := newKin(t, false, 3*kinRun)
+	k := newKin(t, false, 3*kinGroup)
 	k.hook = func(op vfstest.Op) error {
-		if op.Kind == "truncate" && op.Name == datafile.FileName && op.Offset+op.Length > 3*kinRun {
+		if op.Kind == "truncate" && op.Name == datafile.FileName && op.Offset+op.Length > 3*kinGroup {
 			return block.ErrTooLarge
 		}
 		return nil
 	}
-	k.write(volA, 2*kinRun, grain)
+	k.write(volA, 2*kinGroup, grain)
 	k.snapshot(volB)
-	testkit.Check(t, k.image(volA).Grow(4*kinRun))
-	testkit.Check(t, k.image(volA).Settle(1, nil, []block.RunIndex{1, 2}))
+	testkit.Check(t, k.image(volA).Grow(4*kinGroup))
+	testkit.Check(t, k.image(volA).Settle(1, nil, []block.GroupIndex{1, 2}))
 	testkit.Check(t, k.disk.Close())
 	k.open()
 	testkit.Check(t, k.image(volA).Seal(2, 0))
-	testkit.Check(t, k.image(volA).Birth(2, []block.RunIndex{1}))
+	testkit.Check(t, k.image(volA).Allocate(2, []block.GroupIndex{1}))
 	k.check(volB)
 }
 
@@ -61,20 +61,20 @@ func TestExtentsKeptForALostAttemptAreFreed(t *testing.T) {
 		"another snapshot follows": func(k *kin) { k.snapshot(volC) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			k := newKin(t, false, 2*kinRun)
+			k := newKin(t, false, 2*kinGroup)
 			k.write(volA, 0, grain)
-			for off := int64(kinRun); off < 2*kinRun; off += extent { // a blank extent would commit the chain
+			for off := int64(kinGroup); off < 2*kinGroup; off += extent { // a blank extent would commit the chain
 				k.write(volA, off, grain)
 			}
 			age(t, k.image(volA))
 			k.start(volA, volB, cutsSnapshot)
-			testkit.Check(t, k.image(volA).Settle(1, nil, []block.RunIndex{1}))
+			testkit.Check(t, k.image(volA).Settle(1, nil, []block.GroupIndex{1}))
 			k.mem = k.mem.Crash(0)
 			k.open()
 			next(k)
 			testkit.Check(t, k.disk.Tidy(t.Context()))
 			i := k.image(volA)
-			if hole, err := datafile.IsHole(i.source().Data.Raw, kinRun, extent); !hole || len(i.handle.Index.KeptRuns()) > 0 {
+			if hole, err := datafile.IsHole(i.source().Data.Raw, kinGroup, extent); !hole || len(i.handle.Index.KeptExtentGroups()) > 0 {
 				t.Errorf("the image still has the group that has left: %v", err)
 			}
 			if !bytes.Equal(get(t, i, 0, grain), k.content[volA][:grain]) {

@@ -125,7 +125,7 @@ func TestBaseSavesTheLossOfAnExtent(t *testing.T) {
 	l := savingLab(t)
 	testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(datafile.FileName, 0)).Truncate(grain)))
 	l.crash(1)
-	testkit.Check(t, l.Restore(1, runs(0)))
+	testkit.Check(t, l.Restore(1, groups(0)))
 	if bad := badBlocks(t, openVerifying(t, l.disk, volB), "aaaa"); len(bad) != 4 {
 		t.Fatalf("only the blocks %v are lost", bad)
 	}
@@ -138,7 +138,7 @@ func TestBaseSavesTheLossOfALaterExtent(t *testing.T) {
 	age(t, l.Image)
 	testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(datafile.FileName, 0)).Truncate(extent+grain)))
 	l.crash(1)
-	if testkit.Check(t, l.Restore(1, runs(0))); l.source().MustSave(extent, grain) || !l.source().MustSave(0, grain) {
+	if testkit.Check(t, l.Restore(1, groups(0))); l.source().MustSave(extent, grain) || !l.source().MustSave(0, grain) {
 		t.Fatal("it has not saved exactly the lost extent")
 	}
 }
@@ -147,14 +147,14 @@ func TestBaseSavesOnlyBlankExtentsBeforeTheyLeave(t *testing.T) {
 	l := newSumsLab(t, extent)
 	snapshot := takeLogged(t, l.Image, volB)
 	testkit.Check(t, l.rules.Add("write *.log * enospc"))
-	want(t, l.Settle(1, nil, runs(0)), block.ErrNoSpace)
+	want(t, l.Settle(1, nil, groups(0)), block.ErrNoSpace)
 	l.rules.Clear()
-	testkit.Check(t, l.Settle(1, nil, runs(0)))
+	testkit.Check(t, l.Settle(1, nil, groups(0)))
 	isAll(t, get(t, snapshot, 0, 2*extent), 0)
 
 	l = savingLab(t)
-	want(t, l.source().PreserveBlank(runs(9)), block.ErrInvalid)
-	if testkit.Check(t, l.Settle(1, nil, runs(0))); !l.source().MustSave(0, grain) {
+	want(t, l.source().PreserveBlank(groups(9)), block.ErrInvalid)
+	if testkit.Check(t, l.Settle(1, nil, groups(0))); !l.source().MustSave(0, grain) {
 		t.Fatal("a written extent was copied")
 	}
 }

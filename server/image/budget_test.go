@@ -28,7 +28,7 @@ func newDatabase(t *testing.T, size int64, checksums bool) *database {
 	d := &database{Image: imageOfSize(t, size, checksums), t: t, rng: rand.New(rand.NewPCG(seed, 0))}
 	d.write(0, size)
 	testkit.Check(t, d.Sync())
-	testkit.Check(t, d.ClearMarks(d.seq, Behind|Unflushed))
+	testkit.Check(t, d.ClearDirtyBits(d.seq, Behind|Unflushed))
 	testkit.Check(t, d.Checkpoint())
 	return d
 }
@@ -56,7 +56,7 @@ func (d *database) run(periods, rate int, offset func() int64) float64 {
 					d.write(offset(), grain)
 				}
 				testkit.Check(d.t, d.Sync())
-				d.ExpireMarks(upto)
+				d.ExpireDirtyBits(upto)
 			}
 			testkit.Check(d.t, d.Checkpoint())
 		}
@@ -65,14 +65,14 @@ func (d *database) run(periods, rate int, offset func() int64) float64 {
 }
 
 // afterCrash lists the regions that a crash would leave to compare.
-func (d *database) afterCrash() []block.ExtentMarks {
+func (d *database) afterCrash() []block.DirtyExtent {
 	return d.marked(func(r index.Slot) uint64 { return r.Behind })
 }
 
-func atMostRegions(t *testing.T, what string, marks []block.ExtentMarks, limit int) {
+func atMostRegions(t *testing.T, what string, dirty []block.DirtyExtent, limit int) {
 	t.Helper()
 	regions := 0
-	for _, m := range marks {
+	for _, m := range dirty {
 		regions += bits.OnesCount64(m.Regions)
 	}
 	if t.Logf("%s: %d regions", what, regions); regions > limit {
@@ -114,7 +114,7 @@ func TestUniformWritesPayForTheirBits(t *testing.T) {
 func TestOtherWritesKeepACrashCheap(t *testing.T) {
 	eachDatabase(t, func(t *testing.T, d *database) {
 		d.run(3, 5, d.below(d.Size()))
-		atMostRegions(t, "5 writes a second", d.afterCrash(), 5*30+8*block.MarksPerExtent) // a few extents get two
+		atMostRegions(t, "5 writes a second", d.afterCrash(), 5*30+8*block.RegionsPerExtent) // a few extents get two
 
 		var off int64
 		const streamRate = 500 // regions per second

@@ -232,7 +232,7 @@ func TestB133DamagedMetadataFiles(t *testing.T) {
 				d := openDisk(t, m)
 				newImage(t, d, volB, extent)
 				i := newImage(t, d, volA, 32*extent)
-				testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+				testkit.Check(t, i.Allocate(1, []block.GroupIndex{1}))
 				testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 				testkit.Check(t, i.Sync())
 				testkit.Check(t, d.Close())
@@ -249,7 +249,7 @@ func TestB133DamagedMetadataFiles(t *testing.T) {
 					return
 				}
 				testkit.Check(t, err)
-				lost := i.Lost([]block.RunIndex{0, 1})
+				lost := i.Lost([]block.GroupIndex{0, 1})
 				_, described := i.Description()
 				switch file {
 				case volume.DescriptionFile:

@@ -34,7 +34,7 @@ func (i *Image) Suspect() bool { return i.handle.DirtyBits.Suspect() }
 
 // RecentlyStale lists, in order, the regions whose checksums a crash would make uncertain now. It
 // omits those that only the recovery budget keeps marked, which can be the whole volume.
-func (i *Image) RecentlyStale() []block.ExtentMarks { return i.handle.DirtyBits.RecentlyStale() }
+func (i *Image) RecentlyStale() []block.DirtyExtent { return i.handle.DirtyBits.RecentlyStale() }
 
 // DefaultChecksumCache is the default memory for checksums, in bytes. It covers 50 GiB of data.
 const DefaultChecksumCache = 64 << 20

@@ -7,11 +7,11 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// Cut starts a snapshot or clone on this disk, with the current contents of c's extent groups;
+// StartClone starts a snapshot or clone on this disk, with the current contents of c's extent groups;
 // Finish completes it. It waits for no sync. From then on a write clones its region first. It
 // aborts any clone of this image in progress. ErrUnavailable: a write is in progress.
 // ErrInvalid: c does not fit this volume.
-func (i *Image) Cut(c block.Cut) error {
+func (i *Image) StartClone(c block.Clone) error {
 	what := fmt.Sprintf("clone volume %s into %s", i.handle.Name, c.Volume)
 	return i.handle.Operation(what, func() error { return i.copier.StartClone(c) })
 }
@@ -25,12 +25,12 @@ func (i *Image) Finish(volume block.VolumeID) func(context.Context) error {
 	return i.copier.Finisher(volume)
 }
 
-// EndCut aborts the clone into a volume unless it is complete. It does not block; RemoveCuts
+// AbortClone aborts the clone into a volume unless it is complete. It does not block; RemoveClones
 // deletes the partial files.
-func (i *Image) EndCut(volume block.VolumeID) { i.copier.Abort(volume) }
+func (i *Image) AbortClone(volume block.VolumeID) { i.copier.Abort(volume) }
 
-// RemoveCuts deletes the files of aborted clones. It can be slow.
-func (i *Image) RemoveCuts() {
+// RemoveClones deletes the files of aborted clones. It can be slow.
+func (i *Image) RemoveClones() {
 	if i.handle.Enter() == nil {
 		defer i.handle.Leave()
 		i.copier.RemoveClones()

@@ -24,7 +24,7 @@ func TestCutsOnXFS(t *testing.T) {
 		d := m.open(m.config(mode))
 		const size, writers = 17*extent + 4096*3, 4
 		i := newImage(t, d, volA, size)
-		testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+		testkit.Check(t, i.Allocate(1, []block.GroupIndex{1}))
 		oracle := make([]byte, size)
 		var moment sync.RWMutex
 		stop := make(chan struct{})
@@ -79,14 +79,14 @@ func TestCutsOnXFS(t *testing.T) {
 			moment.Lock()
 			c := into(i, volume, block.Generation(n)+1)
 			c.Size += int64(n%3) * 4096
-			err := i.Cut(c)
+			err := i.StartClone(c)
 			before := bytes.Clone(oracle)
 			moment.Unlock()
 			testkit.Check(t, err)
 			if n%2 == 0 {
 				_ = i.Sync()
 			}
-			testkit.Check(t, i.FinishCut(t.Context(), volume))
+			testkit.Check(t, i.FinishClone(t.Context(), volume))
 			if !bytes.Equal(get(t, getImage(t, d, volume), 0, size), before) {
 				t.Errorf("%v: cut %d differs", mode, n)
 			}
@@ -117,13 +117,13 @@ func TestH19WriteBackFailsDuringACut(t *testing.T) {
 
 			_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none") // the device begins to fail
 			if cut {
-				testkit.Check(t, i.Cut(into(i, volB, 1)))
+				testkit.Check(t, i.StartClone(into(i, volB, 1)))
 				testkit.Check(t, do(i, put(2, extent, fill(3, 4096)))) // has one region cloned, and so written back
 			} else {
 				_ = command("sync", "-f", m.point) // as the kernel does on its own
 			}
 			testkit.Check(t, os.Remove(stuffing)) // and works again
-			if cut && i.FinishCut(t.Context(), volB) == nil {
+			if cut && i.FinishClone(t.Context(), volB) == nil {
 				t.Error("the new volume is whole, and lacks what was not written back")
 			}
 			want(t, i.Sync(), block.ErrIO)

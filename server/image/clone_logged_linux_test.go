@@ -70,7 +70,7 @@ func TestClonesOfOneSnapshotShareOnXFS(t *testing.T) {
 			}
 			clone := func(n byte, relatives ...block.VolumeID) (id block.VolumeID, takes int64) {
 				id, before := block.VolumeID{UUID: block.UUID{0xf, n}}, spaceUsed(t, k.disk)
-				testkit.Check(t, k.start(volB, id, func(c *block.Cut) { c.Relatives = relatives })())
+				testkit.Check(t, k.start(volB, id, func(c *block.Clone) { c.Relatives = relatives })())
 				takes = spaceUsed(t, k.disk) - before
 				k.check(id)
 				return id, takes

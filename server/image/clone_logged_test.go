@@ -31,7 +31,7 @@ type kin struct {
 	read, written atomic.Int64 // bytes of images and logs
 }
 
-const kinRun = block.ExtentsPerRun * extent
+const kinGroup = block.ExtentsPerGroup * extent
 
 func newKin(t *testing.T, reflink bool, size int64) *kin {
 	k := &kin{t: t, mem: labFS(t), reflink: reflink, content: map[block.VolumeID][]byte{volA: make([]byte, size)}, last: 1, random: rand.NewChaCha8([32]byte{})}
@@ -91,8 +91,8 @@ func (k *kin) trim(id block.VolumeID, off, length int64) {
 	testkit.Check(k.t, do(k.image(id), erase(block.OpTrim, false, off, length)))
 }
 
-// start starts a snapshot or clone, and returns its FinishCut.
-func (k *kin) start(from, to block.VolumeID, change ...func(*block.Cut)) (finish func() error) {
+// start starts a snapshot or clone, and returns its FinishClone.
+func (k *kin) start(from, to block.VolumeID, change ...func(*block.Clone)) (finish func() error) {
 	k.t.Helper()
 	i := k.image(from)
 	k.last += 2
@@ -101,12 +101,12 @@ func (k *kin) start(from, to block.VolumeID, change ...func(*block.Cut)) (finish
 	for _, f := range change {
 		f(&c)
 	}
-	testkit.Check(k.t, i.Cut(c))
+	testkit.Check(k.t, i.StartClone(c))
 	k.content[to] = append(bytes.Clone(k.content[from]), make([]byte, c.Size-i.Size())...)
-	return func() error { return i.FinishCut(k.t.Context(), to) }
+	return func() error { return i.FinishClone(k.t.Context(), to) }
 }
 
-func cutsSnapshot(c *block.Cut) { c.Snapshot = true }
+func cutsSnapshot(c *block.Clone) { c.Snapshot = true }
 
 func (k *kin) snapshot(to block.VolumeID) {
 	k.t.Helper()
@@ -171,7 +171,7 @@ func TestPowerCutDuringAnAssembledClone(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withAndWithoutReflink(t, 2*extent-grain, func(t *testing.T, k *kin) {
 				k.diverge()
-				finish := k.start(source, volD, func(c *block.Cut) { c.Size += 2 * grain })
+				finish := k.start(source, volD, func(c *block.Clone) { c.Size += 2 * grain })
 				k.write(source, 11*grain, 2*grain)
 				k.cutPower(func() { testkit.Check(t, finish()) }, func(after *kin, finished bool) {
 					if after.check(volB, volC); finished || after.has(volD) {
@@ -239,7 +239,7 @@ func TestCopyNeverTurnsAnUnreadableBlockIntoZeros(t *testing.T) {
 		a := k.image(volA)
 		testkit.Check(t, a.SetChecksums(false))
 		testkit.Check(t, do(a, put(1, 0, fill(1, 2*grain))))
-		finish := k.start(volA, volB, func(*block.Cut) { testkit.Check(t, a.SetChecksums(checked)) })
+		finish := k.start(volA, volB, func(*block.Clone) { testkit.Check(t, a.SetChecksums(checked)) })
 		k.hook = func(op vfstest.Op) error {
 			if op.Kind == "read" && op.Name == datafile.FileName && op.Offset == 0 {
 				return block.ErrIO
@@ -257,8 +257,8 @@ func TestCopyNeverTurnsAnUnreadableBlockIntoZeros(t *testing.T) {
 }
 
 func TestCopyLeavesRoomForClients(t *testing.T) {
-	k := newKin(t, false, kinRun)
-	k.write(volA, 0, kinRun)
+	k := newKin(t, false, kinGroup)
+	k.write(volA, 0, kinGroup)
 	k.mem.SetCapacity(2*spaceUsed(t, k.disk) + extent)
 	want(t, k.start(volA, volB)(), block.ErrNoSpace)
 	if k.check(volA); len(names(t, k.disk)) != 1 {
@@ -317,8 +317,8 @@ func scatteredKin(t *testing.T, size int64) *kin {
 	k.mem = vfstest.NewMem() // with regions of more than one block
 	testkit.Check(t, k.mem.MkdirAll("/disk"))
 	testkit.Check(t, k.mem.MkdirAll("/state"))
-	testkit.Must(Init(k.mem, "/disk", labCluster, block.Geometry{ExtentSize: kinRun}))
-	k.open(func(c *Config) { c.Geometry.ExtentSize = kinRun })
+	testkit.Must(Init(k.mem, "/disk", labCluster, block.Geometry{ExtentSize: kinGroup}))
+	k.open(func(c *Config) { c.Geometry.ExtentSize = kinGroup })
 	summedImage(t, k.disk, volA, size)
 	k.write(volA, 0, size)
 	k.snapshot(volB)
@@ -349,7 +349,7 @@ func TestCloneIgnoresAWriteToTheCloneThatItSharesWith(t *testing.T) {
 }
 
 func TestCloneSharesShortStretchesOnATightDisk(t *testing.T) {
-	k := scatteredKin(t, kinRun)
+	k := scatteredKin(t, kinGroup)
 	k.mem.SetCapacity(spaceUsed(t, k.disk) * 13 / 10)
 	testkit.Check(t, k.start(volB, volC)())
 	k.hasFree(0.15)
@@ -360,16 +360,16 @@ func TestCloneAndRevertBeyondTheFileSizeLimit(t *testing.T) {
 	k := newKin(t, false, 2*extent)
 	k.diverge()
 	k.hook = func(op vfstest.Op) error {
-		if op.Kind == "truncate" && op.Name == datafile.FileName && op.Offset+op.Length > kinRun {
+		if op.Kind == "truncate" && op.Name == datafile.FileName && op.Offset+op.Length > kinGroup {
 			return block.ErrTooLarge
 		}
 		return nil
 	}
-	larger := func(c *block.Cut) { c.Size = 2 * kinRun }
+	larger := func(c *block.Clone) { c.Size = 2 * kinGroup }
 	testkit.Check(t, k.start(volB, volD, larger)())
 	testkit.Check(t, k.startRevert(volB, larger)())
 	for _, id := range []block.VolumeID{volA, volD} {
-		if !bytes.Equal(get(t, k.image(id), 0, kinRun), k.content[id][:kinRun]) {
+		if !bytes.Equal(get(t, k.image(id), 0, kinGroup), k.content[id][:kinGroup]) {
 			t.Errorf("volume %s has the wrong content", id)
 		}
 	}

@@ -20,8 +20,8 @@ import (
 )
 
 // into describes a clone of all extent groups of an image.
-func into(i *Image, volume block.VolumeID, g block.Generation) block.Cut {
-	return block.Cut{Volume: volume, Name: "copy", Size: i.Size(), Generation: g, Runs: allRuns(i)}
+func into(i *Image, volume block.VolumeID, g block.Generation) block.Clone {
+	return block.Clone{Volume: volume, Name: "copy", Size: i.Size(), Generation: g, ExtentGroups: allGroups(i)}
 }
 
 func names(t testing.TB, d *Disk) (list []string) {
@@ -39,26 +39,26 @@ func names(t testing.TB, d *Disk) (list []string) {
 func TestCut(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 40*extent-4096)
-	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{1}))
 	testkit.Check(t, do(i, put(1, 0, fill(1, 3*extent))))
 	testkit.Check(t, do(i, put(2, 20*extent, fill(2, extent))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(2, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(2, Behind|Unflushed))
 	testkit.Check(t, do(i, put(3, 20*extent, fill(3, 4096))))
 	c := into(i, volB, 7)
 	c.Size += 8192
-	testkit.Check(t, i.Cut(c))
+	testkit.Check(t, i.StartClone(c))
 
 	testkit.Check(t, do(i, put(4, region-512, fill(4, 1024))))
 	testkit.Check(t, do(i, erase(block.OpTrim, false, extent, extent)))
 	testkit.Check(t, do(i, erase(block.OpZero, true, 2*extent, 512)))
-	testkit.Check(t, i.Birth(1, []block.RunIndex{2}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{2}))
 	testkit.Check(t, do(i, put(5, 33*extent, fill(5, 4096))))
-	testkit.Check(t, i.Settle(1, nil, []block.RunIndex{1}))
+	testkit.Check(t, i.Settle(1, nil, []block.GroupIndex{1}))
 	testkit.Check(t, i.Grow(41*extent))
 	testkit.Check(t, do(i, put(6, 40*extent-8192, fill(6, 8192))))
-	testkit.Check(t, i.FinishCut(t.Context(), volB))
-	testkit.Check(t, i.FinishCut(t.Context(), volB)) // the answer was lost
+	testkit.Check(t, i.FinishClone(t.Context(), volB))
+	testkit.Check(t, i.FinishClone(t.Context(), volB)) // the answer was lost
 
 	b := getImage(t, d, volB)
 	if b.Size() != c.Size || b.Generation() != 7 || b.Content() != 7 {
@@ -72,10 +72,10 @@ func TestCut(t *testing.T) {
 	isAll(t, get(t, b, 20*extent, 4096), 3)
 	isAll(t, get(t, b, 20*extent+4096, extent-4096), 2)
 	isAll(t, get(t, b, 21*extent, 11*extent), 0)
-	if lost := b.Lost([]block.RunIndex{0, 1, 2}); len(lost) != 9 || lost[0] != 32 {
+	if lost := b.Lost([]block.GroupIndex{0, 1, 2}); len(lost) != 9 || lost[0] != 32 {
 		t.Errorf("missing are %v", lost)
 	}
-	if m := b.Behind(); len(m) != 1 || m[0] != (block.ExtentMarks{Extent: 20, Regions: 1}) || b.Unflushed(allRuns(b)) {
+	if m := b.Behind(); len(m) != 1 || m[0] != (block.DirtyExtent{Extent: 20, Regions: 1}) || b.Unflushed(allGroups(b)) {
 		t.Errorf("marked are %v", m)
 	}
 	testkit.Check(t, b.Seal(8, 7))
@@ -96,24 +96,24 @@ func TestCutEnds(t *testing.T) {
 		end  func(t *testing.T, i *Image)
 		want error
 	}{
-		"given up":   {func(_ *testing.T, i *Image) { i.EndCut(volB) }, block.ErrStale},
+		"given up":   {func(_ *testing.T, i *Image) { i.AbortClone(volB) }, block.ErrStale},
 		"sealed":     {func(t *testing.T, i *Image) { testkit.Check(t, i.Seal(1, 0)) }, block.ErrStale},
-		"another":    {func(t *testing.T, i *Image) { testkit.Check(t, i.Cut(into(i, volC, 1))) }, block.ErrStale},
-		"never was":  {func(_ *testing.T, i *Image) { i.EndCut(volB); i.RemoveCuts() }, block.ErrStale},
-		"other name": {func(t *testing.T, i *Image) { i.EndCut(volC) }, nil},
+		"another":    {func(t *testing.T, i *Image) { testkit.Check(t, i.StartClone(into(i, volC, 1))) }, block.ErrStale},
+		"never was":  {func(_ *testing.T, i *Image) { i.AbortClone(volB); i.RemoveClones() }, block.ErrStale},
+		"other name": {func(t *testing.T, i *Image) { i.AbortClone(volC) }, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := openDisk(t, labFS(t))
 			i := newImage(t, d, volA, extent)
 			testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
-			testkit.Check(t, i.Cut(into(i, volB, 1)))
+			testkit.Check(t, i.StartClone(into(i, volB, 1)))
 			c.end(t, i)
 			testkit.Check(t, do(i, put(2, 0, fill(2, 4096))))
-			if err := i.FinishCut(t.Context(), volB); !errors.Is(err, c.want) {
+			if err := i.FinishClone(t.Context(), volB); !errors.Is(err, c.want) {
 				t.Errorf("it ended with %v", err)
 			}
-			i.EndCut(volC)
-			i.RemoveCuts()
+			i.AbortClone(volC)
+			i.RemoveClones()
 			if list := names(t, d); len(list) != len(d.Images()) || (len(list) == 2) != (c.want == nil) {
 				t.Errorf("left: %q", list)
 			}
@@ -134,15 +134,15 @@ func TestCutFails(t *testing.T) {
 			d := openDisk(t, fs)
 			i := newImage(t, d, volA, 4*extent)
 			testkit.Check(t, do(i, put(1, 0, fill(1, 4*extent))))
-			testkit.Check(t, i.Cut(into(i, volB, 1)))
+			testkit.Check(t, i.StartClone(into(i, volB, 1)))
 			testkit.Check(t, do(i, put(2, 0, fill(2, 4096))))
 			testkit.Check(t, rules.Add(rule))
 			testkit.Check(t, do(i, put(3, 4096, fill(3, 4096))))
 			testkit.Check(t, do(i, put(3, 8192, fill(3, 4096))))
-			if err := i.FinishCut(t.Context(), volB); !errors.Is(err, want) {
+			if err := i.FinishClone(t.Context(), volB); !errors.Is(err, want) {
 				t.Errorf("it ended with %v", err)
 			}
-			if err := i.FinishCut(t.Context(), volB); !errors.Is(err, block.ErrStale) {
+			if err := i.FinishClone(t.Context(), volB); !errors.Is(err, block.ErrStale) {
 				t.Errorf("then it is %v", err)
 			}
 			if list := names(t, d); len(list) != 1 {
@@ -160,12 +160,12 @@ func TestCutAgain(t *testing.T) {
 	i := newImage(t, d, volA, extent)
 	for n := range byte(3) {
 		testkit.Check(t, do(i, put(1, 0, fill(n+1, 4096))))
-		testkit.Check(t, i.Cut(into(i, volB, block.Generation(n)+4)))
-		testkit.Check(t, i.FinishCut(t.Context(), volB))
+		testkit.Check(t, i.StartClone(into(i, volB, block.Generation(n)+4)))
+		testkit.Check(t, i.FinishClone(t.Context(), volB))
 		isAll(t, get(t, getImage(t, d, volB), 0, 4096), n+1)
 	}
-	testkit.Check(t, i.Cut(into(i, volB, 6)))
-	want(t, i.FinishCut(t.Context(), volB), block.ErrStale)
+	testkit.Check(t, i.StartClone(into(i, volB, 6)))
+	want(t, i.FinishClone(t.Context(), volB), block.ErrStale)
 	isAll(t, get(t, getImage(t, d, volB), 0, 4096), 3)
 	if list := d.Quarantined(); len(list) > 0 {
 		t.Errorf("in quarantine: %v", list)
@@ -197,10 +197,10 @@ func TestCutHoldsNobodyUp(t *testing.T) {
 			}))
 			i := newImage(t, d, volA, extent)
 			testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
-			testkit.Check(t, i.Cut(into(i, volB, 1)))
+			testkit.Check(t, i.StartClone(into(i, volB, 1)))
 			armed.Store(true)
 			finished := make(chan error)
-			go func() { finished <- i.FinishCut(t.Context(), volB) }()
+			go func() { finished <- i.FinishClone(t.Context(), volB) }()
 			<-held
 			testkit.Check(t, do(i, put(2, 0, fill(2, 4096))))
 			end(t, d, i)
@@ -219,16 +219,16 @@ func TestCutIsRefused(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 2*extent)
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
-	for name, change := range map[string]func(*block.Cut){
-		"itself":        func(c *block.Cut) { c.Volume = volA },
-		"no volume":     func(c *block.Cut) { c.Volume = block.VolumeID{} },
-		"smaller":       func(c *block.Cut) { c.Size -= 4096 },
-		"no generation": func(c *block.Cut) { c.Generation = 0 },
-		"foreign run":   func(c *block.Cut) { c.Runs = []block.RunIndex{1} },
+	for name, change := range map[string]func(*block.Clone){
+		"itself":        func(c *block.Clone) { c.Volume = volA },
+		"no volume":     func(c *block.Clone) { c.Volume = block.VolumeID{} },
+		"smaller":       func(c *block.Clone) { c.Size -= 4096 },
+		"no generation": func(c *block.Clone) { c.Generation = 0 },
+		"foreign run":   func(c *block.Clone) { c.ExtentGroups = []block.GroupIndex{1} },
 	} {
 		c := into(i, volB, 1)
 		change(&c)
-		if err := i.Cut(c); !errors.Is(err, block.ErrInvalid) {
+		if err := i.StartClone(c); !errors.Is(err, block.ErrInvalid) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -236,13 +236,13 @@ func TestCutIsRefused(t *testing.T) {
 	if state, _ := i.handle.Index.Begin(&running); state != index.Ready {
 		t.Fatal(state)
 	}
-	want(t, i.Cut(into(i, volB, 1)), block.ErrUnavailable)
+	want(t, i.StartClone(into(i, volB, 1)), block.ErrUnavailable)
 	i.handle.Index.Finish(&running)
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	want(t, i.FinishCut(ctx, volB), block.ErrUnavailable)
-	testkit.Check(t, i.FinishCut(t.Context(), volB)) // it went on
+	want(t, i.FinishClone(ctx, volB), block.ErrUnavailable)
+	testkit.Check(t, i.FinishClone(t.Context(), volB)) // it went on
 }
 
 // On a full disk, overwriting shared blocks needs space and is refused before it starts. A trim
@@ -252,8 +252,8 @@ func TestCutFillsTheDisk(t *testing.T) {
 	d := openDisk(t, fs)
 	i := newImage(t, d, volA, extent)
 	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
-	testkit.Check(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
+	testkit.Check(t, i.FinishClone(t.Context(), volB))
 	fs.SetCapacity(0)
 	testkit.Must(d.Usage()) // refreshes the estimate
 	want(t, i.Reserve(put(2, 0, fill(2, 4096))), block.ErrNoSpace)
@@ -274,7 +274,7 @@ func TestCutUnderWrites(t *testing.T) {
 func cutUnderWrites(t *testing.T, d *Disk, rounds int) {
 	const size, writers = 17 * extent, 4
 	i := newImage(t, d, volA, size)
-	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{1}))
 	oracle := make([]byte, size)
 	var moment sync.RWMutex // writers hold it shared, so none is active at a clone point
 	stop := make(chan struct{})
@@ -313,11 +313,11 @@ func cutUnderWrites(t *testing.T, d *Disk, rounds int) {
 	for n := range rounds {
 		volume := block.VolumeID{UUID: block.UUID{0xd, byte(n)}}
 		moment.Lock()
-		err := i.Cut(into(i, volume, block.Generation(n)+1))
+		err := i.StartClone(into(i, volume, block.Generation(n)+1))
 		before := bytes.Clone(oracle)
 		moment.Unlock()
 		testkit.Check(t, err)
-		testkit.Check(t, i.FinishCut(t.Context(), volume))
+		testkit.Check(t, i.FinishClone(t.Context(), volume))
 		b := getImage(t, d, volume)
 		if !bytes.Equal(get(t, b, 0, size), before) {
 			t.Fatalf("cut %d has something else than the volume had", n)
@@ -348,13 +348,13 @@ func TestTwoCutsAtOnce(t *testing.T) {
 	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
 	armed.Store(true)
 	first := make(chan error)
-	go func() { first <- i.Cut(into(i, volC, 1)) }()
+	go func() { first <- i.StartClone(into(i, volC, 1)) }()
 	<-held
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
 	close(release)
 	testkit.Check(t, <-first)
 	testkit.Check(t, do(i, put(2, 0, fill(2, extent))))
-	if i.FinishCut(t.Context(), volB) == nil {
+	if i.FinishClone(t.Context(), volB) == nil {
 		isAll(t, get(t, getImage(t, d, volB), 0, extent), 1)
 	}
 }
@@ -366,7 +366,7 @@ func TestH67OverwriteBesideACut(t *testing.T) {
 	d := openDisk(t, fs)
 	i := newImage(t, d, volA, extent)
 	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
 	fs.SetCapacity(0)
 	testkit.Must(d.Usage()) // refreshes the estimate
 	w := put(2, 0, fill(2, 4096))
@@ -384,9 +384,9 @@ func TestSyncOfANewVolumeFails(t *testing.T) {
 	d := openDisk(t, fs)
 	i := newImage(t, d, volA, extent)
 	testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
 	testkit.Check(t, rules.Add("sync head.img #1 eio"))
-	want(t, i.FinishCut(t.Context(), volB), block.ErrIO)
+	want(t, i.FinishClone(t.Context(), volB), block.ErrIO)
 	want(t, d.Err(), block.ErrIO)
 }
 
@@ -401,7 +401,7 @@ func TestDiskOpenedWhileFull(t *testing.T) {
 	testkit.Check(t, rules.Add("clone .scratch #1 enospc"))
 	d = openDisk(t, hooked)
 	i := getImage(t, d, volA) // and now there is space
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
 }
 
 // After a failed sync of the source, the kernel has marked the unwritten pages clean and reported
@@ -422,13 +422,13 @@ func TestH19CutBesideAFailedSync(t *testing.T) {
 	}))
 	i := newImage(t, d, volA, extent)
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
 	failing.Store(true)
 	synced := make(chan error)
 	go func() { synced <- i.Sync() }()
 	<-held
 	finished := make(chan error)
-	go func() { finished <- i.FinishCut(t.Context(), volB) }()
+	go func() { finished <- i.FinishClone(t.Context(), volB) }()
 	select {
 	case err := <-finished:
 		t.Errorf("FinishCut beside the failed sync: %v", err)

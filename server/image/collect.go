@@ -48,7 +48,7 @@ func (d *Disk) Image(id block.VolumeID) (*Image, error) {
 // Arriving returns the migrating extent groups of a volume's image, in order, and its sealed
 // generation. It opens a closed image only once for this check, unless that fails for a reason that
 // may pass. It returns the errors of Image.
-func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Generation, err error) {
+func (d *Disk) Arriving(id block.VolumeID) (groups []block.GroupIndex, g block.Generation, err error) {
 	if err := d.device.Enter(); err != nil {
 		return nil, 0, err
 	}
@@ -67,16 +67,16 @@ func (d *Disk) Arriving(id block.VolumeID) (runs []block.RunIndex, g block.Gener
 	if err != nil {
 		return nil, 0, err
 	}
-	runs, g = img.index.Arriving(), img.Generation()
+	groups, g = img.index.Arriving(), img.Generation()
 	if first && !img.hasLeftovers() { // it need not stay open
 		err = h.close(false)
 	}
-	return runs, g, err
+	return groups, g, err
 }
 
 // hasLeftovers reports whether the collector or Tidy may have extent groups to free.
 func (i *Image) hasLeftovers() bool {
-	return len(i.index.Arriving())+len(i.disk.histories.StrayRuns(i.handle)) > 0
+	return len(i.index.Arriving())+len(i.disk.histories.StrayExtentGroups(i.handle)) > 0
 }
 
 // CreateImage durably creates and opens an empty image, with no extents and generation 0. An

@@ -53,8 +53,8 @@ func TestQuarantineKeepsABaseThatJoinsMeanwhile(t *testing.T) {
 		}))
 		data, origin := fill('a', extent), summedImage(t, d, volE, extent)
 		testkit.Check(t, do(origin, put(1, 0, data)))
-		testkit.Check(t, origin.Cut(block.Cut{Volume: volA, Size: extent, Generation: 1, Runs: allRuns(origin), Identical: true}))
-		testkit.Check(t, origin.FinishCut(t.Context(), volA))
+		testkit.Check(t, origin.StartClone(block.Clone{Volume: volA, Size: extent, Generation: 1, ExtentGroups: allGroups(origin), Identical: true}))
+		testkit.Check(t, origin.FinishClone(t.Context(), volA))
 		source := getImage(t, d, volA)
 		// The source was never sealed, so the snapshot gets a vacant chain.
 		testkit.Must(d.CreateSnapshotImage(Description{ID: volB, Size: extent}, volA, nil))

@@ -89,17 +89,17 @@ func TestDigestOfABadRange(t *testing.T) {
 func TestBehindOutlivesUnflushed(t *testing.T) {
 	m := labFS(t)
 	i := newImage(t, openDisk(t, m), volA, 40*extent)
-	testkit.Check(t, i.Birth(1, []block.RunIndex{2}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{2}))
 	for n, off := range []int64{33 * extent, 5*extent + 3*region, 0} {
 		testkit.Check(t, do(i, put(n+1, off, fill(1, 512))))
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(3, Unflushed))
-	want := []block.ExtentMarks{{Extent: 0, Regions: 1}, {Extent: 5, Regions: 1 << 3}, {Extent: 33, Regions: 1}}
+	testkit.Check(t, i.ClearDirtyBits(3, Unflushed))
+	want := []block.DirtyExtent{{Extent: 0, Regions: 1}, {Extent: 5, Regions: 1 << 3}, {Extent: 33, Regions: 1}}
 	check := func(i *Image, when string) {
 		t.Helper()
-		if got := i.Behind(); !slices.Equal(got, want) || i.Unflushed(allRuns(i)) {
-			t.Fatalf("%s: behind %v, unflushed %v", when, got, i.Unflushed(allRuns(i)))
+		if got := i.Behind(); !slices.Equal(got, want) || i.Unflushed(allGroups(i)) {
+			t.Fatalf("%s: behind %v, unflushed %v", when, got, i.Unflushed(allGroups(i)))
 		}
 	}
 	check(i, "cleared")
@@ -111,12 +111,12 @@ func TestBehindOutlivesUnflushed(t *testing.T) {
 		t.Fatalf("written without a mark: %v, %v", done, err)
 	}
 	testkit.Check(t, do(i, put(4, 0, fill(2, 512))))
-	cut := getImage(t, openDisk(t, m.Crash(0)), volA)
-	if b, u := marksOf(cut, 0); b != 1 || u != 1 {
+	clone := getImage(t, openDisk(t, m.Crash(0)), volA)
+	if b, u := dirtyExtentsOf(clone, 0); b != 1 || u != 1 {
 		t.Fatalf("marked %x and %x", b, u)
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(4, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(4, Behind|Unflushed))
 	want = nil
 	check(i, "equal")
 	for seed := range uint64(10) {
@@ -134,7 +134,7 @@ func damagedImage(t *testing.T, m *vfstest.Mem) (lost []block.ExtentIndex) {
 		testkit.Check(t, do(i, put(1, e*extent, fill(byte(e+1), 8192))))
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(1, Behind|Unflushed))
 	testkit.Check(t, d.Close())
 	for e := range block.ExtentIndex(2) {
 		for counter := range uint64(2) {
@@ -158,9 +158,9 @@ func TestRestoreAfterDamage(t *testing.T) {
 	lost := damagedImage(t, m)
 	look := func(fs vfs.FS) (missing int) {
 		i := getImage(t, openDisk(t, fs), volA)
-		gone := i.Lost([]block.RunIndex{0})
+		gone := i.Lost([]block.GroupIndex{0})
 		for e := range block.ExtentIndex(16) {
-			behind, unflushed := marksOf(i, e)
+			behind, unflushed := dirtyExtentsOf(i, e)
 			switch {
 			case slices.Contains(gone, e) && slices.Contains(lost, e):
 				missing++
@@ -193,21 +193,21 @@ func TestRestoreAfterDamage(t *testing.T) {
 		looking = false
 		return nil
 	})), volA)
-	if got := i.Lost([]block.RunIndex{0}); !slices.Equal(got, lost) {
+	if got := i.Lost([]block.GroupIndex{0}); !slices.Equal(got, lost) {
 		t.Fatalf("lost %v, want %v", got, lost)
 	}
-	want(t, i.Birth(1, []block.RunIndex{0}), block.ErrPrecondition)
-	want(t, i.Restore(2, []block.RunIndex{0}), block.ErrPrecondition) // not sealed
+	want(t, i.Allocate(1, []block.GroupIndex{0}), block.ErrPrecondition)
+	want(t, i.Restore(2, []block.GroupIndex{0}), block.ErrPrecondition) // not sealed
 	looking = false
-	testkit.Check(t, i.Restore(1, []block.RunIndex{0}))
-	testkit.Check(t, i.Restore(1, []block.RunIndex{0}))
+	testkit.Check(t, i.Restore(1, []block.GroupIndex{0}))
+	testkit.Check(t, i.Restore(1, []block.GroupIndex{0}))
 	looking = true
 	for seed := range uint64(10) {
 		if n := look(m.Crash(seed)); n > 0 {
 			t.Fatalf("power cut %d after the end: %d extents are lost", seed, n)
 		}
 	}
-	if i.Unflushed(allRuns(i)) {
+	if i.Unflushed(allGroups(i)) {
 		t.Error("zeros that were synced count as unflushed")
 	}
 	testkit.Check(t, do(i, put(2, 2*extent, fill(9, 4096))))
@@ -223,17 +223,17 @@ func TestTruncatedExtentsStayLost(t *testing.T) {
 	d := openDisk(t, m)
 	i := getImage(t, d, volA)
 	testkit.Check(t, i.Grow(40*extent))
-	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{1}))
 	for range 2 {
-		if got := i.Lost([]block.RunIndex{0, 1}); !slices.Equal(got, lost) {
+		if got := i.Lost([]block.GroupIndex{0, 1}); !slices.Equal(got, lost) {
 			t.Fatalf("lost %v, want %v", got, lost)
 		}
-		want(t, i.Birth(1, []block.RunIndex{0}), block.ErrPrecondition)
+		want(t, i.Allocate(1, []block.GroupIndex{0}), block.ErrPrecondition)
 		testkit.Check(t, d.Close())
 		d = openDisk(t, m)
 		i = getImage(t, d, volA)
 	}
-	testkit.Check(t, i.Restore(1, []block.RunIndex{0}))
+	testkit.Check(t, i.Restore(1, []block.GroupIndex{0}))
 	isAll(t, get(t, i, 12*extent, 4*extent), 0)
 }
 
@@ -243,13 +243,13 @@ func TestImageFromThePast(t *testing.T) {
 	m := labFS(t)
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 40*extent)
-	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{1}))
 	testkit.Check(t, i.Seal(7, 5)) // admitted in 5, and sealed at 1 only
 	testkit.Check(t, d.Close())
 
 	marked := func(i *Image) bool {
 		got := i.Behind()
-		return len(got) == 2*block.ExtentsPerRun && !slices.ContainsFunc(got, func(x block.ExtentMarks) bool { return x.Regions != index.Everywhere })
+		return len(got) == 2*block.ExtentsPerGroup && !slices.ContainsFunc(got, func(x block.DirtyExtent) bool { return x.Regions != index.Everywhere })
 	}
 	looking, found := false, map[block.Generation]int{}
 	i = getImage(t, openDisk(t, vfstest.Inject(m, func(vfstest.Op) error {
@@ -272,7 +272,7 @@ func TestImageFromThePast(t *testing.T) {
 		t.Fatalf("of generation %d, marked %v", i.Content(), i.Behind())
 	}
 	looking = true
-	testkit.Check(t, i.Restore(8, []block.RunIndex{0, 1}))
+	testkit.Check(t, i.Restore(8, []block.GroupIndex{0, 1}))
 	looking = false
 	if i.Content() != 8 || !marked(i) || found[1] == 0 || found[8] == 0 {
 		t.Fatalf("of generation %d, marked %v; power cuts left %v", i.Content(), i.Behind(), found)

@@ -58,7 +58,7 @@ type checksums interface {
 type placement interface {
 	JoinDurably(create bool) error
 	BaseChain() *snapshot.History
-	Vacate(runs []block.RunIndex, lost []block.ExtentIndex) error
-	PreserveBlank(runs []block.RunIndex) error
-	ReclaimRuns(runs []block.RunIndex) error
+	Vacate(groups []block.GroupIndex, lost []block.ExtentIndex) error
+	PreserveBlank(groups []block.GroupIndex) error
+	ReclaimExtentGroups(groups []block.GroupIndex) error
 }

@@ -180,7 +180,7 @@ func TestDefragmentedImageReadsLikeANewOne(t *testing.T) {
 func TestDefragmentingWaitsUntilNothingIsShared(t *testing.T) {
 	t.Parallel()
 	l := newAgedLab(t, Direct, 4*pieceSize)
-	testkit.Check(t, errors.Join(l.image.Cut(into(l.image, volB, 1)), l.image.FinishCut(t.Context(), volB)))
+	testkit.Check(t, errors.Join(l.image.StartClone(into(l.image, volB, 1)), l.image.FinishClone(t.Context(), volB)))
 	if first, next := l.round(nil), l.round(nil); first["write"] > 0 || first["map"] != 2*4 || next["map"] != 2 {
 		t.Errorf("two shared images cost %v, and then %v", first, next)
 	}
@@ -272,9 +272,9 @@ func TestDefragmentingABaseUnderWrites(t *testing.T) {
 	const pieces, writers = 8, 4
 	for _, mode := range []Mode{Buffered, Direct} {
 		l := newAgedLab(t, mode, pieces*pieceSize)
-		cut, snapshot := into(l.image, volB, 1), bytes.Clone(l.content)
-		cut.Snapshot = true
-		testkit.Check(t, errors.Join(l.image.Cut(cut), l.image.FinishCut(t.Context(), volB)))
+		clone, snapshot := into(l.image, volB, 1), bytes.Clone(l.content)
+		clone.Snapshot = true
+		testkit.Check(t, errors.Join(l.image.StartClone(clone), l.image.FinishClone(t.Context(), volB)))
 		var wg sync.WaitGroup
 		var done atomic.Bool
 		for w := range int64(writers) {

@@ -55,7 +55,7 @@ func (i *Image) MarkBehind(m *block.ChangeMap) {
 	off, end := m.Bounds()
 	for e := g.Extent(off); e <= g.Extent(end-1); e++ {
 		behind := i.handle.DirtyBits.Differing(e)
-		for region := range int64(block.MarksPerExtent) {
+		for region := range int64(block.RegionsPerExtent) {
 			if behind>>region&1 != 0 {
 				m.Mark(int64(e)*g.ExtentSize+region*g.RegionSize(), g.RegionSize(), block.AssumeChanged)
 			}

@@ -34,8 +34,8 @@ func changes(t *testing.T, base, i *Image) []block.Change {
 func snapshotOf(t *testing.T, i *Image) *Image {
 	t.Helper()
 	id := block.VolumeID{UUID: block.NewUUID()}
-	testkit.Check(t, i.Cut(into(i, id, 1)))
-	testkit.Check(t, i.FinishCut(t.Context(), id))
+	testkit.Check(t, i.StartClone(into(i, id, 1)))
+	testkit.Check(t, i.FinishClone(t.Context(), id))
 	clone := getImage(t, i.disk, id)
 	testkit.Check(t, clone.SetChecksums(i.snapshot() == nil && i.source().Sums.On()))
 	return clone
@@ -93,7 +93,7 @@ func diffAssumesDamage(t *testing.T, d *Disk) {
 	testkit.Check(t, now.source().Data.Raw.PunchHole(grain, grain)) // data has turned into a hole
 	testkit.Check(t, do(now, put(2, 2*grain, aligned(fill(2, grain)))))
 	testkit.Check(t, now.source().Data.Raw.CloneRange(base.source().Data.Raw, 2*grain, 2*grain, grain)) // and that write is lost
-	testkit.Check(t, now.Settle(1, nil, []block.RunIndex{1}))
+	testkit.Check(t, now.Settle(1, nil, []block.GroupIndex{1}))
 	for n, c := range changes(t, base, now) {
 		if damaged := n < 3 || n >= 16*extent/grain; damaged != (c == block.AssumeChanged) {
 			t.Fatalf("block %d has the change %d", n, c)

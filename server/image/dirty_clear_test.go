@@ -13,7 +13,7 @@ func TestBitsExpireInAnExtentThatIsAlwaysWritten(t *testing.T) {
 	write := func(seq int, n int64) { testkit.Check(t, do(l.Image, put(seq, n*region, blocksOf("a")))) }
 	expire := func(upto block.Sequence, left uint64) {
 		t.Helper()
-		l.ExpireMarks(upto)
+		l.ExpireDirtyBits(upto)
 		reports(t, l.Image, left)
 	}
 	write(1, 0)
@@ -50,7 +50,7 @@ func TestExpiredBitStaysUntilItsChecksumsAreDurable(t *testing.T) {
 	testkit.Check(t, l.handle.Index.Admit(&slow))
 	testkit.Check(t, do(l.Image, put(2, 0, blocksOf("a"))))
 	testkit.Check(t, l.Sync())
-	l.ExpireMarks(2)
+	l.ExpireDirtyBits(2)
 	for range 3 {
 		testkit.Check(t, l.Checkpoint())
 	}
@@ -61,8 +61,8 @@ func TestExpiredBitStaysUntilItsChecksumsAreDurable(t *testing.T) {
 
 func TestCloneOfIdenticalReplicasInheritsNoBits(t *testing.T) {
 	l := spareLab(t, true)
-	testkit.Check(t, l.Cut(block.Cut{Volume: volB, Size: l.Size(), Generation: 1, Runs: allRuns(l.Image), Identical: true}))
-	testkit.Check(t, l.FinishCut(t.Context(), volB))
+	testkit.Check(t, l.StartClone(block.Clone{Volume: volB, Size: l.Size(), Generation: 1, ExtentGroups: allGroups(l.Image), Identical: true}))
+	testkit.Check(t, l.FinishClone(t.Context(), volB))
 	reports(t, getImage(t, l.disk, volB), 0, 0, 0)
 	reports(t, l.Image, 1, 1, 0)
 }

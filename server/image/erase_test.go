@@ -26,7 +26,7 @@ func (k *kin) leaveOfReserve(bytes int64) {
 func trimAllowance(moved int64) int64 { return moved/grain*48 + 256<<10 }
 
 func TestTrimOnAFullDiskCostsItsNeededBlocks(t *testing.T) {
-	for _, size := range []int64{kinRun, 10 * kinRun} {
+	for _, size := range []int64{kinGroup, 10 * kinGroup} {
 		for _, preallocated := range []bool{false, true} {
 			withAndWithoutReflink(t, size, func(t *testing.T, k *kin) {
 				k.write(volA, 0, size)
@@ -51,13 +51,13 @@ func TestTrimOnAFullDiskCostsItsNeededBlocks(t *testing.T) {
 }
 
 func TestTrimFreesUnneededBlocksFirst(t *testing.T) {
-	withAndWithoutReflink(t, kinRun, func(t *testing.T, k *kin) {
+	withAndWithoutReflink(t, kinGroup, func(t *testing.T, k *kin) {
 		k.write(volA, 0, 16*grain)
 		k.snapshot(volB)
-		k.write(volA, 16*grain, kinRun-16*grain)
+		k.write(volA, 16*grain, kinGroup-16*grain)
 		k.leaveFree(0) // without ballast, and unknown to the disk's estimate
-		k.trim(volA, 0, kinRun)
-		if free := k.disk.device.Space.Free(); free < kinRun-extent {
+		k.trim(volA, 0, kinGroup)
+		if free := k.disk.device.Space.Free(); free < kinGroup-extent {
 			t.Errorf("%d bytes are free", free)
 		}
 		k.check(volA, volB)
@@ -67,8 +67,8 @@ func TestTrimFreesUnneededBlocksFirst(t *testing.T) {
 // Trims of single sectors free nothing.
 func TestTrimsLeaveRoomForDeletions(t *testing.T) {
 	for free, floor := range map[int64]int64{kinReserve - device.BallastSize: kinReserve / 2, 0: device.BallastSize / 2} {
-		k := newKin(t, false, 2*kinRun)
-		k.write(volA, 0, 2*kinRun)
+		k := newKin(t, false, 2*kinGroup)
+		k.write(volA, 0, 2*kinGroup)
 		k.snapshot(volB)
 		k.leaveOfReserve(free)
 		var err error
@@ -84,23 +84,23 @@ func TestTrimsLeaveRoomForDeletions(t *testing.T) {
 }
 
 func TestTrimThatIsRepeatedZeroesNothingTwice(t *testing.T) {
-	k := newKin(t, false, 2*kinRun)
-	k.write(volA, 0, 2*kinRun)
+	k := newKin(t, false, 2*kinGroup)
+	k.write(volA, 0, 2*kinGroup)
 	k.image(volA).source().Preallocated.Store(true)
-	k.trim(volA, grain, kinRun)
+	k.trim(volA, grain, kinGroup)
 	k.write(volA, 0, grain)
-	k.write(volA, grain+kinRun, grain)
+	k.write(volA, grain+kinGroup, grain)
 	k.hook = func(op vfstest.Op) error {
 		if op.Name == datafile.FileName && (op.Kind == "zero" || op.Kind == "write") {
 			t.Errorf("the repetition causes %+v", op)
 		}
 		return nil
 	}
-	k.trim(volA, grain, kinRun)
+	k.trim(volA, grain, kinGroup)
 	k.hook = nil
 	for name, change := range map[string]func(*Image) error{
 		"first sector": func(i *Image) error { return do(i, put(1, grain, fill(1, 512))) },
-		"last block":   func(i *Image) error { return writeFastest(i, put(1, kinRun, fill(1, grain))) },
+		"last block":   func(i *Image) error { return writeFastest(i, put(1, kinGroup, fill(1, grain))) },
 		"fill":         func(i *Image) error { _, err := i.Fill(fillOf(extent, fill(1, grain)), nil); return err },
 		"repaired rot": func(i *Image) error {
 			tamper(t, i, extent, fill(1, grain))
@@ -109,7 +109,7 @@ func TestTrimThatIsRepeatedZeroesNothingTwice(t *testing.T) {
 	} {
 		t.Log(name)
 		testkit.Check(t, change(k.image(volA)))
-		k.trim(volA, grain, kinRun)
+		k.trim(volA, grain, kinGroup)
 		k.check(volA)
 	}
 }
@@ -139,7 +139,7 @@ func TestPowerCutDuringATrimAndARevertOnAFullDisk(t *testing.T) {
 }
 
 func TestRevertOfATrimOnAFullDisk(t *testing.T) {
-	for _, size := range []int64{kinRun, 10 * kinRun} {
+	for _, size := range []int64{kinGroup, 10 * kinGroup} {
 		withAndWithoutReflink(t, size, func(t *testing.T, k *kin) {
 			k.write(volA, 0, size)
 			k.snapshot(volB)
@@ -160,11 +160,11 @@ func TestRevertOfATrimOnAFullDisk(t *testing.T) {
 }
 
 func TestRevertDoesNotCopyWhatACloneShares(t *testing.T) {
-	k := newKin(t, true, 2*kinRun)
-	k.write(volA, 0, 2*kinRun)
+	k := newKin(t, true, 2*kinGroup)
+	k.write(volA, 0, 2*kinGroup)
 	k.snapshot(volB)
 	testkit.Check(t, k.start(volB, volC)())
-	k.trim(volA, 0, 2*kinRun)
+	k.trim(volA, 0, 2*kinGroup)
 	k.leaveOfReserve(kinReserve)
 	before := k.stored()
 	if testkit.Check(t, k.startRevert(volB)()); k.stored()-before > indexSlack {

@@ -17,26 +17,26 @@ import (
 // The volumes of a family have two extent groups. In each, only a window across an extent boundary is
 // ever written.
 const (
-	familyRuns   = 2
-	familySize   = familyRuns * block.ExtentsPerRun * extent
+	familyGroups = 2
+	familySize   = familyGroups * block.ExtentsPerGroup * extent
 	windowBlocks = 24
 	windowSize   = windowBlocks * grain
 )
 
-func windowAt(run block.RunIndex) int64 { return int64(run.First()+1)*extent - windowSize/2 }
+func windowAt(group block.GroupIndex) int64 { return int64(group.First()+1)*extent - windowSize/2 }
 
 // modelVolume is what a volume should hold, and which parts of it are on the disk.
 type modelVolume struct {
 	id      block.VolumeID
 	source  *modelVolume // nil unless it is a snapshot
-	content [familyRuns][windowSize]byte
-	here    [familyRuns]bool
+	content [familyGroups][windowSize]byte
+	here    [familyGroups]bool
 }
 
-func (v *modelVolume) runs() (list []block.RunIndex) {
-	for run, here := range v.here {
+func (v *modelVolume) groups() (list []block.GroupIndex) {
+	for group, here := range v.here {
 		if here {
-			list = append(list, block.RunIndex(run))
+			list = append(list, block.GroupIndex(group))
 		}
 	}
 	return list
@@ -44,24 +44,24 @@ func (v *modelVolume) runs() (list []block.RunIndex) {
 
 // verify checks reads and block status.
 func (v *modelVolume) verify(d *Disk) error {
-	for _, run := range v.runs() {
+	for _, group := range v.groups() {
 		i, err := d.Image(v.id)
 		if err != nil {
 			return err
 		}
 		p := make([]byte, windowSize)
-		if err := errors.Join(i.SetChecksums(true), i.ReadAt(p, windowAt(run))); err != nil {
+		if err := errors.Join(i.SetChecksums(true), i.ReadAt(p, windowAt(group))); err != nil {
 			return err
 		}
 		for at := 0; at < windowSize; at += 512 {
-			if !bytes.Equal(p[at:][:512], v.content[run][at:][:512]) {
-				return fmt.Errorf("volume %s, group %d, block %d: got %x, want %x", v.id, run, at/grain, p[at:][:4], v.content[run][at:][:4])
+			if !bytes.Equal(p[at:][:512], v.content[group][at:][:512]) {
+				return fmt.Errorf("volume %s, group %d, block %d: got %x, want %x", v.id, group, at/grain, p[at:][:4], v.content[group][at:][:4])
 			}
 		}
-		status, err := i.Status(nil, windowAt(run), windowSize, windowBlocks)
+		status, err := i.Status(nil, windowAt(group), windowSize, windowBlocks)
 		for _, s := range status {
 			if s.Hole && !allZero(p[:s.Length]) {
-				return fmt.Errorf("volume %s, group %d: data is reported as a hole", v.id, run)
+				return fmt.Errorf("volume %s, group %d: data is reported as a hole", v.id, group)
 			}
 			p = p[s.Length:]
 		}
@@ -114,7 +114,7 @@ func (f *familyModel) use(v *modelVolume, do func(*Image) error) (err error) {
 	}
 	if err == nil && f.preallocates && v.source == nil {
 		for n := f.random.IntN(40); n > 0 && err == nil; n-- {
-			_, err = f.disk.Preallocate(preallocatedDescription(v.id), true, v.runs)
+			_, err = f.disk.Preallocate(preallocatedDescription(v.id), true, v.groups)
 		}
 	}
 	if err != nil {
@@ -128,29 +128,29 @@ func (f *familyModel) step() (string, error) {
 	if len(f.volumes) == 0 {
 		f.add(modelVolume{})
 	}
-	v, run := f.volumes[f.random.IntN(len(f.volumes))], block.RunIndex(f.random.IntN(familyRuns))
+	v, group := f.volumes[f.random.IntN(len(f.volumes))], block.GroupIndex(f.random.IntN(familyGroups))
 	n := f.random.IntN(100)
 	if n < 52 && slices.Contains(f.volumes, v.source) {
 		v = v.source
 	}
 	f.busy = v
-	name := fmt.Sprintf(" volume %d, group %d", v.id.UUID[0], run)
+	name := fmt.Sprintf(" volume %d, group %d", v.id.UUID[0], group)
 	switch {
-	case n < 64 && !v.here[run]:
-		return "arrive" + name, f.arrive(v, run)
+	case n < 64 && !v.here[group]:
+		return "arrive" + name, f.arrive(v, group)
 	case n < 36, n >= 52 && n < 60:
-		return "write" + name, f.use(v, func(i *Image) error { return f.write(v, i, run) })
+		return "write" + name, f.use(v, func(i *Image) error { return f.write(v, i, group) })
 	case n < 52 && v.source == nil, n == 60:
 		return "snapshot" + name, f.cut(v, f.add(modelVolume{source: v}))
 	case n < 63:
 		return "clone" + name, f.cut(v, f.add(modelVolume{}))
-	case n < 68 && slices.Contains(f.volumes, v.source) && v.source.source == nil && len(v.runs()) > 0:
+	case n < 68 && slices.Contains(f.volumes, v.source) && v.source.source == nil && len(v.groups()) > 0:
 		return "revert to" + name, f.revert(v)
-	case n < 78 && v.here[run]:
-		v.here[run] = false
-		return "leave" + name, f.use(v, func(i *Image) error { return i.Settle(f.generation, nil, []block.RunIndex{run}) })
+	case n < 78 && v.here[group]:
+		v.here[group] = false
+		return "leave" + name, f.use(v, func(i *Image) error { return i.Settle(f.generation, nil, []block.GroupIndex{group}) })
 	case n < 78:
-		return "arrive" + name, f.arrive(v, run)
+		return "arrive" + name, f.arrive(v, group)
 	case n < 82:
 		return "evict" + name, f.evict(v)
 	case n < 92:
@@ -166,29 +166,29 @@ func (f *familyModel) step() (string, error) {
 }
 
 // write changes a volume, or repairs a snapshot, while it and its snapshots are read.
-func (f *familyModel) write(v *modelVolume, i *Image, run block.RunIndex) error {
+func (f *familyModel) write(v *modelVolume, i *Image, group block.GroupIndex) error {
 	if f.lends && v.source == nil && f.random.IntN(3) == 0 {
-		return f.trimOnAFullDisk(v, i, run)
+		return f.trimOnAFullDisk(v, i, group)
 	}
 	count := 1
 	if v.source == nil && f.random.IntN(3) > 0 {
-		if err := markGroup(i, run); err != nil { // so that more writes can be posted
+		if err := markGroup(i, group); err != nil { // so that more writes can be posted
 			return err
 		}
 		if f.random.IntN(3) == 0 {
-			return f.overwrite(v, i, run)
+			return f.overwrite(v, i, group)
 		}
 		count += f.random.IntN(10)
 	}
 	var requests []*request
 	for range count {
-		requests = append(requests, f.change(v, run, max(2, 20/count)))
+		requests = append(requests, f.change(v, group, max(2, 20/count)))
 		switch other := f.volumes[f.random.IntN(len(f.volumes))]; {
 		case f.random.IntN(2) == 0:
 		case other.source == v && other != f.busy:
 			requests = append(requests, &request{call: func() error { return other.verify(f.disk) }})
 		default:
-			requests = append(requests, f.read(v, run))
+			requests = append(requests, f.read(v, group))
 		}
 	}
 	return f.driver.run(i, requests...)
@@ -196,10 +196,10 @@ func (f *familyModel) write(v *modelVolume, i *Image, run block.RunIndex) error 
 
 // markGroup sets all dirty bits of an extent group, like a fill that changes no block. The index
 // counts that as scattered writes, and marks whole extents in the other groups too.
-func markGroup(i *Image, run block.RunIndex) error {
+func markGroup(i *Image, group block.GroupIndex) error {
 	x := i.handle.Index
-	off := int64(run) * x.Geometry.RunSize()
-	a := index.Access{Off: off, Length: min(x.Geometry.RunSize(), i.Size()-off), Only: new(grid.Ranges)}
+	off := int64(group) * x.Geometry.GroupSize()
+	a := index.Access{Off: off, Length: min(x.Geometry.GroupSize(), i.Size()-off), Only: new(grid.Ranges)}
 	if err := x.Admit(&a); err != nil {
 		return err
 	}
@@ -208,45 +208,45 @@ func markGroup(i *Image, run block.RunIndex) error {
 }
 
 // trimOnAFullDisk trims while all free space belongs to the reserve.
-func (f *familyModel) trimOnAFullDisk(v *modelVolume, i *Image, run block.RunIndex) error {
+func (f *familyModel) trimOnAFullDisk(v *modelVolume, i *Image, group block.GroupIndex) error {
 	s := &f.disk.device.Space
 	s.Reserve = s.Free()
 	s.Free()
 	defer func() { s.Reserve = 0; s.Free() }()
 	at := f.random.Int64N(windowSize/512) * 512
-	p := v.content[run][at:min(windowSize, at+512<<f.random.IntN(9))]
+	p := v.content[group][at:min(windowSize, at+512<<f.random.IntN(9))]
 	clear(p)
-	return f.driver.write(i, erase(block.OpTrim, false, windowAt(run)+at, int64(len(p))))
+	return f.driver.write(i, erase(block.OpTrim, false, windowAt(group)+at, int64(len(p))))
 }
 
 // overwrite writes half of a window's blocks concurrently.
-func (f *familyModel) overwrite(v *modelVolume, i *Image, run block.RunIndex) error {
+func (f *familyModel) overwrite(v *modelVolume, i *Image, group block.GroupIndex) error {
 	var writes []*block.IO
 	for _, n := range f.random.Perm(windowBlocks)[:windowBlocks/2] {
 		p := fill(byte(1+f.random.IntN(11)), grain)
-		copy(v.content[run][n*grain:], p)
-		writes = append(writes, put(1, windowAt(run)+int64(n)*grain, p))
+		copy(v.content[group][n*grain:], p)
+		writes = append(writes, put(1, windowAt(group)+int64(n)*grain, p))
 	}
 	return f.driver.write(i, writes...)
 }
 
 // change covers at most limit blocks. Few contents exist, so that equal blocks are common.
-func (f *familyModel) change(v *modelVolume, run block.RunIndex, limit int) *request {
+func (f *familyModel) change(v *modelVolume, group block.GroupIndex, limit int) *request {
 	unit := []int{grain, grain, grain, 512}[f.random.IntN(4)]
 	at := f.random.IntN(windowSize/unit) * unit
-	p := v.content[run][at:min(windowSize, at+(1+f.random.IntN(limit))*unit)]
-	w := put(1, windowAt(run)+int64(at), fill(byte(f.random.IntN(12)), len(p)))
+	p := v.content[group][at:min(windowSize, at+(1+f.random.IntN(limit))*unit)]
+	w := put(1, windowAt(group)+int64(at), fill(byte(f.random.IntN(12)), len(p)))
 	if f.random.IntN(5) == 0 {
 		w = erase([]block.Op{block.OpTrim, block.OpZero}[f.random.IntN(2)], false, w.Offset, w.Length)
 	}
 	return &request{io: w, begin: func() { clear(p); copy(p, w.Data) }}
 }
 
-func (f *familyModel) read(v *modelVolume, run block.RunIndex) *request {
+func (f *familyModel) read(v *modelVolume, group block.GroupIndex) *request {
 	at := f.random.Int64N(windowBlocks-1) * grain
-	return f.driver.read(windowAt(run)+at, 2*grain, func(p []byte) {
-		if !bytes.Equal(p, v.content[run][at:][:len(p)]) {
-			f.t.Fatalf("volume %s, group %d: wrong content in block %d or the next", v.id, run, at/grain)
+	return f.driver.read(windowAt(group)+at, 2*grain, func(p []byte) {
+		if !bytes.Equal(p, v.content[group][at:][:len(p)]) {
+			f.t.Fatalf("volume %s, group %d: wrong content in block %d or the next", v.id, group, at/grain)
 		}
 	})
 }
@@ -256,23 +256,23 @@ func (f *familyModel) cut(from, to *modelVolume) error {
 	to.content, to.here = from.content, from.here
 	f.generation++
 	return f.use(from, func(i *Image) error {
-		defer i.RemoveCuts()
-		defer i.EndCut(to.id)
-		err := i.Cut(block.Cut{
-			Volume: to.id, Size: familySize, Generation: f.generation, Runs: from.runs(),
+		defer i.RemoveClones()
+		defer i.AbortClone(to.id)
+		err := i.StartClone(block.Clone{
+			Volume: to.id, Size: familySize, Generation: f.generation, ExtentGroups: from.groups(),
 			Snapshot: to.source != nil, Identical: true,
 		})
 		if err == nil && from.source == nil && f.random.IntN(2) == 0 {
-			err = f.write(from, i, from.runs()[0])
+			err = f.write(from, i, from.groups()[0])
 		}
 		if f.generation++; err != nil {
 			return err
 		}
 		if f.random.IntN(10) == 0 { // the attempt is abandoned
-			to.here = [familyRuns]bool{}
+			to.here = [familyGroups]bool{}
 			return nil
 		}
-		return i.FinishCut(f.t.Context(), to.id)
+		return i.FinishClone(f.t.Context(), to.id)
 	})
 }
 
@@ -286,7 +286,7 @@ func (f *familyModel) revert(snapshot *modelVolume) error {
 
 // evict removes a volume from the disk.
 func (f *familyModel) evict(v *modelVolume) error {
-	v.here = [familyRuns]bool{}
+	v.here = [familyGroups]bool{}
 	if err := f.disk.Quarantine(v.id, "test"); err != nil && !errors.Is(err, block.ErrNotFound) {
 		return err
 	}
@@ -299,14 +299,14 @@ func (f *familyModel) delete(v *modelVolume) error {
 }
 
 // arrive migrates an extent group to the disk.
-func (f *familyModel) arrive(v *modelVolume, run block.RunIndex) error {
-	v.here[run] = true
+func (f *familyModel) arrive(v *modelVolume, group block.GroupIndex) error {
+	v.here[group] = true
 	return f.use(v, func(i *Image) error {
-		list := []block.RunIndex{run}
+		list := []block.GroupIndex{group}
 		if err := i.Arrive(f.generation, list); err != nil {
 			return err
 		}
-		if err := f.copy(v, i, run); err != nil {
+		if err := f.copy(v, i, group); err != nil {
 			return err
 		}
 		return i.Settle(f.generation, list, nil)
@@ -314,11 +314,11 @@ func (f *familyModel) arrive(v *modelVolume, run block.RunIndex) error {
 }
 
 // copy gives a window its content, in one of the ways that a primary may choose.
-func (f *familyModel) copy(v *modelVolume, i *Image, run block.RunIndex) (err error) {
-	rest := &block.Fill{Offset: windowAt(run), Length: windowSize, Data: v.content[run][:]}
+func (f *familyModel) copy(v *modelVolume, i *Image, group block.GroupIndex) (err error) {
+	rest := &block.Fill{Offset: windowAt(group), Length: windowSize, Data: v.content[group][:]}
 	missing := rest.Blocks()
-	if other := f.volumes[f.random.IntN(len(f.volumes))]; other != v && other.source == v.source && other.here[run] {
-		missing, err = f.adopt(v, other, i, run)
+	if other := f.volumes[f.random.IntN(len(f.volumes))]; other != v && other.source == v.source && other.here[group] {
+		missing, err = f.adopt(v, other, i, group)
 	} else if f.random.IntN(2) == 0 {
 		var hash volume.Summer
 		var sums []uint64
@@ -337,11 +337,11 @@ func (f *familyModel) copy(v *modelVolume, i *Image, run block.RunIndex) (err er
 }
 
 // differences marks the blocks in which two volumes differ.
-func (v *modelVolume) differences(other *modelVolume, run block.RunIndex) *block.ChangeMap {
-	m, _ := block.NewChangeMap(windowAt(run), windowSize)
+func (v *modelVolume) differences(other *modelVolume, group block.GroupIndex) *block.ChangeMap {
+	m, _ := block.NewChangeMap(windowAt(group), windowSize)
 	for at := int64(0); at < windowSize; at += grain {
-		if !bytes.Equal(v.content[run][at:][:grain], other.content[run][at:][:grain]) {
-			m.Mark(windowAt(run)+at, grain, block.Changed)
+		if !bytes.Equal(v.content[group][at:][:grain], other.content[group][at:][:grain]) {
+			m.Mark(windowAt(group)+at, grain, block.Changed)
 		}
 	}
 	return m
@@ -357,8 +357,8 @@ func markedIn(m *block.ChangeMap) (set block.BlockSet) {
 	return set
 }
 
-func (f *familyModel) adopt(v, other *modelVolume, i *Image, run block.RunIndex) (missing block.BlockSet, err error) {
-	m := v.differences(other, run)
+func (f *familyModel) adopt(v, other *modelVolume, i *Image, group block.GroupIndex) (missing block.BlockSet, err error) {
+	m := v.differences(other, group)
 	err = f.use(other, func(from *Image) error { return i.Adopt(from, m, 1) })
 	if errors.Is(err, block.ErrUnsupported) {
 		return block.BlocksBetween(0, windowSize), nil
@@ -372,13 +372,13 @@ func (f *familyModel) resume() (err error) {
 	if v := f.busy; v != nil && (!slices.Contains(f.volumes, v) || f.random.IntN(2) == 0) {
 		err = f.evict(v)
 	} else if v != nil {
-		v.here = [familyRuns]bool{}
-		err = f.use(v, func(i *Image) error { return i.Settle(f.generation, nil, allRuns(i)) })
+		v.here = [familyGroups]bool{}
+		err = f.use(v, func(i *Image) error { return i.Settle(f.generation, nil, allGroups(i)) })
 	}
 	for _, v := range f.volumes {
-		for _, run := range v.runs() {
+		for _, group := range v.groups() {
 			if v.source == nil {
-				err = errors.Join(err, f.use(v, func(i *Image) error { return f.copy(v, i, run) }))
+				err = errors.Join(err, f.use(v, func(i *Image) error { return f.copy(v, i, group) }))
 			}
 		}
 	}
@@ -388,20 +388,20 @@ func (f *familyModel) resume() (err error) {
 // verifyDiff checks that the comparison of two random snapshots misses no change.
 func (f *familyModel) verifyDiff() error {
 	a, b := f.volumes[f.random.IntN(len(f.volumes))], f.volumes[f.random.IntN(len(f.volumes))]
-	for _, run := range a.runs() {
-		if a.source == nil || b.source == nil || !b.here[run] {
+	for _, group := range a.groups() {
+		if a.source == nil || b.source == nil || !b.here[group] {
 			continue
 		}
-		m, _ := block.NewChangeMap(windowAt(run), windowSize)
+		m, _ := block.NewChangeMap(windowAt(group), windowSize)
 		err := getImage(f.t, f.disk, a.id).Diff(f.t.Context(), getImage(f.t, f.disk, b.id), m)
 		if errors.Is(err, block.ErrUnsupported) { // different chains, and no extent maps
 			continue
 		}
-		if missed := markedIn(a.differences(b, run)).Without(markedIn(m)); err != nil || !missed.Empty() {
+		if missed := markedIn(a.differences(b, group)).Without(markedIn(m)); err != nil || !missed.Empty() {
 			return fmt.Errorf("comparing %s with %s missed %x: %v", a.id, b.id, missed, err)
 		}
 		for r := range m.Ranges() {
-			if r.Change == block.ChangedToZero && !allZero(a.content[run][r.Offset-windowAt(run):][:r.Length]) {
+			if r.Change == block.ChangedToZero && !allZero(a.content[group][r.Offset-windowAt(group):][:r.Length]) {
 				return fmt.Errorf("comparing %s with %s took data for zeros", a.id, b.id)
 			}
 		}

@@ -156,12 +156,12 @@ func tidyTasks() []backgroundTask {
 		prepare: func(l *faultLab) {
 			l.withData()
 			l.start(volA, volB, cutsSnapshot)
-			testkit.Check(l.t, l.image(volA).Settle(1, nil, runs(0)))
+			testkit.Check(l.t, l.image(volA).Settle(1, nil, groups(0)))
 			clear(l.content)
 			l.kill()
 		},
 		run:  withImage(volA, func(l *faultLab, _ *Image) error { return l.tidy() }),
-		done: func(l *faultLab) bool { return len(l.image(volA).strayRuns()) == 0 },
+		done: func(l *faultLab) bool { return len(l.image(volA).strayGroups()) == 0 },
 	}}
 }
 
@@ -195,7 +195,7 @@ func collectorTasks() []backgroundTask {
 		return backgroundTask{
 			name:    "departure of " + name,
 			prepare: func(l *faultLab) { prepare(l); l.image(id); delete(l.content, id) },
-			run:     withImage(id, func(_ *faultLab, i *Image) error { return i.Settle(i.Generation(), nil, runs(0)) }),
+			run:     withImage(id, func(_ *faultLab, i *Image) error { return i.Settle(i.Generation(), nil, groups(0)) }),
 			done:    func(l *faultLab) bool { i := l.image(id); return !i.handle.Index.Present(0) && !i.hasLeftovers() },
 		}
 	}
@@ -217,7 +217,7 @@ func imageTasks() []backgroundTask {
 		run:  withImage(volA, func(_ *faultLab, i *Image) error { return errors.Join(i.Checkpoint(), i.Checkpoint()) }),
 		done: func(l *faultLab) bool { return len(l.image(volA).stale()) == 0 },
 	}, {
-		name: "write-back of checksums", size: kinRun,
+		name: "write-back of checksums", size: kinGroup,
 		prepare: func(l *faultLab) {
 			l.withData()
 			for e := int64(1); e < minCachedPages; e++ {
@@ -229,7 +229,7 @@ func imageTasks() []backgroundTask {
 	}, {
 		name: "clearing of dirty bits", prepare: (*faultLab).withData,
 		run: withImage(volA, func(_ *faultLab, i *Image) error {
-			return errors.Join(i.Sync(), i.ClearMarks(1, Behind|Unflushed))
+			return errors.Join(i.Sync(), i.ClearDirtyBits(1, Behind|Unflushed))
 		}),
 		done: func(l *faultLab) bool { return len(l.image(volA).Behind()) == 0 },
 	}, {
@@ -310,10 +310,10 @@ func cutTasks() []backgroundTask {
 				l.last += 2
 				c := into(i, to, l.last)
 				c.Identical, c.Snapshot = true, snapshot
-				if err := i.Cut(c); err != nil {
+				if err := i.StartClone(c); err != nil {
 					return err
 				}
-				return i.FinishCut(l.t.Context(), to)
+				return i.FinishClone(l.t.Context(), to)
 			}),
 			done: func(l *faultLab) bool { return l.has(to) },
 		}
@@ -418,7 +418,7 @@ func blockTasks() []backgroundTask {
 				if n == 100 {
 					l.t.Fatal("it keeps reporting work, so its owner never pauses")
 				}
-				more, err = l.disk.Preallocate(preallocatedDescription(volA), true, func() []block.RunIndex { return runs(0) })
+				more, err = l.disk.Preallocate(preallocatedDescription(volA), true, func() []block.GroupIndex { return groups(0) })
 			}
 			return err
 		},

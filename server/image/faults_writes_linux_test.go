@@ -57,7 +57,7 @@ func TestConcurrentWritesSurviveAFaultAtEveryOperation(t *testing.T) {
 			var seen paths
 			for seed := range uint64(2) {
 				sweepFaults(t, backgroundTask{
-					size:    kinRun,
+					size:    kinGroup,
 					prepare: func(l *faultLab) { prepare(l); l.driver.reseed(seed, &seen) },
 					run:     withImage(volA, (*faultLab).writePlanned),
 					done:    func(l *faultLab) bool { return l.hasContent(volA) },

@@ -19,7 +19,7 @@ func TestClonesOfAGoldenSnapshotStayThin(t *testing.T) {
 			k.open()
 			_, err := k.disk.CreateSnapshotImage(Description{ID: volB, Name: "golden", Size: block.MaxFill}, volA, nil)
 			testkit.Check(k.t, err)
-			testkit.Check(k.t, k.image(volB).Birth(1, []block.RunIndex{0}))
+			testkit.Check(k.t, k.image(volB).Allocate(1, []block.GroupIndex{0}))
 			_, err = k.image(volB).Fill(fillOf(0, k.content[volB]), nil)
 			testkit.Check(k.t, errors.Join(err, k.image(volB).Sync()))
 		},

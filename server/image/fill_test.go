@@ -32,7 +32,7 @@ func imageOf(t *testing.T, d *Disk, id block.VolumeID, letters string) *Image {
 	_, err := i.Fill(fillOf(0, blocksOf(letters)), nil)
 	testkit.Check(t, err)
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(2, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(2, Behind|Unflushed))
 	return i
 }
 
@@ -123,7 +123,7 @@ func TestFillDoesNotDependOnARelative(t *testing.T) {
 		written int64
 	}{
 		"written":     {func(r *Image) error { return do(r, put(3, grain, blocksOf("z"))) }, 1},
-		"migrated":    {func(r *Image) error { return r.Settle(1, nil, []block.RunIndex{0}) }, 3},
+		"migrated":    {func(r *Image) error { return r.Settle(1, nil, []block.GroupIndex{0}) }, 3},
 		"quarantined": {func(r *Image) error { return r.disk.Quarantine(volA, "deleted") }, 0},
 		"no space":    {func(*Image) error { return block.ErrNoSpace }, 3},
 		"no reflink":  {func(*Image) error { return block.ErrUnsupported }, 3},
@@ -182,9 +182,9 @@ func TestFillPreservesAPendingClone(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	imageOf(t, d, volA, "a")
 	i := imageOf(t, d, volB, "old")
-	testkit.Check(t, i.Cut(into(i, volC, 1)))
+	testkit.Check(t, i.StartClone(into(i, volC, 1)))
 	fills(t, i, "a.n", 1, volA)
-	testkit.Check(t, i.FinishCut(t.Context(), volC))
+	testkit.Check(t, i.FinishClone(t.Context(), volC))
 	hasBlocks(t, getImage(t, d, volC), "old")
 }
 
@@ -193,12 +193,12 @@ func TestFillDirtyBits(t *testing.T) {
 	i := newImage(t, d, volA, 48*extent)
 	for _, dirty := range []bool{false, true} {
 		_, err := i.Fill(&block.Fill{Length: grain, Dirty: dirty}, nil)
-		if behind, _ := marksOf(i, 0); err != nil || (behind != 0) != dirty {
+		if behind, _ := dirtyExtentsOf(i, 0); err != nil || (behind != 0) != dirty {
 			t.Errorf("with Dirty %v, a fill that changes nothing left the bits %b: %v", dirty, behind, err)
 		}
 	}
-	testkit.Check(t, i.Arrive(1, []block.RunIndex{1}))
-	testkit.Check(t, i.Restore(1, []block.RunIndex{2}))
+	testkit.Check(t, i.Arrive(1, []block.GroupIndex{1}))
+	testkit.Check(t, i.Restore(1, []block.GroupIndex{2}))
 	for _, start := range []int64{16 * extent, 32 * extent} {
 		before := d.Counters().RecordSyncs
 		for off := start; off < start+extent; off += 2 * region {
@@ -214,7 +214,7 @@ func TestFillDirtyBits(t *testing.T) {
 func TestWritesToAMigratingExtentShareOneCommit(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 32*extent)
-	testkit.Check(t, i.Arrive(1, []block.RunIndex{1}))
+	testkit.Check(t, i.Arrive(1, []block.GroupIndex{1}))
 	before := d.Counters().RecordSyncs
 	for off := int64(16 * extent); off < 17*extent; off += 2 * region {
 		testkit.Check(t, do(i, put(2, off, blocksOf("a"))))
@@ -250,7 +250,7 @@ func TestPowerCutDuringAFill(t *testing.T) {
 		relative = nil
 		for n, fs := range crashes {
 			after := getImage(t, openDisk(t, fs), volB)
-			behind, unflushed := marksOf(after, 0)
+			behind, unflushed := dirtyExtentsOf(after, 0)
 			for k := range len(old) {
 				if (behind&unflushed)>>k&1 == 0 && !bytes.Equal(get(t, after, int64(k)*grain, grain), blocksOf(old[k:k+1])) {
 					t.Fatalf("%v, crash %d: block %d changed without dirty bits", mode, n, k)

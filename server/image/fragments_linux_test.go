@@ -77,7 +77,7 @@ func TestFragmentsAreFreedInBoundedSteps(t *testing.T) {
 	for name, free := range map[string]func(*Image) error{
 		"trim":   func(i *Image) error { return do(i, erase(block.OpTrim, false, 0, size)) },
 		"zero":   func(i *Image) error { return do(i, erase(block.OpZero, true, 0, size)) },
-		"settle": func(i *Image) error { return i.Settle(1, nil, allRuns(i)) },
+		"settle": func(i *Image) error { return i.Settle(1, nil, allGroups(i)) },
 	} {
 		for _, count := range []int{150, 1500} {
 			i, most := newImage(t, d.Disk, block.VolumeID{UUID: block.NewUUID()}, size), 0
@@ -105,7 +105,7 @@ func TestTrimOfAnUnfragmentedRangeTakesFewCalls(t *testing.T) {
 	d := newWatchedXFS(t, Direct)
 	for _, size := range []int64{400 << 20, 4000 << 20} {
 		i := newImage(t, d.Disk, block.VolumeID{UUID: block.NewUUID()}, size)
-		testkit.Check(t, i.Birth(1, allRuns(i)))
+		testkit.Check(t, i.Allocate(1, allGroups(i)))
 		testkit.Check(t, do(i, erase(block.OpZero, true, size/2, 3*stepBytes)))
 		trim := func() { testkit.Check(t, do(i, erase(block.OpTrim, false, 0, size))) }
 		if full, empty := len(d.calls("punch", trim)), len(d.calls("punch", trim)); full != 3 || empty != 1 {

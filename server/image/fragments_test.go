@@ -31,8 +31,8 @@ func TestCloningIsProgressOnlyForARequest(t *testing.T) {
 		excused bool
 	}{
 		"trim":       {func(i *Image) error { return do(i, erase(block.OpTrim, false, 0, extent)) }, true},
-		"removal":    {func(i *Image) error { return i.Settle(1, nil, []block.RunIndex{0}) }, true},
-		"background": {func(i *Image) error { return i.FinishCut(t.Context(), volB) }, false},
+		"removal":    {func(i *Image) error { return i.Settle(1, nil, []block.GroupIndex{0}) }, true},
+		"background": {func(i *Image) error { return i.FinishClone(t.Context(), volB) }, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			excused := false
@@ -42,7 +42,7 @@ func TestCloningIsProgressOnlyForARequest(t *testing.T) {
 			})
 			i := newImage(t, d, volA, extent)
 			testkit.Check(t, do(i, put(1, 0, fill(1, extent))))
-			testkit.Check(t, i.Cut(into(i, volB, 1)))
+			testkit.Check(t, i.StartClone(into(i, volB, 1)))
 			on.Store(true)
 			if testkit.Check(t, c.work(i)); excused != c.excused {
 				t.Errorf("%s: the last region was excused: %t", name, excused)

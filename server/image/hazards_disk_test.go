@@ -48,19 +48,19 @@ func TestH49HolesOverOldBytes(t *testing.T) {
 	_, err = i.source().Data.Raw.WriteAt(fill(0xee, 3*extent), extent/2)
 	testkit.Check(t, err)
 	testkit.Check(t, i.source().Data.Raw.Sync())
-	testkit.Check(t, i.Birth(3, []block.RunIndex{0}))
+	testkit.Check(t, i.Allocate(3, []block.GroupIndex{0}))
 	for seed := range uint64(20) {
 		isAll(t, get(t, getImage(t, openDisk(t, m.Crash(seed)), volA), 0, 4*extent), 0)
 	}
 
 	// A repeat, and a late one of an older generation, never touch what was written since.
 	testkit.Check(t, do(i, put(1, extent, fill(7, 4096))))
-	testkit.Check(t, i.Birth(3, []block.RunIndex{0}))
+	testkit.Check(t, i.Allocate(3, []block.GroupIndex{0}))
 	testkit.Check(t, i.Seal(5, 0))
-	want(t, i.Birth(3, []block.RunIndex{0}), block.ErrStale)
-	want(t, i.Birth(5, []block.RunIndex{0}), block.ErrPrecondition)
-	want(t, i.Birth(6, []block.RunIndex{1}), block.ErrPrecondition) // not sealed
-	want(t, i.Birth(5, []block.RunIndex{2}), block.ErrInvalid)      // beyond the volume
+	want(t, i.Allocate(3, []block.GroupIndex{0}), block.ErrStale)
+	want(t, i.Allocate(5, []block.GroupIndex{0}), block.ErrPrecondition)
+	want(t, i.Allocate(6, []block.GroupIndex{1}), block.ErrPrecondition) // not sealed
+	want(t, i.Allocate(5, []block.GroupIndex{2}), block.ErrInvalid)      // beyond the volume
 	isAll(t, get(t, i, extent, 4096), 7)
 }
 
@@ -72,14 +72,14 @@ func TestH49HoleOfABirthThatFailed(t *testing.T) {
 	i := newImage(t, openDisk(t, fs), volA, 64*extent)
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 	testkit.Check(t, i.Sync())
-	for _, r := range []block.RunIndex{1, 3} {
+	for _, r := range []block.GroupIndex{1, 3} {
 		_, err := i.source().Data.Raw.WriteAt(fill(0xee, 4096), int64(r.First())*extent)
 		testkit.Check(t, err)
 	}
 	testkit.Check(t, i.source().Data.Raw.Sync())
 	testkit.Check(t, rules.Add("punch head.img #2 enospc"))
-	want(t, i.Birth(1, []block.RunIndex{1, 3}), block.ErrNoSpace)
-	testkit.Check(t, i.Birth(1, []block.RunIndex{1}))
+	want(t, i.Allocate(1, []block.GroupIndex{1, 3}), block.ErrNoSpace)
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{1}))
 	for seed := range uint64(20) {
 		isAll(t, get(t, getImage(t, openDisk(t, m.Crash(seed)), volA), 16*extent, 4096), 0)
 	}
@@ -88,19 +88,19 @@ func TestH49HoleOfABirthThatFailed(t *testing.T) {
 func TestH65BornAndNeverWritten(t *testing.T) {
 	m := labFS(t)
 	i := newImage(t, openDisk(t, m), volA, 40*extent)
-	testkit.Check(t, i.Birth(1, []block.RunIndex{2, 0}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{2, 0}))
 	for name, fs := range map[string]*vfstest.Mem{"nothing more synced": m.Crash(0), "everything": m.Crash(1), "some": m.Crash(7)} {
 		i := getImage(t, openDisk(t, fs), volA)
-		if lost := i.Lost([]block.RunIndex{0, 2}); len(lost) > 0 {
+		if lost := i.Lost([]block.GroupIndex{0, 2}); len(lost) > 0 {
 			t.Fatalf("%s: lost %v", name, lost)
 		}
 		// The last extent group ends with the volume; group 1 is unallocated.
-		if lost := i.Lost([]block.RunIndex{1}); len(lost) != block.ExtentsPerRun || lost[0] != 16 {
+		if lost := i.Lost([]block.GroupIndex{1}); len(lost) != block.ExtentsPerGroup || lost[0] != 16 {
 			t.Fatalf("%s: run 1 lost %v", name, lost)
 		}
 		isAll(t, get(t, i, 32*extent, 8*extent), 0)
 		testkit.Check(t, do(i, put(1, 39*extent, fill(1, 4096))))
-		if i.Unflushed(allRuns(i)) != true {
+		if i.Unflushed(allGroups(i)) != true {
 			t.Fatalf("%s: unmarked", name)
 		}
 		want(t, i.ReadAt(make([]byte, 512), 16*extent), block.ErrCorrupt)
@@ -111,11 +111,11 @@ func TestH66BirthNotCommitted(t *testing.T) {
 	m := labFS(t)
 	i := newImage(t, openDisk(t, m), volA, 48*extent) // extent group 0 is committed
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
-	testkit.Check(t, i.Birth(1, []block.RunIndex{1})) // never committed
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{1})) // never committed
 	// An older allocation that was never written is simply allocated again.
 	testkit.Check(t, i.Seal(3, 0))
-	testkit.Check(t, i.Birth(3, []block.RunIndex{1}))
-	if lost := i.Lost([]block.RunIndex{1}); len(lost) != 0 {
+	testkit.Check(t, i.Allocate(3, []block.GroupIndex{1}))
+	if lost := i.Lost([]block.GroupIndex{1}); len(lost) != 0 {
 		t.Fatalf("lost %v", lost)
 	}
 }
@@ -190,7 +190,7 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 	want(t, i.Reserve(put(2, 3*extent, fill(1, 8193))), block.ErrNoSpace)
 	m.SetCapacity(4096) // another program filled the disk
 	want(t, i.Reserve(put(2, 3*extent, fill(1, 512))), block.ErrNoSpace)
-	want(t, i.Birth(1, []block.RunIndex{1}), block.ErrNoSpace)
+	want(t, i.Allocate(1, []block.GroupIndex{1}), block.ErrNoSpace)
 
 	// Overwriting data or allocated zeros works, and so does setting a region's first dirty bit.
 	testkit.Check(t, do(i, put(3, 0, fill(2, 128<<10))))

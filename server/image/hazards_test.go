@@ -86,7 +86,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 			if c := again.Incarnation().Since(before); c != block.Rebooted {
 				t.Fatalf("continuity %v after a failed sync", c)
 			}
-			if i := getImage(t, again, volumes[3].ID()); !i.Unflushed(allRuns(i)) {
+			if i := getImage(t, again, volumes[3].ID()); !i.Unflushed(allGroups(i)) {
 				t.Fatal("what was written is not marked")
 			}
 		})
@@ -117,7 +117,7 @@ func TestH19FlushBesideAFailedBirth(t *testing.T) {
 		_, err := i.source().Data.Raw.WriteAt(fill(0xee, 4096), 16*extent)
 		testkit.Check(t, err)
 		armed = true
-		want(t, i.Birth(1, []block.RunIndex{1}), block.ErrIO)
+		want(t, i.Allocate(1, []block.GroupIndex{1}), block.ErrIO)
 		want(t, <-flushed, block.ErrIO)
 		testkit.Check(t, d.Close())
 	})
@@ -269,7 +269,7 @@ func TestH25FirstWriteToNewFiles(t *testing.T) {
 	testkit.Check(t, do(i, put(4, 0, fill(4, 4096)))) // never flushed
 	for seed := range uint64(50) {
 		i := getImage(t, openDisk(t, m.Crash(seed)), volA)
-		if lost := i.Lost([]block.RunIndex{0}); i.Size() != 3*extent || len(lost) > 0 {
+		if lost := i.Lost([]block.GroupIndex{0}); i.Size() != 3*extent || len(lost) > 0 {
 			t.Fatalf("seed %d: size %d, lost %v", seed, i.Size(), lost)
 		}
 		isAll(t, get(t, i, extent+region, 512), 2)
@@ -291,7 +291,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 		testkit.Check(t, do(i, put(1, e*extent, fill(byte(e+1), 4096))))
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(1, Behind|Unflushed))
 	newest := func(e block.ExtentIndex) int64 {
 		return i.storedRecord(t, e).Offset()
 	}
@@ -303,7 +303,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	scribble(t, m, otherSlot(both))
 	d = openDisk(t, m)
 	i = getImage(t, d, volA)
-	if lost := i.Lost([]block.RunIndex{0}); len(lost) != 1 || lost[0] != 2 {
+	if lost := i.Lost([]block.GroupIndex{0}); len(lost) != 1 || lost[0] != 2 {
 		t.Fatalf("lost %v, want extent 2 alone", lost)
 	}
 	for _, e := range []int64{0, 1, 3} {
@@ -311,12 +311,12 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	}
 	want(t, i.ReadAt(make([]byte, 512), 2*extent), block.ErrCorrupt)
 	want(t, do(i, put(1, 2*extent, fill(1, 512))), block.ErrPrecondition)
-	want(t, i.Birth(1, []block.RunIndex{0}), block.ErrPrecondition) // it may stand for data
+	want(t, i.Allocate(1, []block.GroupIndex{0}), block.ErrPrecondition) // it may stand for data
 	// The damaged slot may have held any dirty bit.
-	if behind, unflushed := marksOf(i, 1); behind != ^uint64(0) || unflushed != ^uint64(0) {
+	if behind, unflushed := dirtyExtentsOf(i, 1); behind != ^uint64(0) || unflushed != ^uint64(0) {
 		t.Fatalf("marks %x %x after damage", behind, unflushed)
 	}
-	if b, u := marksOf(i, 0); b|u != 0 {
+	if b, u := dirtyExtentsOf(i, 0); b|u != 0 {
 		t.Fatalf("an undamaged record has marks %x %x", b, u)
 	}
 	// If the header is torn, the older header is used.
@@ -331,10 +331,10 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	}
 	// The record heals with its next write.
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(9, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(9, Behind|Unflushed))
 	testkit.Check(t, d.Close())
 	i = getImage(t, openDisk(t, m), volA)
-	if i.Unflushed(allRuns(i)) {
+	if i.Unflushed(allGroups(i)) {
 		t.Fatal("still marked")
 	}
 }
@@ -366,7 +366,7 @@ func TestH26UnreadableSector(t *testing.T) {
 		i := newImage(t, d, volA, extent)
 		testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 		testkit.Check(t, i.Sync())
-		testkit.Check(t, i.ClearMarks(1, Behind|Unflushed)) // now no record is in memory
+		testkit.Check(t, i.ClearDirtyBits(1, Behind|Unflushed)) // now no record is in memory
 		for range 2 {
 			*bad = true
 			testkit.Check(t, i.Seal(i.Generation()+1, 0))
@@ -432,7 +432,7 @@ func TestH27RecordBeforeData(t *testing.T) {
 		// The range's dirty bits must already be durable.
 		i := getImage(t, openDisk(t, m.Crash(0)), volA)
 		for e := i.handle.Index.ExtentAt(op.Offset); e <= i.handle.Index.ExtentAt(op.Offset+op.Length-1); e++ {
-			behind, unflushed := marksOf(i, e)
+			behind, unflushed := dirtyExtentsOf(i, e)
 			if need := i.handle.Index.Geometry.Regions(e, op.Offset, op.Length); need&^(behind&unflushed) != 0 {
 				t.Errorf("%v of %d bytes at %d: extent %d needs %x, has %x and %x", op.Kind, op.Length, op.Offset, e, need, behind, unflushed)
 			}
@@ -470,12 +470,12 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 		return nil
 	})
 	i := newImage(t, openDisk(t, fs), volA, 3*extent)
-	marked := func(e block.ExtentIndex) bool { b, u := marksOf(i, e); return b&u != 0 }
+	marked := func(e block.ExtentIndex) bool { b, u := dirtyExtentsOf(i, e); return b&u != 0 }
 
 	for e := range int64(3) {
 		testkit.Check(t, do(i, put(90, e*extent, fill(1, 512))))
 	}
-	testkit.Check(t, i.ClearMarks(90, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(90, Behind|Unflushed))
 	if !marked(0) {
 		t.Fatal("cleared what no sync has covered")
 	}
@@ -485,39 +485,39 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 	write := make(chan error)
 	go func() { write <- i.Write(put(89, extent, fill(2, 512))) }() // in flight in extent 1, an old number
 	<-held
-	testkit.Check(t, i.ClearMarks(90, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(90, Behind|Unflushed))
 	if !marked(0) || !marked(1) || marked(2) {
 		t.Fatalf("marked: %v %v %v; want the overtaken and the running one", marked(0), marked(1), marked(2))
 	}
 	hold = false
 	close(release)
 	testkit.Check(t, <-write)
-	testkit.Check(t, i.ClearMarks(91, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(91, Behind|Unflushed))
 	if !marked(0) || !marked(1) {
 		t.Fatal("cleared after a sync that did not cover the write")
 	}
 	// After a power cut now, unsynced regions are still dirty.
-	cut := getImage(t, openDisk(t, m.Crash(1)), volA)
-	if b, u := marksOf(cut, 0); b&u&1 == 0 {
+	clone := getImage(t, openDisk(t, m.Crash(1)), volA)
+	if b, u := dirtyExtentsOf(clone, 0); b&u&1 == 0 {
 		t.Fatal("an unsynced write is not marked on the disk")
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(91, Unflushed))
-	if b, u := marksOf(i, 0); b == 0 || u != 0 {
+	testkit.Check(t, i.ClearDirtyBits(91, Unflushed))
+	if b, u := dirtyExtentsOf(i, 0); b == 0 || u != 0 {
 		t.Fatalf("cleared only unflushed: behind %x, unflushed %x", b, u)
 	}
 	// Synced here, but the flush that the clear stands for did not cover it everywhere.
 	testkit.Check(t, do(i, put(92, 0, fill(3, 512))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(91, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(91, Behind|Unflushed))
 	if !marked(0) {
 		t.Fatal("cleared beyond upto")
 	}
 	// A new generation counts its own sequences.
 	testkit.Check(t, i.Seal(2, 0))
-	testkit.Check(t, i.ClearMarks(0, Behind|Unflushed))
-	if b, u := marksOf(i, 0); b|u != 0 || i.Unflushed(allRuns(i)) {
+	testkit.Check(t, i.ClearDirtyBits(0, Behind|Unflushed))
+	if b, u := dirtyExtentsOf(i, 0); b|u != 0 || i.Unflushed(allGroups(i)) {
 		t.Fatal("older generations' writes stay marked")
 	}
-	testkit.Check(t, i.ClearMarks(0, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(0, Behind|Unflushed))
 }

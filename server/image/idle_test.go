@@ -8,7 +8,7 @@ import (
 // The periodic tasks of a disk wake up together, so one of them often holds a volume's lock while
 // another lists the images.
 func TestListingsIncludeAnImageWhoseVolumeIsLocked(t *testing.T) {
-	k := newKin(t, false, kinRun)
+	k := newKin(t, false, kinGroup)
 	i, h := k.image(volA), k.disk.place(volA)
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -123,36 +123,38 @@ func (i *Image) Grow(size int64) error {
 
 // Lost lists the groups' extents, below Size, that have no valid record or lie beyond the end of
 // head.img. If the groups were committed on this disk, it has lost these extents.
-func (i *Image) Lost(runs []block.RunIndex) []block.ExtentIndex { return i.index.Lost(runs) }
+func (i *Image) Lost(groups []block.GroupIndex) []block.ExtentIndex { return i.index.Lost(groups) }
 
 // Unflushed reports whether any region of the extent groups has its unflushed bit set.
-func (i *Image) Unflushed(runs []block.RunIndex) bool { return i.handle.DirtyBits.Unflushed(runs) }
+func (i *Image) Unflushed(groups []block.GroupIndex) bool {
+	return i.handle.DirtyBits.Unflushed(groups)
+}
 
 // Behind lists, in order, the present extents with regions that may differ from other replicas.
 // Concurrent writes may mark more.
-func (i *Image) Behind() []block.ExtentMarks { return i.handle.DirtyBits.Behind() }
+func (i *Image) Behind() []block.DirtyExtent { return i.handle.DirtyBits.Behind() }
 
-// Marks selects kinds of dirty bits.
-type Marks uint8
+// DirtyBits selects kinds of dirty bits.
+type DirtyBits uint8
 
 const (
-	Behind    Marks = 1 << iota // written since all replicas of the extent group were equal
-	Unflushed                   // written since the last recorded flush
+	Behind    DirtyBits = 1 << iota // written since all replicas of the extent group were equal
+	Unflushed                       // written since the last recorded flush
 )
 
-// ExpireMarks is ClearMarks for a volume that is being written, and whose replicas have all synced
+// ExpireDirtyBits is ClearDirtyBits for a volume that is being written, and whose replicas have all synced
 // the writes up to a sequence number. Behind no longer reports their regions. It does no I/O, so a
 // crash brings the bits back until a checkpoint has withdrawn them.
-func (i *Image) ExpireMarks(upto block.Sequence) { i.handle.DirtyBits.Expire(upto) }
+func (i *Image) ExpireDirtyBits(upto block.Sequence) { i.handle.DirtyBits.Expire(upto) }
 
-// ClearMarks durably clears the given kinds of dirty bits in extents whose newest write is covered
+// ClearDirtyBits durably clears the given kinds of dirty bits in extents whose newest write is covered
 // by a completed Sync and has a sequence ≤ upto. Sequences refer to the sealed generation; those of
 // older generations count as lower. Other extents stay dirty.
-func (i *Image) ClearMarks(upto block.Sequence, kinds Marks) error {
+func (i *Image) ClearDirtyBits(upto block.Sequence, kinds DirtyBits) error {
 	return i.handle.Operation("clear dirty bits of volume "+i.handle.Name, func() error {
 		if err := i.content.Checkpoint(index.IdleExtents); err != nil {
 			return err
 		}
-		return i.handle.DirtyBits.ClearMarks(upto, kinds&Behind != 0, kinds&Unflushed != 0)
+		return i.handle.DirtyBits.ClearDirtyBits(upto, kinds&Behind != 0, kinds&Unflushed != 0)
 	})
 }

@@ -234,7 +234,7 @@ func TestMarksAhead(t *testing.T) {
 			testkit.Check(t, do(i, put(1, extent+r*region, fill(1, 512))))
 		}
 	})
-	if b, u := marksOf(i, 1); b != 0x5555 || u != b {
+	if b, u := dirtyExtentsOf(i, 1); b != 0x5555 || u != b {
 		t.Fatalf("random writes marked %x", b)
 	}
 	if n := commits(func() { testkit.Check(t, do(i, put(1, 0, fill(1, extent)))) }); n != 0 {
@@ -287,16 +287,16 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 	_, err := Init(m, "/disk", labCluster, g)
 	testkit.Check(t, err)
 	big := func(c *Config) { c.Geometry = g }
-	d, runs := openDisk(t, m, big), []block.RunIndex{0, 1, 2, 65535}
+	d, groups := openDisk(t, m, big), []block.GroupIndex{0, 1, 2, 65535}
 	for n := range count {
 		i, err := d.CreateImage(Description{ID: block.VolumeID{UUID: block.UUID{1, byte(n)}}, Size: block.MaxVolumeSize})
 		testkit.Check(t, err)
 		testkit.Check(t, i.Seal(1, 0))
 		// A few extent groups at both ends are written and flushed, then go idle.
-		testkit.Check(t, i.Birth(1, runs))
+		testkit.Check(t, i.Allocate(1, groups))
 		testkit.Check(t, do(i, put(1, block.MaxVolumeSize-4096, fill(1, 4096))))
 		testkit.Check(t, i.Sync())
-		testkit.Check(t, i.ClearMarks(1, Behind|Unflushed))
+		testkit.Check(t, i.ClearDirtyBits(1, Behind|Unflushed))
 		if used, err := i.allAllocated(); err != nil || used > 64<<10 {
 			t.Fatalf("%d bytes on the disk, %v", used, err)
 		}
@@ -306,8 +306,8 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 	disks = append(disks, openDisk(t, m, big))
 	for _, id := range disks[0].Images() {
 		i := getImage(t, disks[0], id)
-		unflushed := i.Unflushed(runs) || len(i.marked(func(r index.Slot) uint64 { return r.Unflushed })) > 0
-		if lost := i.Lost(runs); len(lost) > 0 || unflushed {
+		unflushed := i.Unflushed(groups) || len(i.marked(func(r index.Slot) uint64 { return r.Unflushed })) > 0
+		if lost := i.Lost(groups); len(lost) > 0 || unflushed {
 			t.Fatalf("lost %v, unflushed %v", lost, unflushed)
 		}
 	}
@@ -379,11 +379,11 @@ func TestConcurrentUse(t *testing.T) {
 	}
 	all.Go(func() {
 		for n := range 30 {
-			if err := i.ClearMarks(block.Sequence(n), Behind|Unflushed); err != nil {
+			if err := i.ClearDirtyBits(block.Sequence(n), Behind|Unflushed); err != nil {
 				t.Error(err)
 			}
-			_ = i.Unflushed(allRuns(i))
-			_ = i.Lost([]block.RunIndex{0, 1})
+			_ = i.Unflushed(allGroups(i))
+			_ = i.Lost([]block.GroupIndex{0, 1})
 			_, _ = i.Status(nil, 0, 16*extent, 10)
 			_ = d.Check()
 			_, _ = d.Usage()
@@ -391,7 +391,7 @@ func TestConcurrentUse(t *testing.T) {
 	})
 	for range 2 {
 		all.Go(func() {
-			if err := i.Birth(1, []block.RunIndex{1}); err != nil {
+			if err := i.Allocate(1, []block.GroupIndex{1}); err != nil {
 				t.Error(err)
 			}
 			if err := i.Grow(33 * extent); err != nil {

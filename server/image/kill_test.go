@@ -39,7 +39,7 @@ func killAtEveryOperation(t *testing.T, sums bool, step int) {
 		d := lifetime(t, writer, m, new(vfstest.Rules).Hook, false, sums, func() {
 			d := openDisk(t, m.Crash(0))
 			i := getImage(t, d, volA)
-			if lost := i.Lost([]block.RunIndex{0, 1, 2}); len(lost) > 0 {
+			if lost := i.Lost([]block.GroupIndex{0, 1, 2}); len(lost) > 0 {
 				t.Fatalf("killed before operation %d, repeated: lost %v", at, lost)
 			}
 			isAll(t, get(t, i, 16*extent, extent), 0)
@@ -88,8 +88,8 @@ func lifetime(t *testing.T, writer *driver, fs vfs.FS, hook vfstest.Hook, first,
 	}
 	testkit.Check(t, i.Seal(2, 0))
 	testkit.Check(t, i.SetChecksums(sums))
-	testkit.Check(t, i.Birth(2, []block.RunIndex{0, 1}))
-	testkit.Check(t, i.Restore(2, []block.RunIndex{2}))
+	testkit.Check(t, i.Allocate(2, []block.GroupIndex{0, 1}))
+	testkit.Check(t, i.Restore(2, []block.GroupIndex{2}))
 	look()
 	if sums { // as a new primary does
 		vouchAfterCrash(t, i, 0)
@@ -101,7 +101,7 @@ func lifetime(t *testing.T, writer *driver, fs vfs.FS, hook vfstest.Hook, first,
 	look()
 	testkit.Check(t, writer.write(i, put(3, 36*extent-4096, fill(3, 4096))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(3, Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(3, Unflushed))
 	testkit.Check(t, writer.write(i, put(4, 0, fill(4, 4096)), put(4, 8*region, fill(3, 12*grain))))
 	var writes []*block.IO
 	for n := range int64(12) {
@@ -114,9 +114,9 @@ func lifetime(t *testing.T, writer *driver, fs vfs.FS, hook vfstest.Hook, first,
 	if first {
 		g = 1
 	}
-	testkit.Check(t, i.Cut(block.Cut{Volume: volC, Name: "c", Size: 36 * extent, Generation: g, Runs: []block.RunIndex{0, 1}}))
+	testkit.Check(t, i.StartClone(block.Clone{Volume: volC, Name: "c", Size: 36 * extent, Generation: g, ExtentGroups: []block.GroupIndex{0, 1}}))
 	testkit.Check(t, writer.write(i, put(5, 0, fill(5, 4096))))
-	testkit.Check(t, i.FinishCut(t.Context(), volC))
+	testkit.Check(t, i.FinishClone(t.Context(), volC))
 	testkit.Check(t, writer.write(i, put(6, 0, fill(4, 4096))))
 	testkit.Check(t, i.Sync())
 	return d
@@ -126,7 +126,7 @@ func lifetime(t *testing.T, writer *driver, fs vfs.FS, hook vfstest.Hook, first,
 func verifyClones(t *testing.T, at int, d *Disk) {
 	t.Helper()
 	i := getImage(t, d, volC)
-	if lost := i.Lost([]block.RunIndex{0, 1, 2}); i.Generation() != 2 || len(lost) != 4 || lost[0] != 32 {
+	if lost := i.Lost([]block.GroupIndex{0, 1, 2}); i.Generation() != 2 || len(lost) != 4 || lost[0] != 32 {
 		t.Fatalf("killed before operation %d: the new volume has generation %d, and lacks %v", at, i.Generation(), lost)
 	}
 	isAll(t, get(t, i, 0, 4096), 4)
@@ -142,23 +142,23 @@ func comeAndGo(t *testing.T, writer *driver, d *Disk, sums bool) {
 	testkit.Check(t, err)
 	testkit.Check(t, i.Seal(2, 0))
 	testkit.Check(t, i.SetChecksums(sums))
-	testkit.Check(t, i.Settle(2, nil, []block.RunIndex{0, 1}))
-	testkit.Check(t, i.Birth(2, []block.RunIndex{0}))
+	testkit.Check(t, i.Settle(2, nil, []block.GroupIndex{0, 1}))
+	testkit.Check(t, i.Allocate(2, []block.GroupIndex{0}))
 	testkit.Check(t, writer.write(i, put(1, 0, fill(5, 4096))))
-	testkit.Check(t, i.Arrive(2, []block.RunIndex{1}))
+	testkit.Check(t, i.Arrive(2, []block.GroupIndex{1}))
 	testkit.Check(t, writer.write(i, put(2, 16*extent+region, fill(6, 4096))))
-	testkit.Check(t, i.Arrive(2, []block.RunIndex{1}))
+	testkit.Check(t, i.Arrive(2, []block.GroupIndex{1}))
 	testkit.Check(t, writer.write(i, put(3, 16*extent, fill(7, 4096))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.Settle(2, []block.RunIndex{1}, []block.RunIndex{0}))
+	testkit.Check(t, i.Settle(2, []block.GroupIndex{1}, []block.GroupIndex{0}))
 }
 
 func verifyMigrations(t *testing.T, at int, d *Disk) {
 	t.Helper()
 	i := getImage(t, d, volB)
-	unsettled, strangers, err := i.Unsettled([]block.RunIndex{1}, 0)
+	unsettled, strangers, err := i.Unsettled([]block.GroupIndex{1}, 0)
 	testkit.Check(t, err)
-	if lost := i.Lost([]block.RunIndex{0, 1}); len(unsettled)+len(strangers) > 0 || len(lost) != block.ExtentsPerRun || lost[0] != 0 {
+	if lost := i.Lost([]block.GroupIndex{0, 1}); len(unsettled)+len(strangers) > 0 || len(lost) != block.ExtentsPerGroup || lost[0] != 0 {
 		t.Fatalf("killed before operation %d: unsettled %v, strangers %v, not here %v", at, unsettled, strangers, lost)
 	}
 	if data, err := i.source().Data.Raw.SeekData(0); err != nil || data != 16*extent {
@@ -179,7 +179,7 @@ func verifyAfterKill(t *testing.T, at int, fs vfs.FS, sums bool) {
 		t.Fatalf("killed before operation %d: %v", at, err)
 	}
 	testkit.Check(t, d.checkInvariants())
-	if lost := i.Lost([]block.RunIndex{0, 1, 2}); len(lost) > 0 || i.Generation() != 2 || i.Size() != 36*extent {
+	if lost := i.Lost([]block.GroupIndex{0, 1, 2}); len(lost) > 0 || i.Generation() != 2 || i.Size() != 36*extent {
 		t.Fatalf("killed before operation %d: lost %v, generation %d, size %d", at, lost, i.Generation(), i.Size())
 	}
 	isAll(t, get(t, i, 0, 4096), 4)
@@ -189,7 +189,7 @@ func verifyAfterKill(t *testing.T, at int, fs vfs.FS, sums bool) {
 	isAll(t, get(t, i, 32*extent, extent), 0)
 	isAll(t, get(t, i, 36*extent-4096, 4096), 3)
 	for e, need := range map[block.ExtentIndex]struct{ behind, unflushed uint64 }{0: {1 | 1<<5, 1}, 32: {index.Everywhere, 0}, 35: {index.Everywhere, 0}} {
-		if behind, unflushed := marksOf(i, e); behind&need.behind != need.behind || unflushed&need.unflushed != need.unflushed {
+		if behind, unflushed := dirtyExtentsOf(i, e); behind&need.behind != need.behind || unflushed&need.unflushed != need.unflushed {
 			t.Fatalf("killed before operation %d: extent %d is marked %x and %x, not %x", at, e, behind, unflushed, need)
 		}
 	}

@@ -17,7 +17,7 @@ import (
 // for tests that need a real one.
 const (
 	extent = block.MinExtentSize
-	region = extent / block.MarksPerExtent
+	region = extent / block.RegionsPerExtent
 )
 
 var (
@@ -66,7 +66,7 @@ func newImage(t testing.TB, d *Disk, id block.VolumeID, size int64) *Image {
 	i, err := d.CreateImage(Description{ID: id, Name: "vol", Size: size, Version: 1, Policy: map[string]string{"replicas": "1"}})
 	testkit.Check(t, err)
 	testkit.Check(t, i.Seal(1, 0))
-	testkit.Check(t, i.Birth(1, []block.RunIndex{0}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{0}))
 	return i
 }
 
@@ -117,16 +117,16 @@ func want(t testing.TB, err, target error) {
 	}
 }
 
-// allRuns lists every extent group of the volume.
-func allRuns(i *Image) (runs []block.RunIndex) {
-	for r := range block.RunIndex(i.handle.Index.Geometry.Runs(i.Size())) {
-		runs = append(runs, r)
+// allGroups lists every extent group of the volume.
+func allGroups(i *Image) (groups []block.GroupIndex) {
+	for r := range block.GroupIndex(i.handle.Index.Geometry.ExtentGroups(i.Size())) {
+		groups = append(groups, r)
 	}
-	return runs
+	return groups
 }
 
-// marksOf returns an extent's in-memory dirty bits.
-func marksOf(i *Image, e block.ExtentIndex) (behind, unflushed uint64) {
+// dirtyExtentsOf returns an extent's in-memory dirty bits.
+func dirtyExtentsOf(i *Image, e block.ExtentIndex) (behind, unflushed uint64) {
 	r := i.handle.Index.InMemory(e)
 	return r.Behind, r.Unflushed
 }

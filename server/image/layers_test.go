@@ -39,7 +39,7 @@ func (i *Image) dataAllocated() (int64, error) {
 	return info.Allocated, err
 }
 
-func (i *Image) strayRuns() []block.RunIndex { return i.disk.histories.StrayRuns(i.handle) }
+func (i *Image) strayGroups() []block.GroupIndex { return i.disk.histories.StrayExtentGroups(i.handle) }
 
 // indexFile opens the image's head.idx a second time.
 func (i *Image) indexFile(t testing.TB) vfs.File {
@@ -121,14 +121,14 @@ func (i *Image) storedRecord(t testing.TB, e block.ExtentIndex) (s index.Slot) {
 }
 
 // marked lists the regions of the bits that selected returns for each record in memory, spare or not.
-func (i *Image) marked(selected func(index.Slot) uint64) (list []block.ExtentMarks) {
+func (i *Image) marked(selected func(index.Slot) uint64) (list []block.DirtyExtent) {
 	x := i.handle.Index
-	for e := range block.RunIndex(x.Geometry.Runs(i.Size())).First() {
+	for e := range block.GroupIndex(x.Geometry.ExtentGroups(i.Size())).First() {
 		if !x.Present(e) {
 			continue
 		}
 		if regions := selected(x.InMemory(e)); regions != 0 {
-			list = append(list, block.ExtentMarks{Extent: e, Regions: regions})
+			list = append(list, block.DirtyExtent{Extent: e, Regions: regions})
 		}
 	}
 	return list
@@ -188,12 +188,12 @@ func (d *Disk) used() map[block.VolumeID]int64 {
 }
 
 // stale lists, in order, the regions whose checksums a crash would make uncertain now.
-func (i *Image) stale() []block.ExtentMarks { return i.handle.DirtyBits.Stale() }
+func (i *Image) stale() []block.DirtyExtent { return i.handle.DirtyBits.Stale() }
 
 // ballast returns the part of the reserve that the disk counts as held by its ballast.
 func (d *Disk) ballast() int64 { return d.device.Space.Free() - d.device.Free() }
 
-// FinishCut completes the latest attempt to clone the image into a volume.
-func (i *Image) FinishCut(ctx context.Context, volume block.VolumeID) error {
+// FinishClone completes the latest attempt to clone the image into a volume.
+func (i *Image) FinishClone(ctx context.Context, volume block.VolumeID) error {
 	return i.Finish(volume)(ctx)
 }

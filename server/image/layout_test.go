@@ -16,14 +16,14 @@ import (
 var otherDisk = block.DiskID{UUID: block.UUID{0xdd}}
 
 // layoutOn returns a layout of volA with its first extent groups on a disk and on otherDisk.
-func layoutOn(d *Disk, serial uint64, runs int, otherIn bool) *block.Layout {
+func layoutOn(d *Disk, serial uint64, groups int, otherIn bool) *block.Layout {
 	l := &block.Layout{
 		Volume: volA, Generation: 1, Serial: serial, Size: block.MaxVolumeSize,
-		Members: []block.LayoutMember{{Disk: d.ID(), In: true, Admitted: 1}, {Disk: otherDisk, In: otherIn}},
+		Replicas: []block.LayoutReplica{{Disk: d.ID(), In: true, Admitted: 1}, {Disk: otherDisk, In: otherIn}},
 	}
 	disks := []block.DiskID{d.ID(), otherDisk}
-	for r := range block.RunIndex(runs) {
-		l.Runs = append(l.Runs, block.LayoutRun{Index: r, Disks: disks})
+	for r := range block.GroupIndex(groups) {
+		l.ExtentGroups = append(l.ExtentGroups, block.LayoutGroup{Index: r, Disks: disks})
 	}
 	return l
 }
@@ -80,9 +80,9 @@ func TestLayoutSurvivesPowerCuts(t *testing.T) {
 		d := openDisk(t, vfstest.Inject(m, hook))
 		i := newImage(t, d, volA, 16*extent)
 		steps = -1
-		for n, runs := range []int{1, 2, 900, 900} {
+		for n, groups := range []int{1, 2, 900, 900} {
 			storing = uint64(n + 1)
-			if err := i.StoreLayout(layoutOn(d, storing, runs, n < 3)); dead {
+			if err := i.StoreLayout(layoutOn(d, storing, groups, n < 3)); dead {
 				dead, d = false, openDisk(t, vfstest.Inject(m, hook))
 				i = getImage(t, d, volA)
 			} else if testkit.Check(t, err); currentSerial(t, m.Crash(0)) != storing {
@@ -108,7 +108,7 @@ func TestAllocationCostsOneSync(t *testing.T) {
 	}))
 	i := newImage(t, d, volA, 32*extent)
 	before := layoutOn(d, 1, 65536, true)
-	before.Runs = slices.Delete(before.Runs, 30000, 30001)
+	before.ExtentGroups = slices.Delete(before.ExtentGroups, 30000, 30001)
 	testkit.Check(t, i.StoreLayout(before))
 	syncs, written = 0, 0
 	testkit.Check(t, i.StoreLayout(layoutOn(d, 2, 65536, true)))
@@ -160,7 +160,7 @@ func TestWholeImagesAndClones(t *testing.T) {
 	d := openDisk(t, m)
 	i := newImage(t, d, volA, 32*extent)
 	spread, out := layoutOn(d, 2, 2, true), layoutOn(d, 4, 1, true)
-	spread.Runs[1].Disks, out.Members[0].In = []block.DiskID{otherDisk}, false
+	spread.ExtentGroups[1].Disks, out.Replicas[0].In = []block.DiskID{otherDisk}, false
 	for n, c := range []struct {
 		name   string
 		layout *block.Layout
@@ -174,16 +174,16 @@ func TestWholeImagesAndClones(t *testing.T) {
 	} {
 		testkit.Check(t, i.StoreLayout(c.layout))
 		testkit.Check(t, i.SetDescription(Description{ID: volA, Name: c.name, Whole: !c.whole}))
-		cut := block.Cut{
+		clone := block.Clone{
 			Volume: block.VolumeID{UUID: block.UUID{1, byte(n)}}, Name: "s", Size: i.Size(), Generation: 7,
-			Runs: []block.RunIndex{0}, Snapshot: true, Description: "opaque",
+			ExtentGroups: []block.GroupIndex{0}, Snapshot: true, Description: "opaque",
 		}
-		testkit.Check(t, i.Cut(cut))
-		testkit.Check(t, i.FinishCut(t.Context(), cut.Volume))
-		if saysWhole(t, m, volA) != c.whole || saysWhole(t, m, cut.Volume) != c.whole {
+		testkit.Check(t, i.StartClone(clone))
+		testkit.Check(t, i.FinishClone(t.Context(), clone.Volume))
+		if saysWhole(t, m, volA) != c.whole || saysWhole(t, m, clone.Volume) != c.whole {
 			t.Errorf("%s: the volume or its snapshot does not say whole: %t", c.name, c.whole)
 		}
-		e, err := ReadEvidence(dirOf(t, m.Crash(0), cut.Volume), d.ID())
+		e, err := ReadEvidence(dirOf(t, m.Crash(0), clone.Volume), d.ID())
 		testkit.Check(t, err)
 		if !e.Current || e.Layout.Generation != 7 || e.Layout.LayoutLabel != (block.LayoutLabel{Name: "s", Snapshot: true, Description: "opaque"}) {
 			t.Errorf("%s: the snapshot has %+v", c.name, e.Layout)

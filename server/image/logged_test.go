@@ -24,9 +24,9 @@ import (
 // takeLogged takes a logged snapshot, and opens it with checksums.
 func takeLogged(t *testing.T, source *Image, id block.VolumeID) *Image {
 	t.Helper()
-	cut := block.Cut{Volume: id, Size: source.Size(), Generation: 1, Runs: allRuns(source), Snapshot: true, Identical: true}
-	testkit.Check(t, source.Cut(cut))
-	testkit.Check(t, source.FinishCut(t.Context(), id))
+	clone := block.Clone{Volume: id, Size: source.Size(), Generation: 1, ExtentGroups: allGroups(source), Snapshot: true, Identical: true}
+	testkit.Check(t, source.StartClone(clone))
+	testkit.Check(t, source.FinishClone(t.Context(), id))
 	return openVerifying(t, source.disk, id)
 }
 
@@ -275,7 +275,7 @@ func TestFamilyArrivesThinAndLeavesNothingInAnyOrder(t *testing.T) {
 		atMost(block.MaxFill + (members-1)*changed)
 		moved.Store(0)
 		for _, n := range random.Perm(members) {
-			testkit.Check(t, getImage(t, d, ids[n]).Settle(1, nil, []block.RunIndex{0}))
+			testkit.Check(t, getImage(t, d, ids[n]).Settle(1, nil, []block.GroupIndex{0}))
 		}
 		if atMost(0); moved.Load() > block.MaxFill/4 {
 			t.Fatalf("seed %d: leaving wrote %d bytes to logs", seed, moved.Load())
@@ -350,9 +350,9 @@ func TestFamilyLeavesADiskWithoutAFreeBlock(t *testing.T) {
 	snapshot := takeLogged(t, source, volB)
 	space := testkit.Must(d.device.Dir.Space())
 	mem.SetCapacity(space.Capacity - space.Available)
-	testkit.Check(t, source.Settle(1, nil, allRuns(source)))
+	testkit.Check(t, source.Settle(1, nil, allGroups(source)))
 	isAll(t, get(t, snapshot, 0, extent), 'a')
-	testkit.Check(t, snapshot.Settle(1, nil, allRuns(source)))
+	testkit.Check(t, snapshot.Settle(1, nil, allGroups(source)))
 	if left := testkit.Must(source.dataAllocated()); left > 0 {
 		t.Fatalf("the source still has %d bytes", left)
 	}

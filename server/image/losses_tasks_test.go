@@ -89,17 +89,17 @@ func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 		"an inspection elsewhere":  {then: func(t *testing.T, i *Image) { inspected(t, i, 0) }, remain: true},
 		"a seal":                   {then: seal(true), marked: true},
 		"a seal without checksums": {then: seal(false)},
-		"the extent leaves":        {then: func(t *testing.T, i *Image) { testkit.Check(t, i.Settle(1, nil, allRuns(i))) }},
+		"the extent leaves":        {then: func(t *testing.T, i *Image) { testkit.Check(t, i.Settle(1, nil, allGroups(i))) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for _, id := range []block.VolumeID{volA, volB} {
 				d := threeVersions(t).disk
 				i := getImage(t, d, id)
-				testkit.Check(t, errors.Join(i.Sync(), i.ClearMarks(1, Behind)))
+				testkit.Check(t, errors.Join(i.Sync(), i.ClearDirtyBits(1, Behind)))
 				diskCatalog{d}.NoteLosses(id, chain.Damage{Ranges: grid.Ranges{grid.WholeBlocks(at, grain)}, Mismatch: true})
 				c.then(t, i)
 				remain := len(d.DamagedChains())+len(d.DamagedImages()) > 0
-				if marked := slices.Equal(i.Behind(), []block.ExtentMarks{{Regions: 1 << 3}}); remain != c.remain || marked != c.marked || i.Suspect() != marked {
+				if marked := slices.Equal(i.Behind(), []block.DirtyExtent{{Regions: 1 << 3}}); remain != c.remain || marked != c.marked || i.Suspect() != marked {
 					t.Fatalf("%s: reported %t, behind in %v, suspect %t", id, remain, i.Behind(), i.Suspect())
 				}
 			}

@@ -40,14 +40,14 @@ func TestLostExtentsOfABaseAreMarkedInItsSnapshots(t *testing.T) {
 		testkit.Check(t, errors.Join(l.disk.Close(), testkit.Must(l.dir().Open(file, 0)).Truncate(headerSize)))
 		d := l.open()
 		if file == index.FileName { // only the primary knows that these extents existed
-			testkit.Check(t, getImage(t, d, volA).Restore(1, []block.RunIndex{0}))
+			testkit.Check(t, getImage(t, d, volA).Restore(1, []block.GroupIndex{0}))
 		}
 		for _, id := range []block.VolumeID{volB, volC} {
 			hasDamagedChains(t, d, 1)
 			i := getImage(t, d, id)
 			testkit.Check(t, errors.Join(i.Seal(2, 1), i.MarkDamaged()))
-			if marks := i.Behind(); len(marks) == 0 || marks[0].Extent != 0 || marks[0].Regions != index.Everywhere {
-				t.Fatalf("%s: the snapshot is behind in %v", file, marks)
+			if dirty := i.Behind(); len(dirty) == 0 || dirty[0].Extent != 0 || dirty[0].Regions != index.Everywhere {
+				t.Fatalf("%s: the snapshot is behind in %v", file, dirty)
 			}
 		}
 		hasDamagedChains(t, d, 0)

@@ -185,7 +185,7 @@ func TestPowerCutDuringAMerge(t *testing.T) {
 
 // cutPowerDuringAMerge merges a log that a clone shares, except for some blocks at an offset.
 func cutPowerDuringAMerge(t *testing.T, private int64) {
-	k := newKin(t, true, kinRun)
+	k := newKin(t, true, kinGroup)
 	k.middleLog(40*grain, 8*grain)
 	testkit.Check(t, k.start(volC, volD)())
 	k.write(volD, private, 5*grain)

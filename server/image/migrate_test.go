@@ -11,11 +11,11 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-func runs(list ...block.RunIndex) []block.RunIndex { return list }
+func groups(list ...block.GroupIndex) []block.GroupIndex { return list }
 
 // unsettled checks which extent groups are unsettled, given the committed groups and the generation
 // up to which groups migrated off the disk.
-func unsettled(t *testing.T, i *Image, committed []block.RunIndex, moved block.Generation, want ...block.RunIndex) {
+func unsettled(t *testing.T, i *Image, committed []block.GroupIndex, moved block.Generation, want ...block.GroupIndex) {
 	t.Helper()
 	got, strangers, err := i.Unsettled(committed, moved)
 	testkit.Check(t, err)
@@ -37,37 +37,37 @@ func TestH50ArrivingUntilSettled(t *testing.T) {
 		i = getImage(t, d, volA)
 	}
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
-	testkit.Check(t, i.Arrive(1, runs(1, 3)))
-	unsettled(t, i, runs(0), 0, 1, 3)
+	testkit.Check(t, i.Arrive(1, groups(1, 3)))
+	unsettled(t, i, groups(0), 0, 1, 3)
 	testkit.Check(t, do(i, put(2, 16*extent, fill(2, 4096))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(2, Behind|Unflushed))
-	unsettled(t, i, runs(0), 0, 1, 3)
+	testkit.Check(t, i.ClearDirtyBits(2, Behind|Unflushed))
+	unsettled(t, i, groups(0), 0, 1, 3)
 	reopen()
-	unsettled(t, i, runs(0), 0, 1, 3)
+	unsettled(t, i, groups(0), 0, 1, 3)
 	scribble(t, m, headerSize+16*slotSize) // extent 16, page A
 	reopen()
-	unsettled(t, i, runs(0, 1), 0, 1, 3) // also if it was committed
+	unsettled(t, i, groups(0, 1), 0, 1, 3) // also if it was committed
 	testkit.Check(t, i.Seal(2, 0))
 	testkit.Check(t, i.Grow(65*extent))
-	testkit.Check(t, i.Restore(2, runs(1)))
-	want(t, i.Birth(2, runs(1)), block.ErrPrecondition)
-	want(t, i.Settle(1, runs(1), nil), block.ErrStale)
-	want(t, i.Settle(2, runs(1), runs(3, 1)), block.ErrInvalid)
-	unsettled(t, i, runs(0), 0, 1, 3)
+	testkit.Check(t, i.Restore(2, groups(1)))
+	want(t, i.Allocate(2, groups(1)), block.ErrPrecondition)
+	want(t, i.Settle(1, groups(1), nil), block.ErrStale)
+	want(t, i.Settle(2, groups(1), groups(3, 1)), block.ErrInvalid)
+	unsettled(t, i, groups(0), 0, 1, 3)
 	for range 2 {
-		testkit.Check(t, i.Settle(2, runs(1), runs(3)))
-		unsettled(t, i, runs(0, 1), 0)
+		testkit.Check(t, i.Settle(2, groups(1), groups(3)))
+		unsettled(t, i, groups(0, 1), 0)
 		reopen()
-		unsettled(t, i, runs(0, 1), 0)
+		unsettled(t, i, groups(0, 1), 0)
 	}
 	isAll(t, get(t, i, 0, 4096), 1)
 	isAll(t, get(t, i, 16*extent, 4096), 2)
-	if lost := i.Lost(runs(0, 1, 3)); len(lost) != block.ExtentsPerRun || lost[0] != 48 {
+	if lost := i.Lost(groups(0, 1, 3)); len(lost) != block.ExtentsPerGroup || lost[0] != 48 {
 		t.Errorf("lost: %v", lost)
 	}
-	want(t, i.Arrive(2, runs(1)), block.ErrPrecondition) // it is this disk's
-	testkit.Check(t, i.Birth(2, runs(3)))
+	want(t, i.Arrive(2, groups(1)), block.ErrPrecondition) // it is this disk's
+	testkit.Check(t, i.Allocate(2, groups(3)))
 }
 
 // H49: an extent group migrates off a disk and back. Neither its old bytes nor those of a failed
@@ -88,14 +88,14 @@ func TestH49RunComesBack(t *testing.T) {
 	if _, strangers, err := i.Unsettled(nil, 0); err != nil || !slices.Equal(strangers, []block.ExtentIndex{5}) {
 		t.Errorf("strangers: %v, %v", strangers, err)
 	}
-	want(t, i.Arrive(1, runs(0)), block.ErrPrecondition)
-	testkit.Check(t, i.Settle(1, nil, runs(0)))
+	want(t, i.Arrive(1, groups(0)), block.ErrPrecondition)
+	testkit.Check(t, i.Settle(1, nil, groups(0)))
 	if now, err := i.allAllocated(); err != nil || now > empty+groupSize {
 		t.Errorf("%d bytes are allocated, %d before it was written, %v", now, empty, err)
 	}
 	want(t, i.ReadAt(make([]byte, 512), 5*extent), block.ErrCorrupt)
 	for range 2 {
-		testkit.Check(t, i.Arrive(1, runs(0)))
+		testkit.Check(t, i.Arrive(1, groups(0)))
 		isAll(t, get(t, i, 5*extent, extent), 0)
 		old(2)
 		d = openDisk(t, m.Crash(0))
@@ -118,11 +118,11 @@ func TestRemovalHoldsUpNobody(t *testing.T) {
 		return nil
 	})
 	i = newImage(t, openDisk(t, fs), volA, 64*extent)
-	testkit.Check(t, i.Birth(1, runs(1)))
+	testkit.Check(t, i.Allocate(1, groups(1)))
 	testkit.Check(t, do(i, put(1, 16*extent, fill(1, 4096))))
 	armed = true
 	settled := make(chan error, 1)
-	go func() { settled <- i.Settle(1, nil, runs(1)) }()
+	go func() { settled <- i.Settle(1, nil, groups(1)) }()
 	select {
 	case <-held:
 	case err := <-settled:
@@ -155,7 +155,7 @@ func TestRemovalWaitsForWrites(t *testing.T) {
 		wrote, settled := make(chan error, 1), make(chan error, 1)
 		go func() { wrote <- do(i, put(2, 0, fill(2, 4096))) }()
 		<-held
-		go func() { settled <- i.Settle(1, nil, runs(0)) }()
+		go func() { settled <- i.Settle(1, nil, groups(0)) }()
 		synctest.Wait()
 		if len(settled) > 0 {
 			t.Error("settled under a running write")

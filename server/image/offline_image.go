@@ -129,8 +129,10 @@ func (i *OfflineImage) Close() {
 	i.content.close()
 }
 
-// Runs lists, in order, the extent groups with a record that is present, lost or damaged.
-func (i *OfflineImage) Runs() (runs []block.RunIndex, err error) { return i.index.Runs() }
+// ExtentGroups lists, in order, the extent groups with a record that is present, lost or damaged.
+func (i *OfflineImage) ExtentGroups() (groups []block.GroupIndex, err error) {
+	return i.index.ExtentGroups()
+}
 
 // Extent returns an extent's record. An unreadable record is not present.
 func (i *OfflineImage) Extent(e block.ExtentIndex) OfflineExtent {

@@ -18,8 +18,8 @@ import (
 func loggedForOffline(t *testing.T, d *Disk) (source *Image) {
 	source = newImage(t, d, volB, 2*extent)
 	testkit.Check(t, errors.Join(source.SetChecksums(true), do(source, put(1, 0, fill('a', extent)))))
-	c := block.Cut{Volume: volA, Size: 2 * extent, Generation: 1, Runs: allRuns(source), Snapshot: true}
-	testkit.Check(t, errors.Join(source.Cut(c), source.FinishCut(t.Context(), volA)))
+	c := block.Clone{Volume: volA, Size: 2 * extent, Generation: 1, ExtentGroups: allGroups(source), Snapshot: true}
+	testkit.Check(t, errors.Join(source.StartClone(c), source.FinishClone(t.Context(), volA)))
 	return source
 }
 

@@ -76,7 +76,7 @@ func (w *world) flush(id block.VolumeID, equal bool) func() error {
 		clear(m.whole)
 	}
 	last := block.Sequence(m.next)
-	return func() error { return w.image(id).ClearMarks(last, kinds) }
+	return func() error { return w.image(id).ClearDirtyBits(last, kinds) }
 }
 
 // writeConcurrently runs several writes within a range of whole blocks, together with syncs,

@@ -11,13 +11,13 @@ import (
 // were equal. The checks after a crash cannot show this, because they see the spare bits too.
 func (w *world) checkReport(id block.VolumeID) {
 	m, reported := w.vols[id], map[block.ExtentIndex]uint64{}
-	for _, marks := range w.image(id).Behind() {
-		reported[marks.Extent] = marks.Regions
+	for _, dirty := range w.image(id).Behind() {
+		reported[dirty.Extent] = dirty.Regions
 	}
 	for n, s := range m.sectors {
 		at := n * sectorSize
 		e := extentAt(at)
-		if m.born[e.RunOf()] && s.current() != s.equal && reported[e]>>(at%extent/region)&1 == 0 {
+		if m.allocated[e.GroupOf()] && s.current() != s.equal && reported[e]>>(at%extent/region)&1 == 0 {
 			w.t.Fatalf("sector %d was %d when copies were equal and is %d, but its extent reports %x", n, s.equal, s.current(), reported[e])
 		}
 	}
@@ -31,7 +31,7 @@ func (w *world) expire(id block.VolumeID) {
 		s.flushed, s.equal = s.durable, s.durable
 	}
 	clear(m.whole)
-	w.image(id).ExpireMarks(block.Sequence(m.next))
+	w.image(id).ExpireDirtyBits(block.Sequence(m.next))
 }
 
 // scatter writes to enough regions below end to make the image mark whole extents until its next
@@ -59,7 +59,7 @@ func TestPowerCutWithSpareBits(t *testing.T) {
 			w.open()
 			w.create(volA, 4*extent)
 			w.seal(volA, 1)
-			w.birth(volA, 0)
+			w.allocate(volA, 0)
 			w.cut = w.checkPowerCuts
 			useSpareBits(w)
 			w.cut()

@@ -54,9 +54,9 @@ func (s *sumsModel) clone() sumsModel {
 	}
 }
 
-func (s *sumsModel) forget(r block.RunIndex) {
-	maps.DeleteFunc(s.condemned, func(at int64, _ bool) bool { return extentAt(at).RunOf() == r })
-	maps.DeleteFunc(s.used, func(e block.ExtentIndex, _ bool) bool { return e.RunOf() == r })
+func (s *sumsModel) forget(r block.GroupIndex) {
+	maps.DeleteFunc(s.condemned, func(at int64, _ bool) bool { return extentAt(at).GroupOf() == r })
+	maps.DeleteFunc(s.used, func(e block.ExtentIndex, _ bool) bool { return e.GroupOf() == r })
 }
 
 // widen extends a range so that it covers no condemned block in part.
@@ -90,8 +90,8 @@ func (s *sumsModel) begin(off, length int64) {
 // touch records that checksums are about to change.
 func (s *sumsModel) touch(off, length int64) {
 	for e := extentAt(off); e <= extentAt(off+length-1); e++ {
-		for n := range block.ExtentIndex(block.ExtentsPerRun) { // blank extents may be marked with e
-			switch other := e.RunOf().First() + n; {
+		for n := range block.ExtentIndex(block.ExtentsPerGroup) { // blank extents may be marked with e
+			switch other := e.GroupOf().First() + n; {
 			case other != e && s.used[other]:
 			case s.on:
 				s.window[other] = 2
@@ -199,10 +199,10 @@ func (w *world) fill(id block.VolumeID, offer bool, off, length int64) {
 }
 
 // sumsStep performs one of the operations that concern checksums.
-func (w *world) sumsStep(rng *rand.Rand, id block.VolumeID, r block.RunIndex) {
+func (w *world) sumsStep(rng *rand.Rand, id block.VolumeID, r block.GroupIndex) {
 	m := w.vols[id]
 	start := int64(r.First()) * extent
-	limit := min(m.sure, start+block.ExtentsPerRun*extent)
+	limit := min(m.sure, start+block.ExtentsPerGroup*extent)
 	at := start + grid.Down(rng.Int64N(limit-start))
 	bad := slices.DeleteFunc(slices.Sorted(maps.Keys(m.sums.condemned)), func(at int64) bool { return at < start || at >= limit })
 	switch n := rng.IntN(18); {
@@ -313,7 +313,7 @@ func (w *world) checkKilled(m *model, i *Image) error {
 	}
 	s := &m.sums
 	for e := range block.ExtentIndex(i.handle.Index.Geometry.Extents(i.Size())) {
-		if r := e.RunOf(); !m.born[r] || m.loose(r) || s.unproven[e] || m.deleting() || !i.Sealed() || w.unstamped {
+		if r := e.GroupOf(); !m.allocated[r] || m.loose(r) || s.unproven[e] || m.deleting() || !i.Sealed() || w.unstamped {
 			continue
 		}
 		found, err := inspectExtent(i, e)
@@ -334,9 +334,9 @@ func (w *world) checkKilled(m *model, i *Image) error {
 func (m *model) deleting() bool { return m.exists[0] && !m.exists[1] }
 
 func (w *world) checkConditions(m *model, e block.ExtentIndex, found []block.Inspected, suspect bool) error {
-	s, r := &m.sums, e.RunOf()
+	s, r := &m.sums, e.GroupOf()
 	// Of other extents, the model knows only that they are not corrupt.
-	known := m.born[r] && !m.loose(r) || m.moves[r] == arrived
+	known := m.allocated[r] && !m.loose(r) || m.moves[r] == arrived
 	fresh := s.window[e] > 0
 	torn := w.tearing == index.FileName // all records of a page are then stale
 	for n, b := range found {
@@ -413,7 +413,7 @@ func TestPowerCutWithChecksums(t *testing.T) {
 	w.open()
 	w.create(volA, 11*E)
 	w.seal(volA, 1)
-	w.birth(volA, 0)
+	w.allocate(volA, 0)
 	w.write(volA, block.OpWrite, false, 0, 8*K)
 	w.cut = w.checkPowerCuts
 	on = true

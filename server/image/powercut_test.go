@@ -33,10 +33,10 @@ type model struct {
 	origin     block.VolumeID // the root of its chain of clones
 	sure, size int64          // size confirmed, size asked for
 	generation [2]block.Generation
-	born       map[block.RunIndex]bool  // confirmed
-	missed     map[block.RunIndex]bool  // restored rather than allocated; a retry must also restore
-	whole      map[block.RunIndex]bool  // restored, and not cleared since: every region is behind
-	moves      map[block.RunIndex]stage // migrating, or removed since its last allocation
+	allocated  map[block.GroupIndex]bool  // confirmed
+	missed     map[block.GroupIndex]bool  // restored rather than allocated; a retry must also restore
+	whole      map[block.GroupIndex]bool  // restored, and not cleared since: every region is behind
+	moves      map[block.GroupIndex]stage // migrating, or removed since its last allocation
 	next       uint64
 	sectors    map[int64]*sectorModel       // only the sector method adds to it
 	touched    map[block.ExtentIndex]uint64 // the regions that have, or had, an entry in sectors
@@ -61,15 +61,15 @@ const (
 )
 
 // loose reports whether an extent group may have any content, provided it is reported as unsettled.
-func (m *model) loose(r block.RunIndex) bool { return m.moves[r] == comes || m.moves[r] == goes }
+func (m *model) loose(r block.GroupIndex) bool { return m.moves[r] == comes || m.moves[r] == goes }
 
 // forget resets an extent group to its unwritten state.
-func (m *model) forget(r block.RunIndex) {
-	delete(m.born, r)
+func (m *model) forget(r block.GroupIndex) {
+	delete(m.allocated, r)
 	delete(m.missed, r)
 	delete(m.whole, r)
 	m.sums.forget(r)
-	maps.DeleteFunc(m.sectors, func(n int64, _ *sectorModel) bool { return n*sectorSize/extent/block.ExtentsPerRun == int64(r) })
+	maps.DeleteFunc(m.sectors, func(n int64, _ *sectorModel) bool { return n*sectorSize/extent/block.ExtentsPerGroup == int64(r) })
 }
 
 type sectorModel struct {
@@ -82,8 +82,8 @@ type sectorModel struct {
 
 func newModel(id block.VolumeID) *model {
 	return &model{
-		id: id, origin: id, born: map[block.RunIndex]bool{}, missed: map[block.RunIndex]bool{}, whole: map[block.RunIndex]bool{},
-		moves: map[block.RunIndex]stage{}, sectors: map[int64]*sectorModel{}, buf: make([]byte, extent),
+		id: id, origin: id, allocated: map[block.GroupIndex]bool{}, missed: map[block.GroupIndex]bool{}, whole: map[block.GroupIndex]bool{},
+		moves: map[block.GroupIndex]stage{}, sectors: map[int64]*sectorModel{}, buf: make([]byte, extent),
 		touched: map[block.ExtentIndex]uint64{}, sums: newSumsModel(),
 	}
 }
@@ -204,7 +204,7 @@ func (w *world) create(id block.VolumeID, size int64) {
 }
 
 func (w *world) seal(id block.VolumeID, g block.Generation) {
-	w.endCut(id)
+	w.abortClone(id)
 	m := w.vols[id]
 	m.generation[1] = g
 	testkit.Check(w.t, w.image(id).Seal(g, 0))
@@ -213,20 +213,20 @@ func (w *world) seal(id block.VolumeID, g block.Generation) {
 	testkit.Check(w.t, w.image(id).SetChecksums(m.sums.on))
 }
 
-func (w *world) birth(id block.VolumeID, r block.RunIndex) {
+func (w *world) allocate(id block.VolumeID, r block.GroupIndex) {
 	m := w.vols[id]
 	delete(m.moves, r)
-	testkit.Check(w.t, w.image(id).Birth(m.generation[0], []block.RunIndex{r}))
-	m.born[r] = true
+	testkit.Check(w.t, w.image(id).Allocate(m.generation[0], []block.GroupIndex{r}))
+	m.allocated[r] = true
 }
 
 // orphan makes an allocation that is never committed.
-func (w *world) orphan(id block.VolumeID, r block.RunIndex) {
-	testkit.Check(w.t, w.image(id).Birth(w.vols[id].generation[0], []block.RunIndex{r}))
+func (w *world) orphan(id block.VolumeID, r block.GroupIndex) {
+	testkit.Check(w.t, w.image(id).Allocate(w.vols[id].generation[0], []block.GroupIndex{r}))
 }
 
 // restore recreates an extent group that the replica missed, over old bytes.
-func (w *world) restore(id block.VolumeID, r block.RunIndex) {
+func (w *world) restore(id block.VolumeID, r block.GroupIndex) {
 	m, i := w.vols[id], w.image(id)
 	delete(m.moves, r)
 	if !i.handle.Index.Present(r.First()) {
@@ -234,40 +234,40 @@ func (w *world) restore(id block.VolumeID, r block.RunIndex) {
 		testkit.Check(w.t, err)
 	}
 	absent := true // an interrupted removal can leave unwritten extents, which Restore keeps
-	for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
+	for e := r.First(); e < r.First()+block.ExtentsPerGroup; e++ {
 		if absent = absent && !i.handle.Index.Present(e); !m.sums.on {
 			m.sums.plain[e] = true
 		}
 	}
 	m.missed[r], m.whole[r] = true, m.whole[r] || absent
-	testkit.Check(w.t, i.Restore(m.generation[0], []block.RunIndex{r}))
-	m.born[r] = true
+	testkit.Check(w.t, i.Restore(m.generation[0], []block.GroupIndex{r}))
+	m.allocated[r] = true
 }
 
 // arrive starts or restarts the migration of an extent group to this disk.
-func (w *world) arrive(id block.VolumeID, r block.RunIndex) {
+func (w *world) arrive(id block.VolumeID, r block.GroupIndex) {
 	m := w.vols[id]
 	m.moves[r] = comes
-	testkit.Check(w.t, w.image(id).Arrive(m.generation[0], []block.RunIndex{r}))
+	testkit.Check(w.t, w.image(id).Arrive(m.generation[0], []block.GroupIndex{r}))
 	m.forget(r)
 	m.moves[r] = arrived
 }
 
 // keep ends a migration with the extent group on this disk.
-func (w *world) keep(id block.VolumeID, r block.RunIndex) {
+func (w *world) keep(id block.VolumeID, r block.GroupIndex) {
 	m := w.vols[id]
-	m.moves[r], m.born[r] = stays, true
-	testkit.Check(w.t, w.image(id).Settle(m.generation[0], []block.RunIndex{r}, nil))
+	m.moves[r], m.allocated[r] = stays, true
+	testkit.Check(w.t, w.image(id).Settle(m.generation[0], []block.GroupIndex{r}, nil))
 	delete(m.moves, r)
 }
 
 // remove ends a migration with the extent group on another disk.
-func (w *world) remove(id block.VolumeID, r block.RunIndex) {
+func (w *world) remove(id block.VolumeID, r block.GroupIndex) {
 	m := w.vols[id]
-	delete(m.born, r)
+	delete(m.allocated, r)
 	delete(m.missed, r) // it is not committed here any more, whichever way it came
 	m.moves[r] = goes
-	testkit.Check(w.t, w.image(id).Settle(m.generation[0], nil, []block.RunIndex{r}))
+	testkit.Check(w.t, w.image(id).Settle(m.generation[0], nil, []block.GroupIndex{r}))
 	m.forget(r)
 	m.moves[r] = gone
 }
@@ -291,16 +291,16 @@ func (w *world) begin(source, id block.VolumeID, g block.Generation) {
 	src, m := w.vols[source], newModel(id)
 	m.origin, m.next, m.names = src.origin, src.next+1<<32, []string{"copy"}
 	m.size, m.sure, m.generation, m.attempt = src.sure, src.sure, [2]block.Generation{g, g}, true
-	c := block.Cut{Volume: id, Name: "copy", Size: src.sure, Generation: g, Runs: slices.Sorted(maps.Keys(src.born))}
-	testkit.Check(w.t, w.image(source).Cut(c))
-	for r := range src.born {
-		m.born[r] = true
+	c := block.Clone{Volume: id, Name: "copy", Size: src.sure, Generation: g, ExtentGroups: slices.Sorted(maps.Keys(src.allocated))}
+	testkit.Check(w.t, w.image(source).StartClone(c))
+	for r := range src.allocated {
+		m.allocated[r] = true
 		if src.whole[r] {
 			m.whole[r] = true
 		}
 	}
 	for n, s := range src.sectors {
-		if now := s.current(); m.born[block.RunIndex(n*sectorSize/extent/block.ExtentsPerRun)] {
+		if now := s.current(); m.allocated[block.GroupIndex(n*sectorSize/extent/block.ExtentsPerGroup)] {
 			*m.sector(n) = sectorModel{durable: now, acked: now, equal: s.equal, flushed: now}
 		}
 	}
@@ -308,8 +308,8 @@ func (w *world) begin(source, id block.VolumeID, g block.Generation) {
 	w.making, w.source = m, source
 }
 
-// endCut records that an operation on the source aborted its clone.
-func (w *world) endCut(source block.VolumeID) {
+// abortClone records that an operation on the source aborted its clone.
+func (w *world) abortClone(source block.VolumeID) {
 	if w.source == source {
 		w.making = nil
 	}
@@ -320,12 +320,12 @@ func (w *world) finish() {
 	m := w.making
 	m.exists, m.older = [2]bool{false, true}, w.vols[m.id]
 	w.vols[m.id] = m
-	testkit.Check(w.t, w.image(w.source).FinishCut(context.Background(), m.id))
+	testkit.Check(w.t, w.image(w.source).FinishClone(context.Background(), m.id))
 	m.exists[0], m.older, w.making = true, nil, nil
 }
 
 func (w *world) delete(id block.VolumeID) {
-	w.endCut(id)
+	w.abortClone(id)
 	m := w.vols[id]
 	m.exists = [2]bool{true, false}
 	testkit.Check(w.t, w.disk.Quarantine(id, "deleted"))
@@ -407,8 +407,8 @@ func (m *model) check(i *Image, killed, adopt bool) error {
 	if !described || !slices.Contains(m.names, desc.Name) {
 		return fmt.Errorf("volume.json says %q (%v), not one of %q", desc.Name, described, m.names)
 	}
-	for r := range m.born {
-		if lost := i.Lost([]block.RunIndex{r}); len(lost) > 0 {
+	for r := range m.allocated {
+		if lost := i.Lost([]block.GroupIndex{r}); len(lost) > 0 {
 			return fmt.Errorf("confirmed births are lost: %v", lost)
 		}
 	}
@@ -441,7 +441,7 @@ func (m *model) checkHalfGone(i *Image, killed, adopt bool) error {
 			continue
 		}
 		m.moves[r] = stays
-		for e := r.First(); e < r.First()+block.ExtentsPerRun; e++ {
+		for e := r.First(); e < r.First()+block.ExtentsPerGroup; e++ {
 			if err := m.checkExtent(i, e, killed, false); err != nil {
 				return fmt.Errorf("half gone: %w", err)
 			}
@@ -463,14 +463,14 @@ func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) e
 			return err
 		}
 	}
-	if m.loose(e.RunOf()) {
+	if m.loose(e.GroupOf()) {
 		if !adopt && !allZero(p) { // it was removed and allocated again
 			return fmt.Errorf("extent %d shows what was removed", e)
 		}
 		return nil
 	}
-	behind, unflushed := marksOf(i, e)
-	if m.whole[e.RunOf()] && behind != index.Everywhere {
+	behind, unflushed := dirtyExtentsOf(i, e)
+	if m.whole[e.GroupOf()] && behind != index.Everywhere {
 		return fmt.Errorf("restored extent %d is marked %x only", e, behind)
 	}
 	touched := m.touched[e]
@@ -479,14 +479,14 @@ func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) e
 			n += region - sectorSize
 			continue
 		}
-		var marks Marks
+		var dirty DirtyBits
 		if behind>>(n/region)&1 != 0 {
-			marks |= Behind
+			dirty |= Behind
 		}
 		if unflushed>>(n/region)&1 != 0 {
-			marks |= Unflushed
+			dirty |= Unflushed
 		}
-		if err := m.checkSector((start+n)/sectorSize, p[n:n+sectorSize], marks, killed, adopt); err != nil {
+		if err := m.checkSector((start+n)/sectorSize, p[n:n+sectorSize], dirty, killed, adopt); err != nil {
 			return err
 		}
 	}
@@ -496,9 +496,9 @@ func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) e
 // bearRest checks that unconfirmed allocations do not obstruct new ones. It changes nothing if the
 // model continues.
 func (m *model) bearRest(i *Image, adopt bool) error {
-	var known, rest []block.RunIndex
-	for r := range block.RunIndex(i.handle.Index.Geometry.Runs(i.Size())) {
-		if m.born[r] || m.missed[r] {
+	var known, rest []block.GroupIndex
+	for r := range block.GroupIndex(i.handle.Index.Geometry.ExtentGroups(i.Size())) {
+		if m.allocated[r] || m.missed[r] {
 			known = append(known, r)
 		} else {
 			rest = append(rest, r)
@@ -509,11 +509,11 @@ func (m *model) bearRest(i *Image, adopt bool) error {
 		return err
 	}
 	g := i.Generation() + 1
-	return errors.Join(i.Seal(g, 0), i.Settle(g, here, left), i.Birth(g, slices.DeleteFunc(rest, func(r block.RunIndex) bool { return slices.Contains(here, r) })))
+	return errors.Join(i.Seal(g, 0), i.Settle(g, here, left), i.Allocate(g, slices.DeleteFunc(rest, func(r block.GroupIndex) bool { return slices.Contains(here, r) })))
 }
 
 // unsettled checks which migrating extent groups a seal would report, and decides their outcome.
-func (m *model) unsettled(i *Image, known []block.RunIndex, adopt bool) (here, left []block.RunIndex, err error) {
+func (m *model) unsettled(i *Image, known []block.GroupIndex, adopt bool) (here, left []block.GroupIndex, err error) {
 	var moved block.Generation
 	if slices.Contains(slices.Collect(maps.Values(m.moves)), goes) {
 		moved = i.Generation()
@@ -540,8 +540,8 @@ func (m *model) unsettled(i *Image, known []block.RunIndex, adopt bool) (here, l
 		case state == arrived && !is:
 			return nil, nil, fmt.Errorf("run %d has arrived and is not told as unsettled", r)
 		case (state == goes || state == gone) && !is:
-			start := int64(r) * block.ExtentsPerRun * extent
-			if at, err := i.source().Data.Raw.SeekData(start); err == nil && at < start+block.ExtentsPerRun*extent {
+			start := int64(r) * block.ExtentsPerGroup * extent
+			if at, err := i.source().Data.Raw.SeekData(start); err == nil && at < start+block.ExtentsPerGroup*extent {
 				return nil, nil, fmt.Errorf("run %d is gone, and there is data at %d", r, at)
 			}
 		}
@@ -560,7 +560,7 @@ func (m *model) unsettled(i *Image, known []block.RunIndex, adopt bool) (here, l
 // allZero compares in assembly, which the race detector does not slow down.
 func allZero(p []byte) bool { return bytes.Count(p, []byte{0}) == len(p) }
 
-func (m *model) checkSector(n int64, p []byte, marks Marks, killed, adopt bool) error {
+func (m *model) checkSector(n int64, p []byte, dirty DirtyBits, killed, adopt bool) error {
 	s := m.sectors[n]
 	if s == nil {
 		if !allZero(p) {
@@ -576,9 +576,9 @@ func (m *model) checkSector(n int64, p []byte, marks Marks, killed, adopt bool) 
 	if number != s.current() && number != s.acked && !punched && (killed || number != s.durable && !slices.Contains(s.since, number)) {
 		return fmt.Errorf("sector %d holds %d; durable %d, since %v, acknowledged %d", n, number, s.durable, s.since, s.acked)
 	}
-	if number != s.equal && marks&Behind == 0 || number != s.flushed && marks&Unflushed == 0 {
+	if number != s.equal && dirty&Behind == 0 || number != s.flushed && dirty&Unflushed == 0 {
 		return fmt.Errorf("sector %d was %d when copies were equal, %d when flushed, is %d and marked %b only (H27)",
-			n, s.equal, s.flushed, number, marks)
+			n, s.equal, s.flushed, number, dirty)
 	}
 	switch {
 	case adopt && !killed:
@@ -672,7 +672,7 @@ func everything(w *world) {
 	w.open()
 	w.create(volA, 2*E)
 	w.seal(volA, 1)
-	w.birth(volA, 0)
+	w.allocate(volA, 0)
 	w.write(volA, block.OpWrite, false, 0, 4*K)         // first write to an extent
 	w.write(volA, block.OpWrite, false, 0, 512)         // part of a block, marked
 	w.write(volA, block.OpWrite, false, E-512, 1024)    // two extents, sub-block
@@ -686,11 +686,11 @@ func everything(w *world) {
 	w.write(volA, block.OpTrim, false, E, E)            // a whole extent
 	w.create(volB, 3*E)                                 // a neighbour
 	w.seal(volB, 4)                                     // allocated under its own generation
-	w.birth(volB, 0)                                    //
+	w.allocate(volB, 0)                                 //
 	w.write(volB, block.OpWrite, false, 0, 16*K)        // same addresses, other content
 	w.grow(volA, 20*E)                                  // within the extent group and beyond
 	w.write(volA, block.OpWrite, false, 15*E, 4*K)      // what growth added
-	w.birth(volA, 1)                                    // a new extent group
+	w.allocate(volA, 1)                                 // a new extent group
 	w.write(volA, block.OpWrite, false, 16*E-4*K, 12*K) // across two extent groups
 	w.rename(volA, "second")                            // volume.json
 	w.clear(volB, true)                                 //
@@ -711,7 +711,7 @@ func everything(w *world) {
 	w.delete(volA)                                      //
 	w.create(volC, 32*E)                                // with migrating extent groups
 	w.seal(volC, 1)                                     //
-	w.birth(volC, 0)                                    //
+	w.allocate(volC, 0)                                 //
 	w.write(volC, block.OpWrite, false, 0, 4*K)         //
 	w.orphan(volC, 1)                                   // is never committed,
 	w.seal(volC, 2)                                     // since its primary dies
@@ -731,7 +731,7 @@ func everything(w *world) {
 	w.remove(volC, 0)                                   // but not wholly
 	w.orphan(volC, 0)                                   // an allocation that is never committed
 	w.seal(volC, 4)                                     //
-	w.birth(volC, 0)                                    // and one that is
+	w.allocate(volC, 0)                                 // and one that is
 	w.write(volC, block.OpWrite, false, E, 4*K)         //
 	w.begin(volC, volD, 1)                              // a snapshot
 	w.write(volC, block.OpWrite, false, E+2*K, 4*K)     // of part of what it shares,
@@ -749,7 +749,7 @@ func everything(w *world) {
 	w.begin(volD, volE, 1)                              // a clone of it,
 	w.write(volD, block.OpWrite, false, 16*E, 8*K)      //
 	w.seal(volD, 4)                                     // which is given up
-	w.image(volD).RemoveCuts()                          //
+	w.image(volD).RemoveClones()                        //
 	w.begin(volD, volE, 2)                              //
 	w.delete(volC)                                      // the first goes first
 	w.finish()                                          //
@@ -852,7 +852,7 @@ func life(w *world, rng *rand.Rand) {
 			w.seal(id, 1+block.Generation(rng.IntN(3)))
 			continue
 		}
-		if rng.IntN(20) == 0 && m.born[0] && m.moves[0] == 0 {
+		if rng.IntN(20) == 0 && m.allocated[0] && m.moves[0] == 0 {
 			w.clear(id, false)
 			w.scatter(id, extent/2)
 		}
@@ -874,7 +874,7 @@ func cutStep(w *world, rng *rand.Rand) {
 	case there && n < 5:
 		attempt.attempt = false // it is used from now on
 	case w.making == nil:
-		if m := w.vols[source]; m != nil && m.exists[0] && len(m.born) > 0 {
+		if m := w.vols[source]; m != nil && m.exists[0] && len(m.allocated) > 0 {
 			g := block.Generation(1)
 			if attempt != nil {
 				g = attempt.generation[0] + 1
@@ -884,14 +884,14 @@ func cutStep(w *world, rng *rand.Rand) {
 	case n < 6:
 		w.finish()
 	case n < 7:
-		w.image(w.source).EndCut(volC)
+		w.image(w.source).AbortClone(volC)
 		w.making = nil
 	}
 }
 
 func randomStep(w *world, rng *rand.Rand, id block.VolumeID, m *model) {
-	r := block.RunIndex(rng.IntN(int(w.image(id).handle.Index.Geometry.Runs(m.sure))))
-	if !m.born[r] {
+	r := block.GroupIndex(rng.IntN(int(w.image(id).handle.Index.Geometry.ExtentGroups(m.sure))))
+	if !m.allocated[r] {
 		if m.generation[0] == 0 {
 			w.seal(id, 1)
 		}
@@ -919,7 +919,7 @@ func randomStep(w *world, rng *rand.Rand, id block.VolumeID, m *model) {
 			return
 		}
 		m.missed[r] = false
-		w.birth(id, r)
+		w.allocate(id, r)
 		return
 	}
 	switch n := rng.IntN(100); {
@@ -949,7 +949,7 @@ func randomStep(w *world, rng *rand.Rand, id block.VolumeID, m *model) {
 }
 
 // writeSome applies a random mutation, or several at once, within an extent group.
-func (w *world) writeSome(rng *rand.Rand, id block.VolumeID, r block.RunIndex) {
+func (w *world) writeSome(rng *rand.Rand, id block.VolumeID, r block.GroupIndex) {
 	op := []block.Op{block.OpWrite, block.OpWrite, block.OpWrite, block.OpTrim, block.OpZero}[rng.IntN(5)]
 	limit := min(w.vols[id].sure, int64(r+1)*16*extent) - int64(r)*16*extent
 	off := rng.Int64N(limit/sectorSize) * sectorSize

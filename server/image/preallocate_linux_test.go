@@ -65,7 +65,7 @@ func (l *thickLab) onImage(see func(vfstest.Op)) {
 }
 
 func (l *thickLab) step() bool {
-	return testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), true, func() []block.RunIndex { return allRuns(l.image) }))
+	return testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), true, func() []block.GroupIndex { return allGroups(l.image) }))
 }
 
 // finish runs all steps, checks the result, and returns the bytes that they wrote.
@@ -216,7 +216,7 @@ func TestPreallocationThatMayTakeNoSpaceStillMeasures(t *testing.T) {
 	l := newThickLab(t, "xfs", Direct, 8<<20)
 	testkit.Check(t, l.change(0))
 	measure := func() {
-		for testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), false, func() []block.RunIndex { return allRuns(l.image) })) {
+		for testkit.Must(l.disk.Preallocate(preallocatedDescription(volA), false, func() []block.GroupIndex { return allGroups(l.image) })) {
 		}
 	}
 	measure()
@@ -329,14 +329,14 @@ func TestPreallocationEndsSharingOnAKernelThatCannotUnshare(t *testing.T) {
 func TestPreallocationFollowsMigrations(t *testing.T) {
 	l := newThickLab(t, "xfs", Direct, 8<<20)
 	l.finish()
-	runs := allRuns(l.image)
-	testkit.Check(t, errors.Join(l.image.Settle(1, nil, runs), l.image.Arrive(1, runs)))
+	groups := allGroups(l.image)
+	testkit.Check(t, errors.Join(l.image.Settle(1, nil, groups), l.image.Arrive(1, groups)))
 	for l.step() {
 	}
 	if took := testkit.Must(l.image.dataAllocated()); took > 0 || l.disk.Preallocation(volA).Reserved > 0 {
 		t.Errorf("a migrating group takes %d bytes, and reports %+v", took, l.disk.Preallocation(volA))
 	}
-	testkit.Check(t, l.image.Settle(1, runs, nil))
+	testkit.Check(t, l.image.Settle(1, groups, nil))
 	l.finish()
 }
 
@@ -345,7 +345,7 @@ func TestPreallocationFreesGroupsThatArePlacedElsewhere(t *testing.T) {
 	testkit.Check(t, l.change(64<<20))
 	l.finish()
 	moved := preallocatedDescription(volA)
-	for moved.Version++; testkit.Must(l.disk.Preallocate(moved, true, func() []block.RunIndex { return nil })); {
+	for moved.Version++; testkit.Must(l.disk.Preallocate(moved, true, func() []block.GroupIndex { return nil })); {
 	}
 	hasContent(t, l.disk, volA, l.content)
 	if took := testkit.Must(l.image.dataAllocated()); took != 8<<20 {
@@ -452,11 +452,11 @@ func TestPreallocatedImageSharesBlocksOnlyWhileTheyArrive(t *testing.T) {
 		testkit.Must(l.image.Fill(fillOf(0, l.content[:2*grain]), []block.VolumeID{volB}))
 		return testkit.Must(l.image.source().Data.MapSpace(grid.Range{End: pieceSize})).Shared.Size()
 	}
-	resync, runs := sharedByAFill(), allRuns(l.image)
-	testkit.Check(t, errors.Join(l.image.Settle(1, nil, runs), l.image.Arrive(1, runs)))
+	resync, groups := sharedByAFill(), allGroups(l.image)
+	testkit.Check(t, errors.Join(l.image.Settle(1, nil, groups), l.image.Arrive(1, groups)))
 	if rebuild := sharedByAFill(); resync != 0 || rebuild != 2*grain {
 		t.Errorf("a resync shares %d bytes, and a rebuild %d", resync, rebuild)
 	}
-	testkit.Check(t, l.image.Settle(1, runs, nil))
+	testkit.Check(t, l.image.Settle(1, groups, nil))
 	l.finish()
 }

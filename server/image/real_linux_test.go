@@ -93,7 +93,7 @@ func TestRealFileSystems(t *testing.T) {
 func realData(t *testing.T, d *Disk) {
 	const size = 64 * extent
 	i := newImage(t, d, volA, size)
-	testkit.Check(t, i.Birth(1, []block.RunIndex{1, 2, 3}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{1, 2, 3}))
 	model := make([]byte, size)
 	write := func(w *block.IO) {
 		t.Helper()
@@ -111,7 +111,7 @@ func realData(t *testing.T, d *Disk) {
 	write(erase(block.OpZero, true, 50*extent+512, 4*extent))
 	write(erase(block.OpZero, false, 41*extent, 512))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearMarks(9, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(9, Behind|Unflushed))
 	if !bytes.Equal(get(t, i, 0, size), model) {
 		t.Fatal("differs from the model")
 	}
@@ -256,11 +256,11 @@ func realFrozen(t *testing.T, m *mounted, d *Disk) {
 func realFull(t *testing.T, d *Disk) {
 	const chunk = 8 << 20
 	i := newImage(t, d, volB, 4096*extent)
-	var runs []block.RunIndex
-	for r := range block.RunIndex(256) {
-		runs = append(runs, r)
+	var groups []block.GroupIndex
+	for r := range block.GroupIndex(256) {
+		groups = append(groups, r)
 	}
-	testkit.Check(t, i.Birth(1, runs))
+	testkit.Check(t, i.Allocate(1, groups))
 	var off int64
 	data := make([]byte, chunk) // reused, because fresh memory is costly under the race detector
 	for ; ; off += chunk {
@@ -348,10 +348,10 @@ func realHuge(t *testing.T, m *mounted, kind string) {
 	i, err := d.CreateImage(Description{ID: volA, Size: block.MaxVolumeSize})
 	testkit.Check(t, err)
 	testkit.Check(t, i.Seal(1, 0))
-	testkit.Check(t, i.Birth(1, []block.RunIndex{0, 1000}))
+	testkit.Check(t, i.Allocate(1, []block.GroupIndex{0, 1000}))
 	testkit.Check(t, do(i, put(1, 1000*16*extent, fill(1, 4096))))
-	last := block.RunIndex(block.MaxVolumeSize/(16*extent) - 1)
-	err = i.Birth(1, []block.RunIndex{last})
+	last := block.GroupIndex(block.MaxVolumeSize/(16*extent) - 1)
+	err = i.Allocate(1, []block.GroupIndex{last})
 	if kind == "ext4" {
 		want(t, err, block.ErrTooLarge)
 	} else {
@@ -368,7 +368,7 @@ func realHuge(t *testing.T, m *mounted, kind string) {
 	d = m.open(m.config(Buffered))
 	defer d.Close()
 	i = getImage(t, d, volA)
-	if lost := i.Lost([]block.RunIndex{0, 1000}); len(lost) > 0 || i.Size() != block.MaxVolumeSize {
+	if lost := i.Lost([]block.GroupIndex{0, 1000}); len(lost) > 0 || i.Size() != block.MaxVolumeSize {
 		t.Fatalf("lost %v, size %d", lost, i.Size())
 	}
 	isAll(t, get(t, i, 1000*16*extent, 4096), 1)

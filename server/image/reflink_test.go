@@ -87,10 +87,10 @@ func cloneUnalignedRanges(t *testing.T, d *Disk) {
 	testkit.Check(t, i.Sync())
 	c := into(i, volB, 1)
 	c.Size += 5 * grain
-	testkit.Check(t, i.Cut(c))
+	testkit.Check(t, i.StartClone(c))
 	write(extentSize+grain, grain)
 	write(size-grain, grain)
-	testkit.Check(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, i.FinishClone(t.Context(), volB))
 
 	clone := getImage(t, d, volB)
 	testkit.Check(t, clone.SetChecksums(true))

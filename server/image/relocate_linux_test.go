@@ -25,9 +25,9 @@ func TestHundredSnapshotsWithReverseMapping(t *testing.T) {
 		off := n * 197 * grain
 		content[off]++
 		testkit.Check(t, do(i, put(1, int64(off), content[off:][:grain])))
-		testkit.Check(t, i.Cut(into(i, snapshot(n), 1)))
+		testkit.Check(t, i.StartClone(into(i, snapshot(n), 1)))
 		writes := d.calls("write", func() {
-			if err := i.FinishCut(t.Context(), snapshot(n)); err != nil {
+			if err := i.FinishClone(t.Context(), snapshot(n)); err != nil {
 				t.Fatalf("snapshot %d, with %d MiB used: %v", n+1, spaceUsed(t, d.Disk)>>20, err)
 			}
 		})
@@ -53,7 +53,7 @@ func refusingReflinks(t *testing.T, mode Mode, see func(*Image, vfstest.Op)) (*w
 	i := summedImage(t, d.Disk, volA, 1<<20)
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4*grain))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
 	d.watch(func(op vfstest.Op) error {
 		if see(i, op); op.Kind == "clone" {
 			return block.ErrNoSpace
@@ -67,7 +67,7 @@ func TestSourceAdoptsOnlyADurableCopy(t *testing.T) {
 	t.Parallel()
 	var kinds []string
 	d, i := refusingReflinks(t, Buffered, func(_ *Image, op vfstest.Op) { kinds = append(kinds, op.Kind) })
-	testkit.Check(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, i.FinishClone(t.Context(), volB))
 	if at := slices.Index(kinds, "write"); at < 0 || !slices.Equal(kinds[at:at+3], []string{"write", "datasync", "deduplicate"}) {
 		t.Errorf("the calls are %v", kinds)
 	}
@@ -82,11 +82,11 @@ func TestRelocationKeepsAWriteThatFollowsAnAbort(t *testing.T) {
 	for _, mode := range []Mode{Buffered, Direct} {
 		d, i := refusingReflinks(t, mode, func(i *Image, op vfstest.Op) {
 			if op.Kind == "deduplicate" {
-				i.EndCut(volB)
+				i.AbortClone(volB)
 				testkit.Check(t, do(i, put(2, 0, fill(2, grain))))
 			}
 		})
-		want(t, i.FinishCut(t.Context(), volB), block.ErrStale)
+		want(t, i.FinishClone(t.Context(), volB), block.ErrStale)
 		hasContent(t, d.Disk, volA, slices.Concat(fill(2, grain), fill(1, 3*grain)))
 	}
 }
@@ -97,7 +97,7 @@ func TestRelocationLeavesRoomForWrites(t *testing.T) {
 	u, err := d.Usage()
 	testkit.Check(t, err)
 	testkit.Check(t, do(newImage(t, d.Disk, volC, 1<<30), erase(block.OpZero, true, 0, grid.Down(u.Available-u.Capacity/100))))
-	refusal := i.FinishCut(t.Context(), volB)
+	refusal := i.FinishClone(t.Context(), volB)
 	if want(t, refusal, block.ErrNoSpace); !strings.Contains(refusal.Error(), "too full to copy them") {
 		t.Fatalf("the error does not explain the cause: %v", refusal)
 	}
@@ -111,14 +111,14 @@ func TestFailedAdoptionsAreLoggedOnce(t *testing.T) {
 	d.device.Log = slog.New(slog.NewTextHandler(&log, nil))
 	i := newImage(t, d.Disk, volA, 2<<20)
 	content := writeFragments(t, i, 2, 1<<20)
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
 	d.watch(func(op vfstest.Op) error {
 		if op.Kind == "clone" || op.Kind == "deduplicate" {
 			return block.ErrNoSpace
 		}
 		return nil
 	})
-	if testkit.Check(t, i.FinishCut(t.Context(), volB)); strings.Count(log.String(), "cannot share") != 1 {
+	if testkit.Check(t, i.FinishClone(t.Context(), volB)); strings.Count(log.String(), "cannot share") != 1 {
 		t.Errorf("the log is %q", log.String())
 	}
 	hasContent(t, d.Disk, volB, content)

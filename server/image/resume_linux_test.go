@@ -41,7 +41,7 @@ func TestFilesRestoredAfterAKillIgnoreTheShadow(t *testing.T) {
 			if d.where.Reusable {
 				t.Skip("this file system gets no shadow")
 			}
-			i := summedImage(t, d, volA, block.ExtentsPerRun*extent)
+			i := summedImage(t, d, volA, block.ExtentsPerGroup*extent)
 			testkit.Check(t, do(i, put(1, 0, fill(1, grain))))
 			testkit.Check(t, i.SetDescription(Description{ID: volA, Name: "renamed", Version: 2}))
 			shell("cp -a disk/volumes bak")

@@ -66,7 +66,7 @@ func (l *sumsLab) overwrite(off int64, p []byte) {
 
 func TestAKillDoubtsOnlyTheBlocksInFlight(t *testing.T) {
 	l := newKillLab(t)
-	for e := range int64(block.ExtentsPerRun - 1) { // the cache evicts pages that no record knows yet
+	for e := range int64(block.ExtentsPerGroup - 1) { // the cache evicts pages that no record knows yet
 		testkit.Check(t, do(l.Image, put(2, (e+1)*extent, fill(4, grain))))
 	}
 	testkit.Check(t, do(l.Image, put(2, recentAt, fill(5, grain))))
@@ -87,7 +87,7 @@ func TestAKillDoubtsOnlyTheBlocksInFlight(t *testing.T) {
 		hasCondition(t, l.Image, recentAt, block.Good)
 		hasCondition(t, l.Image, flyingAt, block.Suspect)
 		hasCondition(t, l.Image, flyingAt+grain, block.Good)
-		for e := range int64(block.ExtentsPerRun - 1) {
+		for e := range int64(block.ExtentsPerGroup - 1) {
 			hasCondition(t, l.Image, (e+1)*extent, block.Good)
 		}
 	}
@@ -248,7 +248,7 @@ func TestFullSharedMemoryOnlyWidensTheDoubt(t *testing.T) {
 	}}), volA)
 	testkit.Check(t, i.SetChecksums(true))
 	full = true
-	for e := range int64(block.ExtentsPerRun) {
+	for e := range int64(block.ExtentsPerGroup) {
 		testkit.Check(t, do(i, put(1, e*extent, fill(1, grain))))
 		hasCondition(t, i, e*extent, block.Good)
 	}
@@ -257,7 +257,7 @@ func TestFullSharedMemoryOnlyWidensTheDoubt(t *testing.T) {
 	testkit.Check(t, d.place(volA).WhileClosed(false, func() error { return nil }))
 	i = getImage(t, d, volA)
 	testkit.Check(t, i.SetChecksums(true))
-	for e := range int64(block.ExtentsPerRun) {
+	for e := range int64(block.ExtentsPerGroup) {
 		hasCondition(t, l.Image, e*extent, block.Suspect)
 		hasCondition(t, i, e*extent, block.Suspect)
 	}
@@ -270,7 +270,7 @@ func TestAKillOnAFullDiskTrustsNoLostPage(t *testing.T) {
 		refuse := func() { testkit.Check(t, l.rules.Add("write head.sum * enospc")) }
 		if fullBefore {
 			refuse()
-			for e := range int64(block.ExtentsPerRun - 1) {
+			for e := range int64(block.ExtentsPerGroup - 1) {
 				testkit.Check(t, do(l.Image, put(2, (e+1)*extent, fill(4, grain))))
 			}
 		} else {

@@ -11,8 +11,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// startRevert does what a replica does before the FinishCut of a revert.
-func (k *kin) startRevert(to block.VolumeID, change ...func(*block.Cut)) (finish func() error) {
+// startRevert does what a replica does before the FinishClone of a revert.
+func (k *kin) startRevert(to block.VolumeID, change ...func(*block.Clone)) (finish func() error) {
 	k.t.Helper()
 	finish = k.start(to, volA, change...)
 	if k.has(volA) && getImage(k.t, k.disk, volA).Sealed() {
@@ -23,7 +23,7 @@ func (k *kin) startRevert(to block.VolumeID, change ...func(*block.Cut)) (finish
 }
 
 // revert reverts volA, and checks that it has stayed the base.
-func (k *kin) revert(to block.VolumeID, change ...func(*block.Cut)) {
+func (k *kin) revert(to block.VolumeID, change ...func(*block.Clone)) {
 	k.t.Helper()
 	testkit.Check(k.t, k.startRevert(to, change...)())
 	a := getImage(k.t, k.disk, volA)
@@ -39,14 +39,14 @@ func (k *kin) revert(to block.VolumeID, change ...func(*block.Cut)) {
 
 func (k *kin) grow(size int64) {
 	a := k.image(volA)
-	before := len(allRuns(a))
+	before := len(allGroups(a))
 	k.content[volA] = append(k.content[volA], make([]byte, size-a.Size())...)
 	testkit.Check(k.t, a.Grow(size))
-	testkit.Check(k.t, a.Birth(a.Generation(), allRuns(a)[before:]))
+	testkit.Check(k.t, a.Allocate(a.Generation(), allGroups(a)[before:]))
 }
 
 func TestRevertCostsItsChanges(t *testing.T) {
-	for _, size := range []int64{kinRun, 10 * kinRun} {
+	for _, size := range []int64{kinGroup, 10 * kinGroup} {
 		withAndWithoutReflink(t, size, func(t *testing.T, k *kin) {
 			const changed = 16 * grain
 			k.write(volA, 0, size)
@@ -88,7 +88,7 @@ func TestPowerCutDuringARevert(t *testing.T) {
 			k.grow(3 * extent)
 			k.write(volA, 2*extent-2*grain, 4*grain)
 		},
-		"moved away": func(k *kin) { testkit.Check(k.t, k.image(volA).Settle(1, nil, []block.RunIndex{0})) },
+		"moved away": func(k *kin) { testkit.Check(k.t, k.image(volA).Settle(1, nil, []block.GroupIndex{0})) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -117,22 +117,22 @@ func TestPowerCutDuringARevert(t *testing.T) {
 func TestRevertAcrossSizesAndExtentGroups(t *testing.T) {
 	withAndWithoutReflink(t, 2*extent, func(t *testing.T, k *kin) {
 		k.diverge()
-		k.grow(2 * kinRun)
-		k.write(volA, kinRun-extent, 2*extent)
+		k.grow(2 * kinGroup)
+		k.write(volA, kinGroup-extent, 2*extent)
 		k.snapshot(volD)
-		k.revert(volB, func(c *block.Cut) { c.Size = 2 * kinRun })
+		k.revert(volB, func(c *block.Clone) { c.Size = 2 * kinGroup })
 		a := k.image(volA)
-		if runs, strangers, err := a.Unsettled([]block.RunIndex{0}, 0); len(runs)+len(strangers) > 0 || err != nil {
-			t.Fatalf("beyond the snapshot's groups: %v, %v, %v", runs, strangers, err)
+		if groups, strangers, err := a.Unsettled([]block.GroupIndex{0}, 0); len(groups)+len(strangers) > 0 || err != nil {
+			t.Fatalf("beyond the snapshot's groups: %v, %v, %v", groups, strangers, err)
 		}
-		testkit.Check(t, a.Birth(a.Generation(), []block.RunIndex{1}))
+		testkit.Check(t, a.Allocate(a.Generation(), []block.GroupIndex{1}))
 		k.check(volA)
 		for _, to := range []block.VolumeID{volD, volC, volD, volB} {
 			k.revert(to)
 			testkit.Check(t, k.disk.Tidy(t.Context()))
 			k.check(volA, volB, volC, volD)
 		}
-		k.grow(2 * kinRun)
+		k.grow(2 * kinGroup)
 		k.check(volA)
 	})
 }
@@ -163,17 +163,17 @@ func TestRevertCopiesASnapshotThatChanges(t *testing.T) {
 		testkit.Check(t, finish())
 		k.check(volA, volB, volC)
 		finish = k.startRevert(volC)
-		testkit.Check(t, k.image(volC).Settle(k.image(volC).Generation(), nil, []block.RunIndex{0}))
+		testkit.Check(t, k.image(volC).Settle(k.image(volC).Generation(), nil, []block.GroupIndex{0}))
 		testkit.Check(t, finish())
 		k.check(volA, volB)
 	})
 }
 
 func TestRevertWithoutRoomForNewerSnapshots(t *testing.T) {
-	withAndWithoutReflink(t, kinRun, func(t *testing.T, k *kin) {
-		k.write(volA, 0, kinRun)
+	withAndWithoutReflink(t, kinGroup, func(t *testing.T, k *kin) {
+		k.write(volA, 0, kinGroup)
 		k.snapshot(volB)
-		k.write(volA, 0, kinRun)
+		k.write(volA, 0, kinGroup)
 		k.snapshot(volC)
 		k.mem.SetCapacity(spaceUsed(t, k.disk) * 13 / 10)
 		spaceUsed(t, k.disk) // refreshes the estimate
@@ -183,9 +183,9 @@ func TestRevertWithoutRoomForNewerSnapshots(t *testing.T) {
 		} else {
 			want(t, err, block.ErrNoSpace)
 			k.hasFree(0.01)
-			k.mem.SetCapacity(4 * kinRun)
+			k.mem.SetCapacity(4 * kinGroup)
 			writes := k.count("write", datafile.FileName)
-			if k.revert(volB); writes.Load() >= block.ExtentsPerRun {
+			if k.revert(volB); writes.Load() >= block.ExtentsPerGroup {
 				t.Errorf("the second attempt started over, with %d writes", writes.Load())
 			}
 		}

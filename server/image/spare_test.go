@@ -32,7 +32,7 @@ func imageOfSize(t *testing.T, size int64, checksums bool) *Image {
 	_, err := Init(fs, "/disk", labCluster, geometry)
 	testkit.Check(t, err)
 	i := newImage(t, openDisk(t, fs, func(c *Config) { c.Geometry = geometry }), volA, size)
-	testkit.Check(t, i.Birth(1, allRuns(i)))
+	testkit.Check(t, i.Allocate(1, allGroups(i)))
 	testkit.Check(t, i.SetChecksums(checksums))
 	return i
 }
@@ -61,7 +61,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 			for off := int64(0); off < i.Size(); off += g.ExtentSize { // no extent is blank
 				testkit.Check(t, do(i, put(1, off, data)))
 			}
-			testkit.Check(t, errors.Join(i.Sync(), i.ClearMarks(1, Behind|Unflushed), i.Checkpoint()))
+			testkit.Check(t, errors.Join(i.Sync(), i.ClearDirtyBits(1, Behind|Unflushed), i.Checkpoint()))
 			commits := commitsDuring(i, func() { load(10_000) })
 			regions := 0
 			for _, m := range i.Behind() {
@@ -88,7 +88,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 func scatter(t *testing.T, i *Image, off int64) {
 	t.Helper()
 	for range scatterCommits {
-		testkit.Check(t, errors.Join(do(i, put(1, off, blocksOf("a"))), i.Sync(), i.ClearMarks(1, Behind|Unflushed)))
+		testkit.Check(t, errors.Join(do(i, put(1, off, blocksOf("a"))), i.Sync(), i.ClearDirtyBits(1, Behind|Unflushed)))
 	}
 }
 
@@ -132,7 +132,7 @@ func TestSpareBitsAfterACrash(t *testing.T) {
 			return errors.Join(l.Checkpoint(), do(l.Image, put(2, 0, blocksOf("b"))), l.Checkpoint())
 		}, []uint64{1, 1, 0}},
 		"idle while a replica is out": {func(l *sumsLab) error {
-			return errors.Join(l.Sync(), l.ClearMarks(1, Unflushed))
+			return errors.Join(l.Sync(), l.ClearDirtyBits(1, Unflushed))
 		}, []uint64{1, 1, 0}},
 		"closed": {func(l *sumsLab) error { return l.disk.Close() }, []uint64{1, 1, 0}},
 	} {
@@ -169,7 +169,7 @@ func TestBlankExtentsAreMarkedWithTheirGroup(t *testing.T) {
 		i := largeImage(t, checksums)
 		scatter(t, i, i.Size()-grain)
 		commits := commitsDuring(i, func() {
-			for e := range int64(2 * block.ExtentsPerRun) {
+			for e := range int64(2 * block.ExtentsPerGroup) {
 				testkit.Check(t, do(i, put(1, e*i.handle.Index.Geometry.ExtentSize, fill(1, grain))))
 			}
 		})
@@ -177,7 +177,7 @@ func TestBlankExtentsAreMarkedWithTheirGroup(t *testing.T) {
 			t.Errorf("checksums=%v: %d commits for two groups", checksums, commits)
 		}
 		testkit.Check(t, i.Seal(2, 1))
-		testkit.Check(t, i.Birth(2, []block.RunIndex{2})) // the next group may be uncommitted, so it must stay blank
+		testkit.Check(t, i.Allocate(2, []block.GroupIndex{2})) // the next group may be uncommitted, so it must stay blank
 	}
 }
 
@@ -194,19 +194,19 @@ func TestLostFirstWriteIsInDoubt(t *testing.T) {
 func TestLoneWritesToExtentsWithDataStayExact(t *testing.T) {
 	l := spareLab(t, true)
 	testkit.Check(t, do(l.Image, put(2, 2*extent, blocksOf("b"))))
-	if behind, _ := marksOf(l.Image, 2); behind != 1 {
+	if behind, _ := dirtyExtentsOf(l.Image, 2); behind != 1 {
 		t.Errorf("the first write marked %x", behind)
 	}
 	testkit.Check(t, do(l.Image, put(3, 2*extent+9*region, blocksOf("b"))))
-	if behind, _ := marksOf(l.Image, 2); behind != index.Everywhere {
+	if behind, _ := dirtyExtentsOf(l.Image, 2); behind != index.Everywhere {
 		t.Errorf("the second write marked %x", behind)
 	}
 }
 
 func TestCloneInheritsNoSpareBits(t *testing.T) {
 	l := spareLab(t, true)
-	testkit.Check(t, l.Cut(block.Cut{Volume: volB, Size: l.Size(), Generation: 1, Runs: allRuns(l.Image)}))
-	testkit.Check(t, l.FinishCut(t.Context(), volB))
+	testkit.Check(t, l.StartClone(block.Clone{Volume: volB, Size: l.Size(), Generation: 1, ExtentGroups: allGroups(l.Image)}))
+	testkit.Check(t, l.FinishClone(t.Context(), volB))
 	reports(t, getImage(t, l.disk, volB), 1, 1, 0)
 }
 
@@ -214,7 +214,7 @@ func TestCloneInheritsNoSpareBits(t *testing.T) {
 func TestRestoreLeavesNoSpareBits(t *testing.T) {
 	l := spareLab(t, true)
 	testkit.Check(t, l.Seal(5, 4))
-	testkit.Check(t, l.Restore(5, allRuns(l.Image)))
+	testkit.Check(t, l.Restore(5, allGroups(l.Image)))
 	age(t, l.Image)
 	reports(t, l.Image, index.Everywhere, index.Everywhere, index.Everywhere)
 }
@@ -253,17 +253,17 @@ func TestRunningCommitCoversLateWriters(t *testing.T) {
 
 func TestCommitDoesNotAllocate(t *testing.T) {
 	fs, c := realDisk(t)
-	i := newImage(t, openDisk(t, fs, func(lab *Config) { *lab = c }), volA, block.ExtentsPerRun*extent)
+	i := newImage(t, openDisk(t, fs, func(lab *Config) { *lab = c }), volA, block.ExtentsPerGroup*extent)
 	w := put(1, 0, blocksOf("a"))
 	write := func() {
 		testkit.Check(t, do(i, w))
 		w.Offset += extent
 	}
 	write() // with the first run below, it grows the buffers
-	const runs = block.ExtentsPerRun - 2
+	const groups = block.ExtentsPerGroup - 2
 	var allocations float64
-	commits := commitsDuring(i, func() { allocations = testing.AllocsPerRun(runs, write) })
-	if commits != runs+1 || allocations != 0 {
+	commits := commitsDuring(i, func() { allocations = testing.AllocsPerRun(groups, write) })
+	if commits != groups+1 || allocations != 0 {
 		t.Errorf("%d commits, with %v allocations each", commits, allocations)
 	}
 }

@@ -25,7 +25,7 @@ func TestRollbackVerdictLastsUntilRestore(t *testing.T) {
 	if i.Stamp() != 6 || i.Content() >= g {
 		t.Fatalf("after a power cut, a rolled-back image has stamp %d and content %d", i.Stamp(), i.Content())
 	}
-	testkit.Check(t, i.Restore(g+1, allRuns(i)))
+	testkit.Check(t, i.Restore(g+1, allGroups(i)))
 	testkit.Check(t, i.RequireStamp(6, g))
 	if i.Content() != g+1 {
 		t.Fatalf("a restored image has content %d", i.Content())

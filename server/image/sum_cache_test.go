@@ -93,10 +93,10 @@ func TestCacheStaysWithinItsBudget(t *testing.T) {
 	}
 	for _, i := range images {
 		running.Go(func() (err error) {
-			last := []block.RunIndex{5}
+			last := []block.GroupIndex{5}
 			for n := 0; n < 40 && err == nil; n++ {
 				d.TrimChecksums()
-				err = errors.Join(i.Checkpoint(), do(i, put(1, 5*pages*extent, blocksOf("m"))), i.ClearMarks(1, Behind|Unflushed),
+				err = errors.Join(i.Checkpoint(), do(i, put(1, 5*pages*extent, blocksOf("m"))), i.ClearDirtyBits(1, Behind|Unflushed),
 					i.Settle(1, nil, last), i.Arrive(1, last))
 			}
 			return err
@@ -136,8 +136,8 @@ func TestHeadSumIsSmallAndShared(t *testing.T) {
 		t.Errorf("%s takes %d bytes", sums.FileName, pages)
 	}
 	before := spaceUsed(t, l.disk)
-	testkit.Check(t, l.Cut(into(l.Image, volB, 1)))
-	testkit.Check(t, l.FinishCut(t.Context(), volB))
+	testkit.Check(t, l.StartClone(into(l.Image, volB, 1)))
+	testkit.Check(t, l.FinishClone(t.Context(), volB))
 	if grown := spaceUsed(t, l.disk) - before; grown >= pages/2 {
 		t.Errorf("the snapshot takes %d bytes", grown)
 	}
@@ -148,7 +148,7 @@ func TestHeadSumIsSmallAndShared(t *testing.T) {
 	hasCondition(t, clone, 0, block.Good)
 	tamper(t, clone, index.PageSpan, []byte{1})
 	hasCondition(t, clone, index.PageSpan, block.Corrupt)
-	testkit.Check(t, l.Settle(1, nil, allRuns(l.Image)))
+	testkit.Check(t, l.Settle(1, nil, allGroups(l.Image)))
 	if pages, err = l.allocated(sums.FileName); pages != 0 || err != nil {
 		t.Errorf("%d bytes are left after a removal: %v", pages, err)
 	}

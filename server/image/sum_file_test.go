@@ -20,7 +20,7 @@ func TestCheckpointWithoutDescriptors(t *testing.T) {
 			}
 			return nil
 		}))
-		i := summedImage(t, d, volA, block.ExtentsPerRun*extent)
+		i := summedImage(t, d, volA, block.ExtentsPerGroup*extent)
 		testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
 		exhausted = true
 		want(t, i.Checkpoint(), block.ErrNoSpace)
@@ -36,7 +36,7 @@ func TestCheckpointWithoutDescriptors(t *testing.T) {
 func TestSharedDamageCountsOnce(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	for _, id := range []block.VolumeID{volA, volB} {
-		i := summedImage(t, d, id, block.ExtentsPerRun*extent)
+		i := summedImage(t, d, id, block.ExtentsPerGroup*extent)
 		testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))
 		tamper(t, i, 0, blocksOf("x"))
 		hasCondition(t, i, 0, block.Corrupt)

@@ -36,7 +36,7 @@ func (l *sumsLab) hasOffline(id block.VolumeID, off int64, expected block.Condit
 
 func (l *sumsLab) beginSnapshot(id block.VolumeID) {
 	l.t.Helper()
-	testkit.Check(l.t, l.Cut(block.Cut{Volume: id, Size: l.Size(), Generation: 1, Runs: allRuns(l.Image), Snapshot: true}))
+	testkit.Check(l.t, l.StartClone(block.Clone{Volume: id, Size: l.Size(), Generation: 1, ExtentGroups: allGroups(l.Image), Snapshot: true}))
 }
 
 func TestSnapshotDetectsRotWhateverHappensToItsVolume(t *testing.T) {
@@ -44,7 +44,7 @@ func TestSnapshotDetectsRotWhateverHappensToItsVolume(t *testing.T) {
 	write := func(l *sumsLab) { l.flushed(2*grain, "d") }
 	crash := func(l *sumsLab) { l.crash(0) }
 	begin := func(l *sumsLab) { l.beginSnapshot(snapshotID(0)) }
-	finish := func(l *sumsLab) { testkit.Check(l.t, l.FinishCut(l.t.Context(), snapshotID(0))) }
+	finish := func(l *sumsLab) { testkit.Check(l.t, l.FinishClone(l.t.Context(), snapshotID(0))) }
 	checkpoints := func(l *sumsLab) { age(l.t, l.Image) }
 	resync := func(l *sumsLab) { testkit.Must(l.Fill(fillOf(0, blocksOf("zcaa")), nil)) }
 	failedResync := func(l *sumsLab) {
@@ -84,7 +84,7 @@ func TestSnapshotIsTrustedAsSoonAsItExists(t *testing.T) {
 	l.flushed(inherited, "a")
 	l.beginSnapshot(volB)
 	l.flushed(0, "b") // commits the layer before the base is synced
-	testkit.Check(t, l.FinishCut(t.Context(), volB))
+	testkit.Check(t, l.FinishClone(t.Context(), volB))
 	tamper(t, l.Image, inherited, blocksOf("x"))
 	l.crash(0)
 	hasCondition(t, openVerifying(t, l.disk, volB), inherited, block.Corrupt)
@@ -217,7 +217,7 @@ func TestPageWrittenDuringASnapshotIsNotTrusted(t *testing.T) {
 		armed = false
 		return errors.Join(l.source().Sums.Touch([]int64{0}), l.source().Sums.FlushExtent(0))
 	})), volA)
-	for e := range block.ExtentIndex(block.ExtentsPerRun - 1) {
+	for e := range block.ExtentIndex(block.ExtentsPerGroup - 1) {
 		testkit.Check(t, l.source().Sums.TouchUncertain(e+1))
 	}
 	l.flushed(extent, "z")
@@ -283,7 +283,7 @@ func TestRebuiltSnapshotKeepsItsChecksumsBesideAVolumeWithoutAny(t *testing.T) {
 }
 
 // badAfterCrash returns an error if a writable volume has a block that counts as damaged.
-func (r *familyRun) badAfterCrash(d *Disk) error {
+func (r *familyGroup) badAfterCrash(d *Disk) error {
 	found := make([]block.Inspected, windowBlocks)
 	for _, v := range r.volumes {
 		i, err := d.Image(v.id)
@@ -292,13 +292,13 @@ func (r *familyRun) badAfterCrash(d *Disk) error {
 		} else if err != nil {
 			return err
 		}
-		for _, run := range v.runs() {
-			if _, ok := i.handle.Index.Absent(windowAt(run), windowSize); !ok {
+		for _, group := range v.groups() {
+			if _, ok := i.handle.Index.Absent(windowAt(group), windowSize); !ok {
 				continue // it is arriving
 			}
-			err := errors.Join(i.SetChecksums(true), i.Fetch(block.Inspection{Offset: windowAt(run), Length: windowSize}, found, nil))
+			err := errors.Join(i.SetChecksums(true), i.Fetch(block.Inspection{Offset: windowAt(group), Length: windowSize}, found, nil))
 			if n := slices.IndexFunc(found, func(b block.Inspected) bool { return b.Condition.Bad() }); n >= 0 || err != nil {
-				return fmt.Errorf("volume %s, group %d: block %d is bad, or: %v", v.id, run, n, err)
+				return fmt.Errorf("volume %s, group %d: block %d is bad, or: %v", v.id, group, n, err)
 			}
 		}
 	}
@@ -306,7 +306,7 @@ func (r *familyRun) badAfterCrash(d *Disk) error {
 }
 
 func TestPowerCutWithSnapshotsIsNoCorruption(t *testing.T) {
-	eachFamilySeed(t, 3, func(r *familyRun) {
+	eachFamilySeed(t, 3, func(r *familyGroup) {
 		r.switchesChecksums = true
 		cut := func(op vfstest.Op) error {
 			if r.random.IntN(8) > 0 {

@@ -26,7 +26,7 @@ func newSumsLab(t *testing.T, extentSize int64) *sumsLab {
 	testkit.Check(t, l.mem.MkdirAll("/state"))
 	_, err := Init(l.mem, "/disk", labCluster, l.config.Geometry)
 	testkit.Check(t, err)
-	l.Image = summedImage(t, l.open(), volA, block.ExtentsPerRun*extentSize)
+	l.Image = summedImage(t, l.open(), volA, block.ExtentsPerGroup*extentSize)
 	return l
 }
 
@@ -57,7 +57,7 @@ func summedImage(t *testing.T, d *Disk, id block.VolumeID, size int64) *Image {
 	testkit.Check(t, err)
 	testkit.Check(t, i.Seal(1, 0))
 	testkit.Check(t, i.SetChecksums(true))
-	testkit.Check(t, i.Birth(1, allRuns(i)))
+	testkit.Check(t, i.Allocate(1, allGroups(i)))
 	return i
 }
 

@@ -65,14 +65,14 @@ func (d *Disk) freeable(step snapshot.Stepper) snapshot.SourceFilter {
 // reclaimStrays frees some of the stray extent groups of each open image.
 func (d *Disk) reclaimStrays(step snapshot.Stepper, mayFree snapshot.SourceFilter) (err error) {
 	for _, i := range d.OpenImages() {
-		runs := d.histories.StrayRuns(i.handle)
-		if len(runs) == 0 || !mayFree(i.handle.ID) {
+		groups := d.histories.StrayExtentGroups(i.handle)
+		if len(groups) == 0 || !mayFree(i.handle.ID) {
 			continue
 		}
-		d.device.Log.Info("freeing extent groups that no snapshot uses", "disk_id", d.device.Name, "volume_id", i.handle.Name, "runs", len(runs))
-		for _, run := range runs[:min(len(runs), snapshot.TidySteps/block.ExtentsPerRun)] {
+		d.device.Log.Info("freeing extent groups that no snapshot uses", "disk_id", d.device.Name, "volume_id", i.handle.Name, "runs", len(groups))
+		for _, group := range groups[:min(len(groups), snapshot.TidySteps/block.ExtentsPerGroup)] {
 			failure := step(func() error {
-				return i.handle.Operation("free extents of volume "+i.handle.Name, func() error { return i.content.ReclaimRuns([]block.RunIndex{run}) })
+				return i.handle.Operation("free extents of volume "+i.handle.Name, func() error { return i.content.ReclaimExtentGroups([]block.GroupIndex{group}) })
 			})
 			if failure != nil && !errors.Is(failure, block.ErrShutdown) {
 				err = errors.Join(err, failure)
@@ -87,7 +87,7 @@ func (d *Disk) reclaimStrays(step snapshot.Stepper, mayFree snapshot.SourceFilte
 // chains.
 func (d *Disk) orphans() (ids []block.VolumeID) {
 	for id, list := range d.histories.Layers() {
-		if h := d.place(id); h.Cutting.Load() == 0 && (!h.Exists.Load() || len(list) > 1 || d.findDataFile(id) == nil) {
+		if h := d.place(id); h.Cloning.Load() == 0 && (!h.Exists.Load() || len(list) > 1 || d.findDataFile(id) == nil) {
 			ids = append(ids, id)
 		}
 	}
@@ -126,7 +126,7 @@ type proof uint8
 const (
 	noProof    proof = iota
 	purgeProof       // it is deleted, or its replicas are in sync
-	notMember        // it has no replica on this disk
+	notReplica       // it has no replica on this disk
 )
 
 // unusedLayers returns those of a snapshot's layers that may be deleted; SNAPSHOTS.md has the
@@ -138,7 +138,7 @@ func (d *Disk) unusedLayers(id block.VolumeID, list []snapshot.PlacedLayer, p pr
 	h := d.place(id)
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.Cutting.Load() > 0 || !h.Exists.Load() && p == noProof {
+	if h.Cloning.Load() > 0 || !h.Exists.Load() && p == noProof {
 		return nil
 	}
 	if !h.Exists.Load() {
@@ -148,7 +148,7 @@ func (d *Disk) unusedLayers(id block.VolumeID, list []snapshot.PlacedLayer, p pr
 	if err != nil {
 		return nil
 	}
-	if p != notMember && !img.hasExtents() { // a seal creates such an image if the directory has vanished
+	if p != notReplica && !img.hasExtents() { // a seal creates such an image if the directory has vanished
 		if replaced, _ := d.device.Quarantined(id.String()); len(replaced) == 0 {
 			return nil
 		}
@@ -170,5 +170,5 @@ func (d *Disk) PurgeAttempts(id block.VolumeID) error {
 	if replaced, err := d.device.Quarantined(id.String()); err != nil || len(replaced) > 0 {
 		return err
 	}
-	return snapshot.DeleteLayers(d.unusedLayers(id, d.histories.Layers()[id], notMember))
+	return snapshot.DeleteLayers(d.unusedLayers(id, d.histories.Layers()[id], notReplica))
 }

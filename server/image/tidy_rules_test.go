@@ -30,7 +30,7 @@ func TestWhenALayerIsDeleted(t *testing.T) {
 	}
 	cut := func(w *wreck) {
 		source := getImage(w.t, w.disk, volA)
-		testkit.Check(w.t, source.Cut(block.Cut{Volume: volB, Size: source.Size(), Generation: 2, Snapshot: true}))
+		testkit.Check(w.t, source.StartClone(block.Clone{Volume: volB, Size: source.Size(), Generation: 2, Snapshot: true}))
 	}
 	type steps = []func(*wreck)
 	for _, c := range []struct {

@@ -32,10 +32,10 @@ func snapshottedOnXFS(t *testing.T, mode Mode) (*mounted, *Image) {
 	d := m.open(m.config(mode))
 	t.Cleanup(func() { _ = d.Close() })
 	i := newImage(t, d, volA, xfsVolume)
-	testkit.Check(t, i.Birth(1, allRuns(i)[1:]))
+	testkit.Check(t, i.Allocate(1, allGroups(i)[1:]))
 	testkit.Check(t, do(i, put(1, 0, fill(1, xfsVolume))))
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
-	testkit.Check(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
+	testkit.Check(t, i.FinishClone(t.Context(), volB))
 	return m, i
 }
 
@@ -109,7 +109,7 @@ func TestAgedPieceOnXFSIsNotCopied(t *testing.T) {
 	for n := range int64(maxFragments) { // uncounted, as if the writes were slow
 		testkit.Check(t, i.source().Data.WriteData(buf, 4*n*grain))
 	}
-	testkit.Check(t, errors.Join(i.Cut(into(i, volC, 1)), i.FinishCut(t.Context(), volC)))
+	testkit.Check(t, errors.Join(i.StartClone(into(i, volC, 1)), i.FinishClone(t.Context(), volC)))
 	scatter(2, 2*writesPerCopy)
 	set, err := chain.SharedIn(i.source().Data.Raw, grid.Range{End: pieceSize})
 	if shared := set.Size() / grain; err != nil || shared != pieceSize/grain-2*writesPerCopy {
@@ -149,8 +149,8 @@ func TestWriteBackFailsDuringAnUnshare(t *testing.T) {
 	d := m.open(m.config(Buffered))
 	i := newImage(t, d, volA, pieceSize)
 	testkit.Check(t, do(i, put(1, 0, fill(1, pieceSize))))
-	testkit.Check(t, i.Cut(into(i, volB, 1)))
-	testkit.Check(t, i.FinishCut(t.Context(), volB))
+	testkit.Check(t, i.StartClone(into(i, volB, 1)))
+	testkit.Check(t, i.FinishClone(t.Context(), volB))
 	testkit.Check(t, do(i, put(2, 0, fill(2, grain))))
 
 	_ = command("dd", "if=/dev/zero", "of="+stuffing, "bs=64k", "status=none")

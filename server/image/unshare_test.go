@@ -48,8 +48,8 @@ func newUnshareLab(t *testing.T) *unshareLab {
 
 func (l *unshareLab) snapshot(id block.VolumeID) {
 	l.t.Helper()
-	testkit.Check(l.t, l.image.Cut(into(l.image, id, 1)))
-	testkit.Check(l.t, l.image.FinishCut(l.t.Context(), id))
+	testkit.Check(l.t, l.image.StartClone(into(l.image, id, 1)))
+	testkit.Check(l.t, l.image.FinishClone(l.t.Context(), id))
 }
 
 func (l *unshareLab) restart() {
@@ -196,10 +196,10 @@ func TestFillSharesAnUnsharedPieceAgain(t *testing.T) {
 func TestUnsharePreservesAPendingClone(t *testing.T) {
 	l := newUnshareLab(t)
 	l.snapshot(volB)
-	testkit.Check(t, l.image.Cut(into(l.image, volC, 1)))
+	testkit.Check(t, l.image.StartClone(into(l.image, volC, 1)))
 	l.scatter()
 	l.expect(1)
-	testkit.Check(t, l.image.FinishCut(t.Context(), volC))
+	testkit.Check(t, l.image.FinishClone(t.Context(), volC))
 	isAll(t, get(t, getImage(t, l.disk, volC), 0, 2*pieceSize), 1)
 }
 

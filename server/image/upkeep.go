@@ -20,7 +20,7 @@ func (d *Disk) Preallocation(id block.VolumeID) Preallocation { return d.place(i
 // the volume's extent groups on this disk in order, and is called once for each desc.Version. Work
 // that needs space waits until the disk has some, and takeSpace is set. The disk's owner makes one
 // call at a time.
-func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []block.RunIndex) (worked bool, err error) {
+func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []block.GroupIndex) (worked bool, err error) {
 	h := d.place(desc.ID)
 	request := upkeep.PreallocationRequest{
 		Version: desc.Version, Size: desc.Size, TakeSpace: takeSpace, Placed: placed, UnshareBelow: d.unshareBelow,

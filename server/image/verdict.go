@@ -81,7 +81,7 @@ func (i *Image) HasLostBlocks(off, length int64) (lost bool, err error) {
 
 // Damaged lists, in order, the regions in which the disk has found bad blocks that no primary has
 // inspected since.
-func (i *Image) Damaged() []block.ExtentMarks {
+func (i *Image) Damaged() []block.DirtyExtent {
 	return i.index.RegionsOf(i.handle.Entry.Losses.Get().Ranges)
 }
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Seals are queued on a healthy disk. On a dead or hung disk they time out together.
@@ -51,21 +51,21 @@ func TestSealQueue(t *testing.T) {
 // congestedDisks are local disks that always report congestion.
 type congestedDisks struct{ *memDisks }
 
-type congestedMember struct{ *memMember }
+type congestedReplica struct{ *memReplica }
 
-func (congestedMember) Congested() bool { return true }
+func (congestedReplica) Congested() bool { return true }
 
-func (d congestedDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
-	m, err := d.memDisks.Member(ctx, v, disk)
-	if local, ok := m.(*memMember); ok {
-		m = congestedMember{local}
+func (d congestedDisks) Replica(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (replicaio.Replica, error) {
+	m, err := d.memDisks.Replica(ctx, v, disk)
+	if local, ok := m.(*memReplica); ok {
+		m = congestedReplica{local}
 	}
 	return m, err
 }
 
 func TestCongestedDiskIsNotHung(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newMembersRig(t)
+		r := newReplicasRig(t)
 		r.m.cfg.Replicas = congestedDisks{r.disks}
 		c := r.open("/1/1")
 		c.must(c.write(0, block4k(1)))
@@ -125,7 +125,7 @@ func TestParkedRequestFreesItsSlot(t *testing.T) {
 		synctest.Wait()
 		client.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(1)})
 		synctest.Wait()
-		if waiting, slots := r.m.Status()[0].Births, len(r.m.waking.slots); waiting != 1 || slots != 0 {
+		if waiting, slots := r.m.Status()[0].Allocations, len(r.m.waking.slots); waiting != 1 || slots != 0 {
 			t.Errorf("%d requests wait and hold %d slots, want 1 and 0", waiting, slots)
 		}
 	})

@@ -7,7 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Status implements block.Device. Like a read it waits for leases, but it waits neither for
@@ -18,12 +18,12 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 		p := d.v.locate(off, off+length)
 		from := len(dst)
 		switch {
-		case p.Unborn:
+		case p.Unallocated:
 			dst = append(dst, block.Status{Length: p.Length, Hole: true, Zero: true})
-		case p.Member == nil:
+		case p.Handle == nil:
 			dst = append(dst, block.Status{Length: p.Length})
 		default:
-			more, err := p.Member.Status(dst, off, p.Length, limit-(len(dst)-first))
+			more, err := p.Handle.Status(dst, off, p.Length, limit-(len(dst)-first))
 			if err != nil { // report data; a read will discover the failure
 				more = append(dst[:from], block.Status{Length: p.Length})
 			}
@@ -37,8 +37,8 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 			return dst[:first], fmt.Errorf("%w: a block status query for %d bytes returned %d bytes", block.ErrIO, p.Length, covered)
 		}
 		short := covered < p.Length // the replica has done as much work as one request may cause
-		if p.Member != nil {
-			stable := d.v.stable(off, covered, p.Member) // a write may have started meanwhile
+		if p.Handle != nil {
+			stable := d.v.stable(off, covered, p.Handle) // a write may have started meanwhile
 			dst, covered = shorten(dst, covered-stable), stable
 			if covered == 0 {
 				continue
@@ -58,7 +58,7 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 }
 
 // stable calls Core.Stable under the lock.
-func (v *volume) stable(off, length int64, on member.Replica) int64 {
+func (v *volume) stable(off, length int64, on replicaio.Replica) int64 {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.core.Stable(off, length, on)

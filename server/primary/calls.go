@@ -15,53 +15,53 @@ import (
 // call makes the call that an action asks for, and reports its outcome.
 func (v *volume) call(a core.Action) {
 	switch a := a.(type) {
-	case core.SealCopy:
+	case core.SealReplica:
 		v.seal(a)
-	case core.AskPromise:
-		err := a.Copy.Member.Promise(v.ctx, v.core.Generation())
-		v.event(func(c *core.Core) { c.Promised(a.Copy, err) })
-	case core.BirthRuns:
-		err := v.hit(faultpoint.PrimaryBirth)
+	case core.AskLease:
+		err := a.Replica.Handle.GrantLease(v.ctx, v.core.Generation())
+		v.event(func(c *core.Core) { c.LeaseGranted(a.Replica, err) })
+	case core.AllocateGroups:
+		err := v.hit(faultpoint.PrimaryAllocation)
 		if err == nil {
-			err = a.Copy.Member.Birth(v.ctx, v.core.Generation(), a.Runs)
+			err = a.Replica.Handle.Allocate(v.ctx, v.core.Generation(), a.ExtentGroups)
 		}
-		v.event(func(c *core.Core) { c.Born(a.Copy, err) })
+		v.event(func(c *core.Core) { c.Allocated(a.Replica, err) })
 	case core.StoreLayout:
 		v.storeLayout(a)
 	case core.StoreStamp:
-		err := a.Copy.Member.StoreStamp(v.ctx, v.core.Generation(), a.Stamp)
+		err := a.Replica.Handle.StoreStamp(v.ctx, v.core.Generation(), a.Stamp)
 		v.event(func(c *core.Core) { c.StampStored(a, err) })
 	case core.ReportStamps:
 		v.reportStamps(a)
-	case core.GrowCopy:
+	case core.GrowReplica:
 		err := v.hit(faultpoint.PrimaryGrow)
 		if err == nil {
-			err = a.Copy.Member.Grow(v.ctx, v.core.Generation(), a.Size)
+			err = a.Replica.Handle.Grow(v.ctx, v.core.Generation(), a.Size)
 		}
-		v.event(func(c *core.Core) { c.Grown(a.Copy, err) })
-	case core.ClearMarks:
-		err := v.clearMarks(a)
-		v.event(func(c *core.Core) { c.Cleared(a.Copy, err) })
-	case core.RestoreRuns:
-		err := a.Copy.Member.Restore(v.ctx, v.core.Generation(), a.Runs)
-		v.event(func(c *core.Core) { c.Restored(a.Copy, err) })
-	case core.ArriveRun:
+		v.event(func(c *core.Core) { c.Grown(a.Replica, err) })
+	case core.ClearDirtyBits:
+		err := v.clearDirtyBits(a)
+		v.event(func(c *core.Core) { c.Cleared(a.Replica, err) })
+	case core.RestoreGroups:
+		err := a.Replica.Handle.Restore(v.ctx, v.core.Generation(), a.ExtentGroups)
+		v.event(func(c *core.Core) { c.Restored(a.Replica, err) })
+	case core.ArriveGroup:
 		v.arrive(a)
-	case core.SettleRuns:
+	case core.SettleGroups:
 		v.cleanUp(a)
-	case core.CutCopy:
+	case core.StartClone:
 		v.startClone(a)
-	case core.FinishCopy:
+	case core.AwaitClone:
 		v.finishClone(a)
 	case core.MeetGroup:
 		v.meetGroup(a)
-	case core.ReadMarks:
+	case core.ReadDirtyBits:
 		dirtyBits, of, err := v.readDirtyBits(a)
-		v.event(func(c *core.Core) { c.Marked(a, dirtyBits, of, err) })
+		v.event(func(c *core.Core) { c.DirtyBitsRead(a, dirtyBits, of, err) })
 	case core.AskTurn:
 		v.awaitTurn(a)
-	case core.Equalise:
-		v.equalise(a)
+	case core.RepairRange:
+		v.repairRange(a)
 	case core.Check:
 		v.check(a)
 	case core.Survey:
@@ -71,7 +71,7 @@ func (v *volume) call(a core.Action) {
 	case core.ReportScrub:
 		v.reportScrub(a)
 	case core.HangUp:
-		a.Member.Close()
+		a.Handle.Close()
 	case core.Place:
 		v.place(a)
 	case core.Replace:
@@ -88,10 +88,10 @@ func (v *volume) call(a core.Action) {
 }
 
 func (v *volume) place(a core.Place) {
-	runs, err := queued(v.ctx, v.m.queries, func(ctx context.Context) ([]core.Run, error) {
-		return v.m.cfg.Metadata.PlaceRuns(ctx, v.id, v.core.Generation(), a.Runs)
+	groups, err := queued(v.ctx, v.m.queries, func(ctx context.Context) ([]core.ExtentGroup, error) {
+		return v.m.cfg.Metadata.PlaceExtentGroups(ctx, v.id, v.core.Generation(), a.ExtentGroups)
 	})
-	v.event(func(c *core.Core) { c.Placed(runs, err) })
+	v.event(func(c *core.Core) { c.Placed(groups, err) })
 }
 
 func (v *volume) readMap() {
@@ -104,53 +104,53 @@ func (v *volume) readMap() {
 
 func (v *volume) reportFull(a core.ReportFull) {
 	remedy, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (core.Remedy, error) {
-		return v.m.cfg.Metadata.ReportFull(ctx, v.id, v.core.Generation(), a.Disk, a.Runs)
+		return v.m.cfg.Metadata.ReportFull(ctx, v.id, v.core.Generation(), a.Disk, a.ExtentGroups)
 	})
 	v.event(func(c *core.Core) { c.FullReported(a, remedy, err) })
 }
 
 func (v *volume) storeLayout(a core.StoreLayout) {
-	err := a.Copy.Member.StoreLayout(v.ctx, v.core.Generation(), a.Layout)
+	err := a.Replica.Handle.StoreLayout(v.ctx, v.core.Generation(), a.Layout)
 	v.event(func(c *core.Core) { c.LayoutStored(a, err) })
 }
 
-func (v *volume) arrive(a core.ArriveRun) {
+func (v *volume) arrive(a core.ArriveGroup) {
 	err := v.hit(faultpoint.PrimaryArrive)
 	if err == nil {
-		err = a.Copy.Member.Arrive(v.ctx, v.core.Generation(), []block.RunIndex{a.Run})
+		err = a.Replica.Handle.Arrive(v.ctx, v.core.Generation(), []block.GroupIndex{a.ExtentGroup})
 	}
 	v.event(func(c *core.Core) {
-		if a.Copy.Tag == nil {
-			a.Copy.Tag = newLane(v, a.Copy)
+		if a.Replica.Tag == nil {
+			a.Replica.Tag = newLane(v, a.Replica)
 		}
-		c.Arrived(a.Copy, err)
+		c.Arrived(a.Replica, err)
 	})
 }
 
-func (v *volume) cleanUp(a core.SettleRuns) {
+func (v *volume) cleanUp(a core.SettleGroups) {
 	err := v.hit(faultpoint.PrimarySettle)
 	if err == nil {
-		err = a.Copy.Member.Settle(v.ctx, v.core.Generation(), a.Here, a.Gone)
+		err = a.Replica.Handle.Settle(v.ctx, v.core.Generation(), a.Here, a.Gone)
 	}
 	v.event(func(c *core.Core) { c.Settled(a, err) })
 }
 
-func (v *volume) startClone(a core.CutCopy) {
-	err := v.hit(faultpoint.PrimaryCut)
+func (v *volume) startClone(a core.StartClone) {
+	err := v.hit(faultpoint.PrimaryClone)
 	if err == nil {
-		end := v.beginStep(a.Copy)
-		err = a.Member.Cut(v.ctx, v.core.Generation(), a.Cut)
+		end := v.beginStep(a.Replica)
+		err = a.Handle.StartClone(v.ctx, v.core.Generation(), a.Clone)
 		end()
 	}
-	v.event(func(c *core.Core) { c.Cut(a, err) })
+	v.event(func(c *core.Core) { c.CloneStarted(a, err) })
 }
 
-func (v *volume) finishClone(a core.FinishCopy) {
-	err := v.hit(faultpoint.PrimaryFinishCut)
+func (v *volume) finishClone(a core.AwaitClone) {
+	err := v.hit(faultpoint.PrimaryFinishClone)
 	if err == nil {
-		err = a.Member.FinishCut(v.ctx, v.core.Generation(), a.Volume)
+		err = a.Handle.FinishClone(v.ctx, v.core.Generation(), a.Volume)
 	}
-	v.event(func(c *core.Core) { c.CopyFinished(a, err) })
+	v.event(func(c *core.Core) { c.CloneAwaited(a, err) })
 }
 
 // meetGroup bypasses the manager's queues. The call waits for other volumes, which may be behind it
@@ -165,17 +165,17 @@ func (v *volume) meetGroup(step core.MeetGroup) {
 // replace requests a new placement for an extent group once a migration slot is free. An urgent migration
 // needs none.
 func (v *volume) replace(a core.Replace) {
-	slots := v.slotsFor(a.Run).take(v.untilUrgent())
+	slots := v.slotsFor(a.ExtentGroup).take(v.untilUrgent())
 	if v.ctx.Err() != nil { // the core has ended
 		slots.free()
 		return
 	}
 	ctx, cancel := context.WithTimeout(v.ctx, metadataTimeout)
-	run, err := v.m.cfg.Metadata.ReplaceDisk(ctx, v.id, v.core.Generation(), a.Run)
+	group, err := v.m.cfg.Metadata.ReplaceDisk(ctx, v.id, v.core.Generation(), a.ExtentGroup)
 	cancel()
 	v.event(func(c *core.Core) {
 		v.slotIn = slots
-		c.Replaced(run, err)
+		c.Replaced(group, err)
 	})
 }
 
@@ -204,20 +204,20 @@ func (v *volume) send(a core.Send) {
 	}
 	if err == nil {
 		switch a.Command.(type) {
-		case core.CommitRuns:
-			err = v.hit(faultpoint.PrimaryBirthCommitted)
-		case core.MoveRun, core.DropReplica:
+		case core.CommitExtentGroups:
+			err = v.hit(faultpoint.PrimaryAllocationCommitted)
+		case core.MoveExtentGroup, core.DropReplica:
 			err = v.hit(faultpoint.PrimaryMoved)
-		case core.TakeCut:
-			err = v.hit(faultpoint.PrimaryCutTaken)
+		case core.TakeClone:
+			err = v.hit(faultpoint.PrimaryCloneTaken)
 		}
 	}
 	v.event(func(c *core.Core) { c.Proposed(version, err) })
 }
 
-func (v *volume) clearMarks(a core.ClearMarks) error {
+func (v *volume) clearDirtyBits(a core.ClearDirtyBits) error {
 	if a.Expire {
-		return a.Copy.Member.ExpireMarks(v.ctx, v.core.Generation(), a.Upto)
+		return a.Replica.Handle.ExpireDirtyBits(v.ctx, v.core.Generation(), a.Upto)
 	}
-	return a.Copy.Member.ClearMarks(v.ctx, v.core.Generation(), a.Upto, a.Equal)
+	return a.Replica.Handle.ClearDirtyBits(v.ctx, v.core.Generation(), a.Upto, a.Equal)
 }

@@ -26,10 +26,10 @@ func (v *volume) check(a core.Check) {
 }
 
 func (v *volume) listStale(a core.ListStale) {
-	end := v.beginStep(a.Copy)
-	regions, err := a.Copy.Member.Stale(v.ctx, v.core.Generation())
+	end := v.beginStep(a.Replica)
+	regions, err := a.Replica.Handle.Stale(v.ctx, v.core.Generation())
 	end()
-	v.event(func(c *core.Core) { c.StaleListed(a.Copy, regions, err) })
+	v.event(func(c *core.Core) { c.StaleListed(a.Replica, regions, err) })
 }
 
 func (v *volume) reportScrub(a core.ReportScrub) {

@@ -17,7 +17,7 @@ import (
 // Clients write a number to one block and then to another. A clone has every write acknowledged
 // before it was requested, no write without its predecessor, and the same content on every replica.
 func TestH56CutUnderLoad(t *testing.T) {
-	r := newMembersRig(t)
+	r := newReplicasRig(t)
 	const clients, cuts = 4, 30
 	var acknowledged [clients]atomic.Uint64
 	var stop atomic.Bool
@@ -49,13 +49,15 @@ func TestH56CutUnderLoad(t *testing.T) {
 			before[k] = acknowledged[k].Load()
 		}
 		volume := block.VolumeID{UUID: id(byte(i + 100))}
-		r.meta.edit(func(m *core.Map) { m.Cuts = []core.PendingCut{{Volume: volume, Name: fmt.Sprint(i), Size: rigSize}} })
+		r.meta.edit(func(m *core.Map) {
+			m.Clones = []core.PendingClone{{Volume: volume, Name: fmt.Sprint(i), Size: rigSize}}
+		})
 		r.m.Changed(r.meta.m.Volume.ID)
-		testkit.Eventually(t, 10*time.Second, "the cut is made", func() bool { return r.read(func(m *core.Map) bool { return len(m.Cuts) == 0 }) })
-		first := r.disks.members[0].cutData
-		for _, m := range r.disks.members {
+		testkit.Eventually(t, 10*time.Second, "the cut is made", func() bool { return r.read(func(m *core.Map) bool { return len(m.Clones) == 0 }) })
+		first := r.disks.replicas[0].cloneData
+		for _, m := range r.disks.replicas {
 			m.set(func() {
-				if m.cut.Volume != volume || !m.cutWhole || !bytes.Equal(m.cutData, first) {
+				if m.clone.Volume != volume || !m.cloneWhole || !bytes.Equal(m.cloneData, first) {
 					t.Errorf("cut %d: disk %s has another content than the first, or none", i, m.disk)
 				}
 			})

@@ -8,7 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // checkIdle wakes drain if no request is running; mu is held.
@@ -65,10 +65,10 @@ func (v *volume) syncAll(ctx context.Context) error {
 	v.mu.Lock()
 	g, plan := v.core.Generation(), v.core.PlanFinalSync()
 	v.mu.Unlock()
-	errs := make([]error, len(plan.Copies))
+	errs := make([]error, len(plan.Replicas))
 	var calls sync.WaitGroup
-	for i, cp := range plan.Copies {
-		calls.Go(func() { errs[i] = v.await(ctx, func() error { return cp.Member.Sync(ctx, g) }) })
+	for i, rep := range plan.Replicas {
+		calls.Go(func() { errs[i] = v.await(ctx, func() error { return rep.Handle.Sync(ctx, g) }) })
 	}
 	calls.Wait()
 	durable := plan.Complete && errors.Join(errs...) == nil
@@ -76,14 +76,14 @@ func (v *volume) syncAll(ctx context.Context) error {
 	v.durable = durable
 	v.mu.Unlock()
 	equal := v.stampFinally(ctx, plan, errs) && plan.Equal && durable
-	for i, cp := range plan.Copies {
+	for i, rep := range plan.Replicas {
 		switch err := errs[i]; {
 		case err == nil:
 			calls.Go(func() { // a failure only leaves extra dirty bits
-				_ = v.await(ctx, func() error { return cp.Member.ClearMarks(ctx, g, plan.Upto, equal) })
+				_ = v.await(ctx, func() error { return rep.Handle.ClearDirtyBits(ctx, g, plan.Upto, equal) })
 			})
-		case cp.Local() && !errors.Is(err, block.ErrStale):
-			errs[i] = fmt.Errorf("volume %s: final sync of disk %s: %w", v.name, cp.Disk, err)
+		case rep.Local() && !errors.Is(err, block.ErrStale):
+			errs[i] = fmt.Errorf("volume %s: final sync of disk %s: %w", v.name, rep.Disk, err)
 		default:
 			errs[i] = nil
 		}
@@ -107,14 +107,14 @@ func (v *volume) await(ctx context.Context, call func() error) error {
 // hangUpAll releases all replicas of a volume that has ended.
 func (v *volume) hangUpAll() {
 	v.mu.Lock()
-	var members []member.Replica
-	for _, cp := range v.core.Copies() {
-		if cp.Member != nil {
-			members = append(members, cp.Member)
+	var replicas []replicaio.Replica
+	for _, rep := range v.core.Replicas() {
+		if rep.Handle != nil {
+			replicas = append(replicas, rep.Handle)
 		}
 	}
 	v.mu.Unlock()
-	for _, m := range members {
+	for _, m := range replicas {
 		m.Close()
 	}
 }

@@ -12,7 +12,7 @@ import (
 func (m *Manager) Dependents(disk block.DiskID) (ids []block.VolumeID) {
 	for _, v := range m.openVolumes() {
 		v.mu.Lock()
-		if slices.ContainsFunc(v.core.Copies(), func(cp *core.Copy) bool { return cp.Disk == disk && cp.MayDelay() }) {
+		if slices.ContainsFunc(v.core.Replicas(), func(rep *core.Replica) bool { return rep.Disk == disk && rep.MayDelay() }) {
 			ids = append(ids, v.id)
 		}
 		v.mu.Unlock()

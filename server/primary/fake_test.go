@@ -20,13 +20,13 @@ import (
 	"github.com/gabion-storage/gabion/nbd/nbdtest"
 	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
-// memMember is an in-memory replica. It never blocks unless slow is set, and fails on request.
-type memMember struct {
-	member.Local // tests call none of the methods that are missing below
-	queue        *iosched.Queue
+// memReplica is an in-memory replica. It never blocks unless slow is set, and fails on request.
+type memReplica struct {
+	replicaio.Local // tests call none of the methods that are missing below
+	queue           *iosched.Queue
 
 	disk        block.DiskID
 	geometry    block.Geometry
@@ -34,8 +34,8 @@ type memMember struct {
 
 	mu        sync.Mutex
 	data      []byte
-	born      map[block.RunIndex]bool
-	moving    map[block.RunIndex]bool // allocated by Arrive and not yet settled
+	allocated map[block.GroupIndex]bool
+	moving    map[block.GroupIndex]bool // allocated by Arrive and not yet settled
 	sealed    block.Generation
 	content   block.Generation // below sealed if rolled back and not yet restored
 	stamp     block.Stamp
@@ -47,9 +47,9 @@ type memMember struct {
 	cleared   []block.Sequence
 	full      bool // no credit for writes
 
-	cut      block.Cut // the latest clone
-	cutData  []byte    // the beginning of its content
-	cutWhole bool      // FinishCut was called
+	clone      block.Clone // the latest clone
+	cloneData  []byte      // the beginning of its content
+	cloneWhole bool        // FinishClone was called
 
 	posts     bool          // writes are posted, and complete before Execute returns
 	submitted bool          // since then
@@ -70,9 +70,9 @@ type memMember struct {
 	brief     bool   // Status describes only one block
 }
 
-func newMember(disk block.DiskID, g block.Geometry, size int64) *memMember {
-	m := &memMember{
-		disk: disk, geometry: g, born: make(map[block.RunIndex]bool), moving: make(map[block.RunIndex]bool), available: true,
+func newReplica(disk block.DiskID, g block.Geometry, size int64) *memReplica {
+	m := &memReplica{
+		disk: disk, geometry: g, allocated: make(map[block.GroupIndex]bool), moving: make(map[block.GroupIndex]bool), available: true,
 		incarnation: block.Incarnation{Boot: id(0xb0), Process: id(0xc0), Instance: id(0xd0)},
 	}
 	m.queue = iosched.New(nil).Queue(m)
@@ -89,25 +89,25 @@ func newMember(disk block.DiskID, g block.Geometry, size int64) *memMember {
 
 func id(b byte) block.UUID { return block.UUID{0: b, 15: b} }
 
-func (m *memMember) Disk() block.DiskID { return m.disk }
+func (m *memReplica) Disk() block.DiskID { return m.disk }
 
-func (*memMember) Remote() bool              { return false }
-func (*memMember) Congested() bool           { return false }
-func (*memMember) Standstill() time.Duration { return 0 }
-func (*memMember) Shared() bool              { return false }
-func (*memMember) Err() error                { return nil }
-func (*memMember) Close()                    {}
+func (*memReplica) Remote() bool              { return false }
+func (*memReplica) Congested() bool           { return false }
+func (*memReplica) Standstill() time.Duration { return 0 }
+func (*memReplica) Shared() bool              { return false }
+func (*memReplica) Err() error                { return nil }
+func (*memReplica) Close()                    {}
 
-func (m *memMember) Start(r iosched.Request, in *iosched.Batch) { m.queue.Start(r, in) }
+func (m *memReplica) Start(r iosched.Request, in *iosched.Batch) { m.queue.Start(r, in) }
 
-func (m *memMember) stale(g block.Generation) error {
+func (m *memReplica) stale(g block.Generation) error {
 	if g != m.sealed {
 		return fmt.Errorf("%w: generation %d at %d", block.ErrStale, g, m.sealed)
 	}
 	return nil
 }
 
-func (m *memMember) Seal(_ context.Context, by block.Seal) (block.Sealed, error) {
+func (m *memReplica) Seal(_ context.Context, by block.Seal) (block.Sealed, error) {
 	m.mu.Lock()
 	waits := m.gated == "Seal"
 	m.mu.Unlock()
@@ -122,9 +122,9 @@ func (m *memMember) Seal(_ context.Context, by block.Seal) (block.Sealed, error)
 	}
 	if m.exact {
 		m.lost = nil
-		for _, r := range by.Born {
-			for i := range block.ExtentIndex(block.ExtentsPerRun) {
-				if !m.born[r] {
+		for _, r := range by.Allocated {
+			for i := range block.ExtentIndex(block.ExtentsPerGroup) {
+				if !m.allocated[r] {
 					m.lost = append(m.lost, r.First()+i)
 				}
 			}
@@ -139,36 +139,36 @@ func (m *memMember) Seal(_ context.Context, by block.Seal) (block.Sealed, error)
 }
 
 // unsettled lists the extent groups of interrupted migrations; mu is held.
-func (m *memMember) unsettled(by block.Seal) (runs []block.RunIndex) {
-	for _, r := range slices.Sorted(maps.Keys(m.born)) {
-		if m.moving[r] || by.Moved > 0 && !slices.Contains(by.Born, r) {
-			runs = append(runs, r)
+func (m *memReplica) unsettled(by block.Seal) (groups []block.GroupIndex) {
+	for _, r := range slices.Sorted(maps.Keys(m.allocated)) {
+		if m.moving[r] || by.Moved > 0 && !slices.Contains(by.Allocated, r) {
+			groups = append(groups, r)
 		}
 	}
-	return runs
+	return groups
 }
 
-func (m *memMember) Promise(_ context.Context, g block.Generation) error {
+func (m *memReplica) GrantLease(_ context.Context, g block.Generation) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.stale(g)
 }
 
-func (m *memMember) EndPromise(block.Generation) {}
+func (m *memReplica) EndLease(block.Generation) {}
 
-func (m *memMember) Birth(_ context.Context, g block.Generation, runs []block.RunIndex) error {
+func (m *memReplica) Allocate(_ context.Context, g block.Generation, groups []block.GroupIndex) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.full {
 		return block.ErrNoSpace
 	}
-	for _, r := range runs {
-		m.born[r] = true
+	for _, r := range groups {
+		m.allocated[r] = true
 	}
 	return m.stale(g)
 }
 
-func (m *memMember) Arrive(_ context.Context, g block.Generation, runs []block.RunIndex) error {
+func (m *memReplica) Arrive(_ context.Context, g block.Generation, groups []block.GroupIndex) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := m.stale(g); err != nil {
@@ -177,17 +177,17 @@ func (m *memMember) Arrive(_ context.Context, g block.Generation, runs []block.R
 	if m.full {
 		return block.ErrNoSpace
 	}
-	for _, r := range runs {
-		if m.born[r] && !m.moving[r] {
+	for _, r := range groups {
+		if m.allocated[r] && !m.moving[r] {
 			return fmt.Errorf("%w: run %d is here and not on the move", block.ErrPrecondition, r)
 		}
 		m.remove(r)
-		m.born[r], m.moving[r] = true, true
+		m.allocated[r], m.moving[r] = true, true
 	}
 	return nil
 }
 
-func (m *memMember) Settle(_ context.Context, g block.Generation, here, gone []block.RunIndex) error {
+func (m *memReplica) Settle(_ context.Context, g block.Generation, here, gone []block.GroupIndex) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := m.stale(g); err != nil {
@@ -203,58 +203,58 @@ func (m *memMember) Settle(_ context.Context, g block.Generation, here, gone []b
 }
 
 // remove deletes an extent group completely. Called with mu held.
-func (m *memMember) remove(r block.RunIndex) {
-	delete(m.born, r)
+func (m *memReplica) remove(r block.GroupIndex) {
+	delete(m.allocated, r)
 	delete(m.moving, r)
 	size := int64(len(m.data))
-	clear(m.data[min(size, int64(r)*m.geometry.RunSize()):min(size, int64(r+1)*m.geometry.RunSize())])
-	for x := r.First(); x < r.First()+block.ExtentsPerRun; x++ {
+	clear(m.data[min(size, int64(r)*m.geometry.GroupSize()):min(size, int64(r+1)*m.geometry.GroupSize())])
+	for x := r.First(); x < r.First()+block.ExtentsPerGroup; x++ {
 		delete(m.behind, x)
 	}
 }
 
 // StartClone saves the start of the replica's content.
-func (m *memMember) Cut(_ context.Context, g block.Generation, cut block.Cut) error {
+func (m *memReplica) StartClone(_ context.Context, g block.Generation, clone block.Clone) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.cut, m.cutData, m.cutWhole = cut, slices.Clone(m.data[:min(len(m.data), 64<<10)]), false
+	m.clone, m.cloneData, m.cloneWhole = clone, slices.Clone(m.data[:min(len(m.data), 64<<10)]), false
 	return m.stale(g)
 }
 
-func (m *memMember) FinishCut(_ context.Context, _ block.Generation, volume block.VolumeID) error {
-	m.wait("FinishCut")
+func (m *memReplica) FinishClone(_ context.Context, _ block.Generation, volume block.VolumeID) error {
+	m.wait("FinishClone")
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.cut.Volume != volume {
+	if m.clone.Volume != volume {
 		return fmt.Errorf("%w: volume %s", block.ErrStale, volume)
 	}
-	m.cutWhole = true
+	m.cloneWhole = true
 	return nil
 }
 
-func (m *memMember) EndCut(_ block.Generation, volume block.VolumeID) {
+func (m *memReplica) AbortClone(_ block.Generation, volume block.VolumeID) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.cut.Volume == volume && !m.cutWhole {
-		m.cut = block.Cut{}
+	if m.clone.Volume == volume && !m.cloneWhole {
+		m.clone = block.Clone{}
 	}
 }
 
-func (m *memMember) Grow(_ context.Context, g block.Generation, size int64) error {
+func (m *memReplica) Grow(_ context.Context, g block.Generation, size int64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.size = max(m.size, size)
 	return m.stale(g)
 }
 
-func (m *memMember) reserveWaits() (waits bool) {
+func (m *memReplica) reserveWaits() (waits bool) {
 	m.set(func() { waits = m.gated == "Reserve" })
 	return waits
 }
 
-func (m *memMember) TryReserve(io *block.IO) bool { return !m.reserveWaits() && m.Reserve(io) == nil }
+func (m *memReplica) TryReserve(io *block.IO) bool { return !m.reserveWaits() && m.Reserve(io) == nil }
 
-func (m *memMember) Reserve(io *block.IO) error {
+func (m *memReplica) Reserve(io *block.IO) error {
 	if m.reserveWaits() {
 		m.wait("Reserve")
 	}
@@ -266,9 +266,9 @@ func (m *memMember) Reserve(io *block.IO) error {
 	return nil
 }
 
-func (m *memMember) Release(*block.IO) {}
+func (m *memReplica) Release(*block.IO) {}
 
-func (m *memMember) wait(call string) {
+func (m *memReplica) wait(call string) {
 	m.mu.Lock()
 	gate := m.gate
 	if m.gated != "" && m.gated != call {
@@ -283,7 +283,7 @@ func (m *memMember) wait(call string) {
 	}
 }
 
-func (m *memMember) post(io *block.IO, c block.Completion) bool {
+func (m *memReplica) post(io *block.IO, c block.Completion) bool {
 	posts := false
 	m.set(func() { posts = m.posts && io.Op == block.OpWrite })
 	if posts {
@@ -293,7 +293,7 @@ func (m *memMember) post(io *block.IO, c block.Completion) bool {
 	return posts
 }
 
-func (m *memMember) Execute(t block.Transfer) (bool, error) {
+func (m *memReplica) Execute(t block.Transfer) (bool, error) {
 	switch io := t.IO; {
 	case t.Wait == block.WaitForNothing:
 		return m.post(io, t.Done), nil
@@ -306,26 +306,26 @@ func (m *memMember) Execute(t block.Transfer) (bool, error) {
 	}
 }
 
-func (*memMember) TrySync(block.Generation) bool { return false }
+func (*memReplica) TrySync(block.Generation) bool { return false }
 
-func (m *memMember) Submit(bool) { m.set(func() { m.submitted = true }) }
+func (m *memReplica) Submit(bool) { m.set(func() { m.submitted = true }) }
 
-func (m *memMember) Write(io *block.IO) error {
+func (m *memReplica) Write(io *block.IO) error {
 	m.wait("Write")
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.write(io)
 }
 
-func (m *memMember) write(io *block.IO) error {
+func (m *memReplica) write(io *block.IO) error {
 	if err := m.stale(io.Generation); err != nil {
 		return err
 	}
 	if m.writeErr != nil {
 		return m.writeErr
 	}
-	for r := m.geometry.Run(io.Offset); r <= m.geometry.Run(io.Offset+io.Length-1); r++ {
-		if !m.born[r] {
+	for r := m.geometry.ExtentGroup(io.Offset); r <= m.geometry.ExtentGroup(io.Offset+io.Length-1); r++ {
+		if !m.allocated[r] {
 			return fmt.Errorf("%w: run %d was never born", block.ErrCorrupt, r)
 		}
 	}
@@ -340,7 +340,7 @@ func (m *memMember) write(io *block.IO) error {
 	return nil
 }
 
-func (m *memMember) readCached(g block.Generation, p []byte, off int64) (bool, error) {
+func (m *memReplica) readCached(g block.Generation, p []byte, off int64) (bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.slow || m.gate != nil {
@@ -349,14 +349,14 @@ func (m *memMember) readCached(g block.Generation, p []byte, off int64) (bool, e
 	return true, m.read(g, p, off)
 }
 
-func (m *memMember) Read(g block.Generation, p []byte, off int64) error {
+func (m *memReplica) Read(g block.Generation, p []byte, off int64) error {
 	m.wait("Read")
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.read(g, p, off)
 }
 
-func (m *memMember) read(g block.Generation, p []byte, off int64) error {
+func (m *memReplica) read(g block.Generation, p []byte, off int64) error {
 	if m.readErr != nil {
 		return m.readErr
 	}
@@ -364,7 +364,7 @@ func (m *memMember) read(g block.Generation, p []byte, off int64) error {
 	return m.stale(g)
 }
 
-func (m *memMember) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
+func (m *memReplica) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	if m.asked != nil {
 		m.asked()
 	}
@@ -388,7 +388,7 @@ func (m *memMember) Status(dst []block.Status, off, length int64, limit int) ([]
 	return dst, nil
 }
 
-func (m *memMember) Sync(_ context.Context, g block.Generation) error {
+func (m *memReplica) Sync(_ context.Context, g block.Generation) error {
 	m.wait("Sync")
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -399,19 +399,19 @@ func (m *memMember) Sync(_ context.Context, g block.Generation) error {
 	return m.stale(g)
 }
 
-func (m *memMember) Restore(_ context.Context, g block.Generation, runs []block.RunIndex) error {
+func (m *memReplica) Restore(_ context.Context, g block.Generation, groups []block.GroupIndex) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, r := range runs {
-		m.born[r] = true
-		m.mark(int64(r)*m.geometry.RunSize(), m.geometry.RunSize())
+	for _, r := range groups {
+		m.allocated[r] = true
+		m.mark(int64(r)*m.geometry.GroupSize(), m.geometry.GroupSize())
 	}
 	m.lost, m.content = nil, g
 	return m.stale(g)
 }
 
 // mark sets the dirty bits of a range.
-func (m *memMember) mark(off, length int64) {
+func (m *memReplica) mark(off, length int64) {
 	if m.behind == nil {
 		m.behind = make(map[block.ExtentIndex]uint64)
 	}
@@ -420,16 +420,16 @@ func (m *memMember) mark(off, length int64) {
 	}
 }
 
-func (m *memMember) Marks(_ context.Context, g block.Generation) (list []block.ExtentMarks, err error) {
+func (m *memReplica) DirtyExtents(_ context.Context, g block.Generation) (list []block.DirtyExtent, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, x := range slices.Sorted(maps.Keys(m.behind)) {
-		list = append(list, block.ExtentMarks{Extent: x, Regions: m.behind[x]})
+		list = append(list, block.DirtyExtent{Extent: x, Regions: m.behind[x]})
 	}
 	return list, m.stale(g)
 }
 
-func (m *memMember) Digest(_ context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
+func (m *memReplica) Digest(_ context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
 	m.wait("Digest")
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -445,7 +445,7 @@ func (m *memMember) Digest(_ context.Context, g block.Generation, seed uint64, o
 	return m.stale(g)
 }
 
-func (m *memMember) ClearMarks(_ context.Context, g block.Generation, upto block.Sequence, equal bool) error {
+func (m *memReplica) ClearDirtyBits(_ context.Context, g block.Generation, upto block.Sequence, equal bool) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.cleared = append(m.cleared, upto)
@@ -456,27 +456,27 @@ func (m *memMember) ClearMarks(_ context.Context, g block.Generation, upto block
 	return m.stale(g)
 }
 
-func (m *memMember) ExpireMarks(ctx context.Context, g block.Generation, upto block.Sequence) error {
-	return m.ClearMarks(ctx, g, upto, true)
+func (m *memReplica) ExpireDirtyBits(ctx context.Context, g block.Generation, upto block.Sequence) error {
+	return m.ClearDirtyBits(ctx, g, upto, true)
 }
 
-func (*memMember) StoreLayout(context.Context, block.Generation, *block.Layout) error { return nil }
+func (*memReplica) StoreLayout(context.Context, block.Generation, *block.Layout) error { return nil }
 
-func (m *memMember) StoreStamp(_ context.Context, g block.Generation, s block.Stamp) error {
+func (m *memReplica) StoreStamp(_ context.Context, g block.Generation, s block.Stamp) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.stamp = max(m.stamp, s)
 	return m.stale(g)
 }
 
-func (m *memMember) IsHole(g block.Generation, off, length int64) (bool, error) {
+func (m *memReplica) IsHole(g block.Generation, off, length int64) (bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return bytes.Count(m.data[off:off+length], []byte{0}) == int(length), m.stale(g)
 }
 
 // Fill writes the blocks that differ.
-func (m *memMember) Fill(f *block.Fill) (written block.BlockSet, err error) {
+func (m *memReplica) Fill(f *block.Fill) (written block.BlockSet, err error) {
 	m.wait("Write")
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -496,12 +496,12 @@ func (m *memMember) Fill(f *block.Fill) (written block.BlockSet, err error) {
 var zeroBlock [block.FillBlock]byte
 
 // Offer finds no block on the disk.
-func (*memMember) Offer(f *block.Fill, _ uint64, _ []uint64) (block.BlockSet, error) {
+func (*memReplica) Offer(f *block.Fill, _ uint64, _ []uint64) (block.BlockSet, error) {
 	return f.Blocks(), nil
 }
 
 // Inspect describes blocks that have no checksums.
-func (m *memMember) Inspect(_ context.Context, q block.Inspection, found []block.Inspected) error {
+func (m *memReplica) Inspect(_ context.Context, q block.Inspection, found []block.Inspected) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for i := range found {
@@ -513,50 +513,50 @@ func (m *memMember) Inspect(_ context.Context, q block.Inspection, found []block
 	return cmp.Or(m.readErr, m.stale(q.Generation))
 }
 
-func (m *memMember) Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
+func (m *memReplica) Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
 	return cmp.Or(m.Inspect(ctx, q, found), m.Read(q.Generation, data, q.Offset))
 }
 
-func (*memMember) Resolve(context.Context, block.Generation, []block.Verdict) error { return nil }
+func (*memReplica) Resolve(context.Context, block.Generation, []block.Verdict) error { return nil }
 
-// farMember is a remote replica. Each seal issues a new ticket, so requests sent before the seal
+// farReplica is a remote replica. Each seal issues a new ticket, so requests sent before the seal
 // are rejected.
-type farMember struct {
-	*memMember
-	ticket int // guarded by memMember.mu
+type farReplica struct {
+	*memReplica
+	ticket int // guarded by memReplica.mu
 }
 
-func (m *farMember) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
-	s, err := m.memMember.Seal(ctx, by)
+func (m *farReplica) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
+	s, err := m.memReplica.Seal(ctx, by)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !m.available {
-		return s, errAway
+		return s, errUnreachable
 	}
 	m.tickets++
 	m.ticket = m.tickets
 	return s, err
 }
 
-var errAway = fmt.Errorf("%w: the link is broken", block.ErrUnavailable)
+var errUnreachable = fmt.Errorf("%w: the link is broken", block.ErrUnavailable)
 
-func (m *farMember) Write(io *block.IO) error {
+func (m *farReplica) Write(io *block.IO) error {
 	m.wait("Write")
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if !m.available || m.ticket != m.tickets {
-		return errAway
+		return errUnreachable
 	}
 	return m.write(io)
 }
 
-func (*farMember) Remote() bool              { return true }
-func (*farMember) TryReserve(*block.IO) bool { return true }
+func (*farReplica) Remote() bool              { return true }
+func (*farReplica) TryReserve(*block.IO) bool { return true }
 
 // Start runs an operation on its own goroutine. Like a link's server, it reserves space there.
-func (m *farMember) Start(r iosched.Request, _ *iosched.Batch) { go m.run(r) }
+func (m *farReplica) Start(r iosched.Request, _ *iosched.Batch) { go m.run(r) }
 
-func (m *farMember) run(r iosched.Request) {
+func (m *farReplica) run(r iosched.Request) {
 	var err error
 	g := r.IO.Generation
 	switch r.IO.Op {
@@ -577,18 +577,18 @@ func (m *farMember) run(r iosched.Request) {
 	}
 }
 
-func (m *farMember) Sync(ctx context.Context, g block.Generation) error {
+func (m *farReplica) Sync(ctx context.Context, g block.Generation) error {
 	m.mu.Lock()
-	away := !m.available || m.ticket != m.tickets
+	unreachable := !m.available || m.ticket != m.tickets
 	m.mu.Unlock()
-	if away {
-		return errAway
+	if unreachable {
+		return errUnreachable
 	}
-	return m.memMember.Sync(ctx, g)
+	return m.memReplica.Sync(ctx, g)
 }
 
 // set changes a field under the replica's lock.
-func (m *memMember) set(f func()) {
+func (m *memReplica) set(f func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	f()
@@ -596,35 +596,35 @@ func (m *memMember) set(f func()) {
 
 // memDisks is Replicas over memMembers.
 type memDisks struct {
-	mu      sync.Mutex
-	members []*memMember
+	mu       sync.Mutex
+	replicas []*memReplica
 }
 
-func (d *memDisks) CheckUnwritten(context.Context, block.VolumeID, []core.Membership) error {
+func (d *memDisks) CheckUnwritten(context.Context, block.VolumeID, []core.ReplicaRecord) error {
 	return nil
 }
 
 func (*memDisks) NewHold(block.VolumeID, block.DiskID, func()) core.Hold { return noHold{} }
-func (*memDisks) Sibling(block.VolumeID, block.RunIndex, []block.DiskID) (none block.VolumeID) {
+func (*memDisks) Sibling(block.VolumeID, block.GroupIndex, []block.DiskID) (none block.VolumeID) {
 	return none
 }
 func (*memDisks) SharesScrub(block.VolumeID, uint64) bool { return false }
 
 type noHold struct{}
 
-func (noHold) HoldsResync(int64, time.Duration) bool       { return false }
-func (noHold) HoldsRun(block.RunIndex, time.Duration) bool { return false }
+func (noHold) HoldsResync(int64, time.Duration) bool                 { return false }
+func (noHold) HoldsExtentGroup(block.GroupIndex, time.Duration) bool { return false }
 
-func (d *memDisks) Member(_ context.Context, _ core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
+func (d *memDisks) Replica(_ context.Context, _ core.VolumeInfo, disk block.DiskID) (replicaio.Replica, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for _, m := range d.members {
+	for _, m := range d.replicas {
 		m.mu.Lock()
 		here := m.disk == disk && m.available
 		m.mu.Unlock()
 		switch {
 		case here && m.far:
-			return &farMember{memMember: m}, nil
+			return &farReplica{memReplica: m}, nil
 		case here:
 			return m, nil
 		}
@@ -638,7 +638,7 @@ type memMetadata struct {
 
 	mu      sync.Mutex
 	m       core.Map
-	place   func(block.RunIndex) []block.DiskID
+	place   func(block.GroupIndex) []block.DiskID
 	fail    func(call string) error // before the call has any effect
 	lose    func(call string) error // after it
 	events  []core.Event
@@ -662,7 +662,7 @@ func (s *memMetadata) lost(call string) error {
 
 func (s *memMetadata) copyMap() core.Map {
 	m := s.m
-	m.Runs, m.Members, m.Attachments, m.Cuts = slices.Clone(m.Runs), slices.Clone(m.Members), slices.Clone(m.Attachments), slices.Clone(m.Cuts)
+	m.ExtentGroups, m.Replicas, m.Attachments, m.Clones = slices.Clone(m.ExtentGroups), slices.Clone(m.Replicas), slices.Clone(m.Attachments), slices.Clone(m.Clones)
 	return m
 }
 
@@ -694,31 +694,31 @@ func (s *memMetadata) ReadMap(_ context.Context, id block.VolumeID) (core.Map, e
 	return s.copyMap(), nil
 }
 
-func (s *memMetadata) PlaceRuns(_ context.Context, _ block.VolumeID, g block.Generation, runs []block.RunIndex) ([]core.Run, error) {
+func (s *memMetadata) PlaceExtentGroups(_ context.Context, _ block.VolumeID, g block.Generation, groups []block.GroupIndex) ([]core.ExtentGroup, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.failed("place"); err != nil {
 		return nil, err
 	}
-	var placed []core.Run
-	for _, r := range runs {
-		placed = append(placed, core.Run{Index: r, Disks: s.place(r)})
+	var placed []core.ExtentGroup
+	for _, r := range groups {
+		placed = append(placed, core.ExtentGroup{Index: r, Disks: s.place(r)})
 	}
 	return placed, nil
 }
 
 // ReplaceDisk applies the stored move.
-func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.Generation, run block.RunIndex) (core.Run, error) {
+func (s *memMetadata) ReplaceDisk(_ context.Context, _ block.VolumeID, _ block.Generation, group block.GroupIndex) (core.ExtentGroup, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.failed("replace"); err != nil {
-		return core.Run{}, err
+		return core.ExtentGroup{}, err
 	}
-	i := slices.IndexFunc(s.m.Runs, func(r core.Run) bool { return r.Index == run })
+	i := slices.IndexFunc(s.m.ExtentGroups, func(r core.ExtentGroup) bool { return r.Index == group })
 	if i < 0 {
-		return core.Run{}, fmt.Errorf("%w: run %d", block.ErrNotFound, run)
+		return core.ExtentGroup{}, fmt.Errorf("%w: run %d", block.ErrNotFound, group)
 	}
-	return s.plannedPlacement(core.Run{Index: run, Disks: slices.Clone(s.m.Runs[i].Disks)}), nil
+	return s.plannedPlacement(core.ExtentGroup{Index: group, Disks: slices.Clone(s.m.ExtentGroups[i].Disks)}), nil
 }
 
 func (s *memMetadata) Propose(_ context.Context, f core.Fence, c core.Command) (block.Version, error) {
@@ -734,41 +734,41 @@ func (s *memMetadata) Propose(_ context.Context, f core.Fence, c core.Command) (
 	s.m.Volume.Version++
 	switch c := c.(type) {
 	case core.Takeover:
-		s.m.Members, s.m.Opened = slices.Clone(c.Members), true
+		s.m.Replicas, s.m.Opened = slices.Clone(c.Replicas), true
 		if c.RaiseCacheEpoch {
 			s.m.Volume.CacheEpoch++
 		}
-	case core.CommitRuns:
-		s.m.Members = append(s.m.Members, c.Members...)
-		s.m.Runs = append(s.m.Runs, c.Runs...)
-		slices.SortFunc(s.m.Runs, func(a, b core.Run) int { return int(a.Index) - int(b.Index) })
-	case core.Leave:
-		i := slices.IndexFunc(s.m.Members, func(m core.Membership) bool { return m.Disk == c.Disk })
-		s.m.Members[i].In = false
+	case core.CommitExtentGroups:
+		s.m.Replicas = append(s.m.Replicas, c.Replicas...)
+		s.m.ExtentGroups = append(s.m.ExtentGroups, c.ExtentGroups...)
+		slices.SortFunc(s.m.ExtentGroups, func(a, b core.ExtentGroup) int { return int(a.Index) - int(b.Index) })
+	case core.MarkOut:
+		i := slices.IndexFunc(s.m.Replicas, func(m core.ReplicaRecord) bool { return m.Disk == c.Disk })
+		s.m.Replicas[i].In = false
 		s.events = append(s.events, core.Event{Type: core.EventMemberLeft, Disk: c.Disk})
-	case core.Join:
-		i := slices.IndexFunc(s.m.Members, func(m core.Membership) bool { return m.Disk == c.Member.Disk })
-		s.m.Members[i] = c.Member
-	case core.MoveRun:
-		s.moveRun(c.Run)
-		s.m.Members = append(s.m.Members, c.Members...)
+	case core.MarkIn:
+		i := slices.IndexFunc(s.m.Replicas, func(m core.ReplicaRecord) bool { return m.Disk == c.Replica.Disk })
+		s.m.Replicas[i] = c.Replica
+	case core.MoveExtentGroup:
+		s.moveGroup(c.ExtentGroup)
+		s.m.Replicas = append(s.m.Replicas, c.Replicas...)
 	case core.DropReplica:
-		for _, r := range s.m.Runs {
-			if slices.Contains(c.Runs, r.Index) {
-				s.moveRun(core.Run{Index: r.Index, Disks: without(r.Disks, c.Disk)})
+		for _, r := range s.m.ExtentGroups {
+			if slices.Contains(c.ExtentGroups, r.Index) {
+				s.moveGroup(core.ExtentGroup{Index: r.Index, Disks: without(r.Disks, c.Disk)})
 			}
 		}
 	case core.ConfirmWriteThrough:
 		s.m.Volume.WriteThrough, s.m.Volume.WantsWriteThrough = true, false
-	case core.TakeCut:
-		i := slices.IndexFunc(s.m.Cuts, func(p core.PendingCut) bool { return p.Volume == c.Volume && p.Generation < c.Generation })
+	case core.TakeClone:
+		i := slices.IndexFunc(s.m.Clones, func(p core.PendingClone) bool { return p.Volume == c.Volume && p.Generation < c.Generation })
 		if i < 0 {
 			s.m.Volume.Version--
 			return 0, fmt.Errorf("%w: %+v", block.ErrPrecondition, c)
 		}
-		s.m.Cuts[i].Generation = c.Generation
-	case core.FinishCut:
-		s.m.Cuts = slices.DeleteFunc(s.m.Cuts, func(p core.PendingCut) bool { return p.Volume == c.Volume })
+		s.m.Clones[i].Generation = c.Generation
+	case core.FinishClone:
+		s.m.Clones = slices.DeleteFunc(s.m.Clones, func(p core.PendingClone) bool { return p.Volume == c.Volume })
 	case core.ConfirmSize:
 		s.m.Volume.Size = c.Size
 	case core.ConfirmDetach:
@@ -784,7 +784,7 @@ func (s *memMetadata) ReportEvent(_ context.Context, e core.Event) error {
 	return nil
 }
 
-func (*memMetadata) ReportFull(context.Context, block.VolumeID, block.Generation, block.DiskID, []block.RunIndex) (core.Remedy, error) {
+func (*memMetadata) ReportFull(context.Context, block.VolumeID, block.Generation, block.DiskID, []block.GroupIndex) (core.Remedy, error) {
 	return core.RemedyNone, nil
 }
 
@@ -797,9 +797,9 @@ func (*memMetadata) ReportStamps(context.Context, []core.ReportStamps) error { r
 // drain orders a move of all extent groups that are on a disk.
 func drain(m *core.Map, from, to block.DiskID) {
 	m.Move = core.Move{From: from, To: to}
-	for _, r := range m.Runs {
+	for _, r := range m.ExtentGroups {
 		if slices.Contains(r.Disks, from) {
-			m.Move.Runs = append(m.Move.Runs, r.Index)
+			m.Move.ExtentGroups = append(m.Move.ExtentGroups, r.Index)
 		}
 	}
 }

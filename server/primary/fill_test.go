@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // fillingReplicas counts the calls of repairs.
@@ -21,12 +21,12 @@ type fillingReplicas struct {
 	calls map[string]int
 }
 
-func (r *fillingReplicas) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
-	m, err := r.Replicas.Member(ctx, v, disk)
+func (r *fillingReplicas) Replica(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (replicaio.Replica, error) {
+	m, err := r.Replicas.Replica(ctx, v, disk)
 	if err != nil {
 		return nil, err
 	}
-	return fillingMember{m, r}, nil
+	return fillingReplica{m, r}, nil
 }
 
 func (r *fillingReplicas) count(call string) {
@@ -35,24 +35,24 @@ func (r *fillingReplicas) count(call string) {
 	r.calls[call]++
 }
 
-type fillingMember struct {
-	member.Replica
+type fillingReplica struct {
+	replicaio.Replica
 	all *fillingReplicas
 }
 
-func (m fillingMember) Fill(f *block.Fill) (block.BlockSet, error) {
+func (m fillingReplica) Fill(f *block.Fill) (block.BlockSet, error) {
 	if f.Data != nil {
 		m.all.count("Fill")
 	}
 	return m.Replica.Fill(f)
 }
 
-func (m fillingMember) Read(g block.Generation, p []byte, off int64) error {
+func (m fillingReplica) Read(g block.Generation, p []byte, off int64) error {
 	m.all.count("Read")
 	return m.Replica.Read(g, p, off)
 }
 
-func (m fillingMember) Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
+func (m fillingReplica) Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
 	m.all.count("Digest")
 	return m.Replica.Digest(ctx, g, seed, off, length, sums)
 }
@@ -69,7 +69,7 @@ func TestMigrationReadsDataOnceAndNoHoles(t *testing.T) {
 	})
 	r.m.Changed(r.meta.m.Volume.ID)
 	testkit.Eventually(t, 10*time.Second, "the extent group has moved", func() bool {
-		return r.read(func(m *core.Map) bool { return m.Runs[0].Disks[0] == to.disk })
+		return r.read(func(m *core.Map) bool { return m.ExtentGroups[0].Disks[0] == to.disk })
 	})
 	to.set(func() {
 		if !bytes.HasPrefix(to.data, block4k(1)) {

@@ -51,14 +51,16 @@ func (v *volume) startEarlySyncs() (<-chan error, error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	s := v.core.Status()
-	recovering := func(m core.MemberStatus) bool { return m.State == core.MemberAway || m.State == core.MemberJoining }
-	if !v.core.Active() || s.Hung || s.Problem != "" && !s.Degraded || slices.ContainsFunc(s.Members, recovering) {
+	recovering := func(m core.ReplicaStatus) bool {
+		return m.State == core.StateUnreachable || m.State == core.StateResyncing
+	}
+	if !v.core.Active() || s.Hung || s.Problem != "" && !s.Degraded || slices.ContainsFunc(s.Replicas, recovering) {
 		return nil, fmt.Errorf("%w: volume %s is blocked, resyncing or closing", block.ErrUnavailable, v.name)
 	}
-	replicas := v.core.PlanFinalSync().Copies
+	replicas := v.core.PlanFinalSync().Replicas
 	results := make(chan error, len(replicas))
 	for _, r := range replicas {
-		replica := r.Member
+		replica := r.Handle
 		v.work.Go(func() { results <- replica.Sync(v.ctx, s.Generation) })
 	}
 	return results, nil

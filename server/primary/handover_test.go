@@ -192,7 +192,7 @@ func TestH21HandOverWithoutACopy(t *testing.T) {
 	c.must(c.write(0, block4k(1)))
 	r.disk.set(func() { r.disk.available, r.disk.syncErr = false, block.ErrIO })
 	r.m.DiskChanged(r.disk.disk)
-	testkit.Eventually(t, 10*time.Second, "the loss of the copy", func() bool { return r.m.Status()[0].Members[0].State == core.MemberAway })
+	testkit.Eventually(t, 10*time.Second, "the loss of the copy", func() bool { return r.m.Status()[0].Replicas[0].State == core.StateUnreachable })
 	c.must(r.m.HandOver(t.Context(), r.meta.m.Volume.ID, func(context.Context, bool) error { return nil }))
 	select {
 	case <-c.s.closed:

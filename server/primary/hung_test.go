@@ -16,7 +16,7 @@ import (
 
 // hang blocks one kind of disk call, or with "" every kind that may block, until the returned
 // function is called.
-func (m *memMember) hang(call string) (release func()) {
+func (m *memReplica) hang(call string) (release func()) {
 	gate := make(chan struct{})
 	m.set(func() { m.gate, m.gated = gate, call })
 	return func() {
@@ -27,17 +27,17 @@ func (m *memMember) hang(call string) (release func()) {
 
 // written allocates an extent group before the volume opens. Its replicas may differ in the first
 // extents.
-func (r *rig) written(run block.RunIndex, extents int64, copies ...*memMember) {
+func (r *rig) written(group block.GroupIndex, extents int64, replicas ...*memReplica) {
 	g := r.disk.geometry
 	r.meta.edit(func(m *core.Map) {
-		placed := core.Run{Index: run}
-		for _, cp := range copies {
-			cp.born[run] = true
-			cp.mark(int64(run)*g.RunSize(), extents*g.ExtentSize)
+		placed := core.ExtentGroup{Index: group}
+		for _, cp := range replicas {
+			cp.allocated[group] = true
+			cp.mark(int64(group)*g.GroupSize(), extents*g.ExtentSize)
 			placed.Disks = append(placed.Disks, cp.disk)
-			m.Members = append(m.Members, core.Membership{Disk: cp.disk, In: true, Incarnation: cp.incarnation})
+			m.Replicas = append(m.Replicas, core.ReplicaRecord{Disk: cp.disk, In: true, Incarnation: cp.incarnation})
 		}
-		m.Runs = append(m.Runs, placed)
+		m.ExtentGroups = append(m.ExtentGroups, placed)
 	})
 }
 
@@ -57,16 +57,16 @@ func (r *rig) left() (disks []block.DiskID) {
 // still reconciled and can be read.
 func TestHungComparisonHoldsUpItsRunsOnly(t *testing.T) {
 	r := newRig(t, nil)
-	run := r.disk.geometry.RunSize()
-	r.written(0, core.ReconcileAhead, append(r.addFar(2, run), r.disk)...)
-	r.written(1, 1, r.addFar(3, 2*run)...)
+	group := r.disk.geometry.GroupSize()
+	r.written(0, core.ReconcileAhead, append(r.addFar(2, group), r.disk)...)
+	r.written(1, 1, r.addFar(3, 2*group)...)
 	defer r.disk.hang("Digest")()
 	c := r.open("/1/1")
 	testkit.Eventually(t, 10*time.Second, "the wait for the hung disk", func() (all bool) {
 		r.disk.set(func() { all = r.disk.waiting == 2*core.ReconcileAhead })
 		return all
 	})
-	_, err := c.read(run, 4096)
+	_, err := c.read(group, 4096)
 	c.must(err)
 }
 
@@ -81,10 +81,10 @@ func TestWhoHangsInAComparisonLeaves(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := newRig(t, nil)
 				overPipes(t, r)
-				copies := r.addFar(2, r.disk.geometry.RunSize())
-				r.written(0, 1, copies...)
-				copies[0].data[0] = 1
-				defer copies[c.disk].hang(c.call)()
+				replicas := r.addFar(2, r.disk.geometry.GroupSize())
+				r.written(0, 1, replicas...)
+				replicas[0].data[0] = 1
+				defer replicas[c.disk].hang(c.call)()
 				client := r.open("/1/1")
 				client.send(&block.Request{Op: block.OpRead, Length: 4096})
 				select {
@@ -94,7 +94,7 @@ func TestWhoHangsInAComparisonLeaves(t *testing.T) {
 					t.Error("a read waits for it")
 				}
 				synctest.Wait()
-				if left := r.left(); !slices.Equal(left, []block.DiskID{copies[c.disk].disk}) {
+				if left := r.left(); !slices.Equal(left, []block.DiskID{replicas[c.disk].disk}) {
 					t.Errorf("%v left", left)
 				}
 			})
@@ -106,11 +106,11 @@ func TestWhoHangsInAComparisonLeaves(t *testing.T) {
 // that it can resend the write to the new primary.
 func TestSuccessionDoesNotWaitForAHungCopy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newMembersRig(t)
+		r := newReplicasRig(t)
 		overPipes(t, r)
 		c := r.open("/1/1")
 		c.must(c.write(0, block4k(1)))
-		defer r.disks.members[2].hang("")()
+		defer r.disks.replicas[2].hang("")()
 		c.send(&block.Request{Op: block.OpWrite, Length: 4096, Data: block4k(2)})
 		r.meta.edit(func(m *core.Map) { m.Generation, m.Node = m.Generation+1, "n2" })
 		r.m.Changed(r.meta.m.Volume.ID)
@@ -158,7 +158,7 @@ func TestHungDiskIsForAnotherServer(t *testing.T) {
 	}
 	t.Run("write", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			r := newMembersRig(t)
+			r := newReplicasRig(t)
 			overPipes(t, r)
 			c := r.open("/1/1")
 			c.must(c.write(0, block4k(1)))
@@ -171,7 +171,7 @@ func TestHungDiskIsForAnotherServer(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := newRig(t, nil)
 			overPipes(t, r)
-			r.written(0, 1, append(r.addFar(2, r.disk.geometry.RunSize()), r.disk)...)
+			r.written(0, 1, append(r.addFar(2, r.disk.geometry.GroupSize()), r.disk)...)
 			defer r.disk.hang("Seal")()
 			if _, err := r.tryOpen("/1/1"); err == nil {
 				t.Error("it was opened")
@@ -186,20 +186,20 @@ func TestHungDiskIsForAnotherServer(t *testing.T) {
 func TestHungReservationHoldsNoPostedWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, nil)
-		run, others := r.disk.geometry.RunSize(), r.addFar(2, 2*rigSize)
+		group, others := r.disk.geometry.GroupSize(), r.addFar(2, 2*rigSize)
 		others[0].far, others[1].far = false, false
-		r.meta.place = func(i block.RunIndex) []block.DiskID { return []block.DiskID{r.disks.members[i].disk} }
+		r.meta.place = func(i block.GroupIndex) []block.DiskID { return []block.DiskID{r.disks.replicas[i].disk} }
 		c := r.open("")
 		var batch []*block.Request
-		for i, m := range r.disks.members {
-			c.must(c.write(int64(i)*run, block4k(1)))
+		for i, m := range r.disks.replicas {
+			c.must(c.write(int64(i)*group, block4k(1)))
 			m.set(func() { m.posts, m.submitted = true, false })
-			batch = append(batch, &block.Request{Op: block.OpWrite, Offset: int64(i) * run, Length: 4096, Data: block4k(2), Stream: c.s})
+			batch = append(batch, &block.Request{Op: block.OpWrite, Offset: int64(i) * group, Length: 4096, Data: block4k(2), Stream: c.s})
 		}
 		release := others[1].hang("Reserve")
 		go c.d.Submit(batch)
 		synctest.Wait()
-		for i, m := range r.disks.members[:2] {
+		for i, m := range r.disks.replicas[:2] {
 			if !m.submitted {
 				t.Errorf("the write to disk %d has not started", i)
 			}

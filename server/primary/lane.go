@@ -12,7 +12,7 @@ import (
 // their results to the core in batches.
 type lane struct {
 	v    *volume
-	cp   *core.Copy
+	rep  *core.Replica
 	sync laneSync
 
 	meters, diskMeters *replicaMeters // a guest shares its host's
@@ -41,9 +41,9 @@ type completion struct {
 
 var _ block.Completion = (*completion)(nil)
 
-func newLane(v *volume, cp *core.Copy) *lane {
-	l := &lane{v: v, cp: cp, results: new(results), meters: new(replicaMeters), diskMeters: v.m.meters.of(cp.Disk)}
-	if host := cp.Host(); host != nil {
+func newLane(v *volume, rep *core.Replica) *lane {
+	l := &lane{v: v, rep: rep, results: new(results), meters: new(replicaMeters), diskMeters: v.m.meters.of(rep.Disk)}
+	if host := rep.Host(); host != nil {
 		l.results, l.meters = host.Tag.(*lane).results, host.Tag.(*lane).meters
 	}
 	l.sync.lane = l
@@ -56,7 +56,7 @@ func (l *lane) start(io *core.IO, in *iosched.Batch) {
 	if io.EarlySync && l.sync.chain() {
 		io.Chained, r.Synced = true, &l.sync
 	}
-	io.Member.Start(r, in)
+	io.Handle.Start(r, in)
 }
 
 func (l *lane) completion(io *core.IO) *completion {

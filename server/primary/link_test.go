@@ -17,7 +17,7 @@ import (
 	"github.com/gabion-storage/gabion/server/iosched"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/link"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // linkDisks reaches remote replicas over links that a test can break.
@@ -30,15 +30,15 @@ type linkDisks struct {
 	conns map[block.DiskID]net.Conn
 }
 
-// servedMember is a remote replica as its own server uses it.
-type servedMember struct {
-	*farMember
+// servedReplica is a remote replica as its own server uses it.
+type servedReplica struct {
+	*farReplica
 	queue *iosched.Queue
 }
 
-func (m *servedMember) Start(r iosched.Request, in *iosched.Batch) { m.queue.Start(r, in) }
+func (m *servedReplica) Start(r iosched.Request, in *iosched.Batch) { m.queue.Start(r, in) }
 
-func (m *servedMember) Execute(t block.Transfer) (bool, error) {
+func (m *servedReplica) Execute(t block.Transfer) (bool, error) {
 	switch {
 	case t.Wait == block.WaitForMemory:
 		return false, nil
@@ -47,7 +47,7 @@ func (m *servedMember) Execute(t block.Transfer) (bool, error) {
 	case t.Wait == block.WaitForAll:
 		return true, m.Read(t.IO.Generation, t.IO.Data, t.IO.Offset)
 	}
-	return m.memMember.Execute(t)
+	return m.memReplica.Execute(t)
 }
 
 var linkCluster = block.ClusterID{UUID: id(0x77)}
@@ -68,12 +68,12 @@ func overPipes(t testing.TB, r *rig) *linkDisks {
 }
 
 func linkBy(t testing.TB, r *rig, ln net.Listener, dial func(context.Context) (net.Conn, error)) *linkDisks {
-	srv := link.New(link.Config{Cluster: linkCluster, Log: slog.New(slog.DiscardHandler), Open: func(ctx context.Context, h link.Hello) (member.Local, error) {
-		m, err := r.disks.Member(ctx, core.VolumeInfo{}, h.Disk)
+	srv := link.New(link.Config{Cluster: linkCluster, Log: slog.New(slog.DiscardHandler), Open: func(ctx context.Context, h link.Hello) (replicaio.Local, error) {
+		m, err := r.disks.Replica(ctx, core.VolumeInfo{}, h.Disk)
 		if err != nil {
 			return nil, err
 		}
-		served := &servedMember{farMember: m.(*farMember)}
+		served := &servedReplica{farReplica: m.(*farReplica)}
 		served.queue = iosched.New(nil).Queue(served)
 		return served, nil
 	}})
@@ -90,9 +90,9 @@ func linkBy(t testing.TB, r *rig, ln net.Listener, dial func(context.Context) (n
 	return d
 }
 
-func (d *linkDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
-	m, err := d.memDisks.Member(ctx, v, disk)
-	if _, far := m.(*farMember); err != nil || !far {
+func (d *linkDisks) Replica(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (replicaio.Replica, error) {
+	m, err := d.memDisks.Replica(ctx, v, disk)
+	if _, far := m.(*farReplica); err != nil || !far {
 		return m, err
 	}
 	conn, err := d.dial(ctx)
@@ -120,7 +120,7 @@ func (d *linkDisks) cut(disk block.DiskID) {
 
 func TestMembersComeAndGoOverLinks(t *testing.T) {
 	seeds(t, 2, func(t *testing.T, rnd *rand.Rand) {
-		r := newMembersRig(t)
+		r := newReplicasRig(t)
 		d := overLinks(t, r)
 		r.comeAndGo(t, rnd, d.cut)
 	})
@@ -131,7 +131,7 @@ func TestCloseOverLinks(t *testing.T) {
 	rounds := 0
 	seeds(t, 10, func(t *testing.T, rnd *rand.Rand) {
 		rounds++
-		r := newMembersRig(t)
+		r := newReplicasRig(t)
 		d := overLinks(t, r)
 		c := r.open("/1/1")
 		var writer sync.WaitGroup
@@ -148,7 +148,7 @@ func TestCloseOverLinks(t *testing.T) {
 		})
 		pause := func(most int) { <-time.After(time.Duration(rnd.IntN(most)) * time.Millisecond) }
 		pause(20)
-		m := r.disks.members[1+rnd.IntN(2)]
+		m := r.disks.replicas[1+rnd.IntN(2)]
 		m.set(func() { m.available = false })
 		d.cut(m.disk)
 		pause(10)

@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/repair"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Config configures a Manager. Metadata, Replicas, Geometry and Node are required.
@@ -32,11 +32,11 @@ type Config struct {
 type Replicas interface {
 	// Replica returns the volume's replica on a disk, without creating it. ErrUnavailable means that
 	// the disk is absent or unusable at the moment.
-	Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error)
+	Replica(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (replicaio.Replica, error)
 	// CheckUnwritten returns ErrPrecondition if a disk that is not among replicas holds written data
 	// of the volume, which no Seal would find. It returns ErrCorrupt if such an image is
 	// unreadable.
-	CheckUnwritten(ctx context.Context, id block.VolumeID, members []core.Membership) error
+	CheckUnwritten(ctx context.Context, id block.VolumeID, replicas []core.ReplicaRecord) error
 	// NewHold orders the copies of snapshots to a disk. The Hold calls wake, from another goroutine,
 	// when its answer may have changed.
 	NewHold(snapshot block.VolumeID, to block.DiskID, wake func()) core.Hold

@@ -141,16 +141,16 @@ func TestPostedAndAnsweredAtOnce(t *testing.T) {
 
 // newTwoDiskRig returns a rig with two written extent groups: the first on r.disk, the second on
 // other.
-func newTwoDiskRig(t *testing.T) (r *rig, other *memMember, c *client) {
+func newTwoDiskRig(t *testing.T) (r *rig, other *memReplica, c *client) {
 	r = newRig(t, nil)
 	g := r.m.cfg.Geometry
-	other = newMember(block.DiskID{UUID: id(2)}, g, 2*rigSize)
-	r.disks.members = append(r.disks.members, other)
-	r.meta.place = func(run block.RunIndex) []block.DiskID {
-		return []block.DiskID{r.disks.members[run%2].disk}
+	other = newReplica(block.DiskID{UUID: id(2)}, g, 2*rigSize)
+	r.disks.replicas = append(r.disks.replicas, other)
+	r.meta.place = func(group block.GroupIndex) []block.DiskID {
+		return []block.DiskID{r.disks.replicas[group%2].disk}
 	}
 	c = r.open("")
-	c.must(c.write(0, make([]byte, 2*g.RunSize())))
+	c.must(c.write(0, make([]byte, 2*g.GroupSize())))
 	return r, other, c
 }
 
@@ -161,7 +161,7 @@ func TestHungDiskHoldsUpItsRunsOnly(t *testing.T) {
 	gate := make(chan struct{})
 	other.set(func() { other.gate = gate })
 	for i := range int64(200) {
-		c.send(&block.Request{Op: block.OpRead, Offset: g.RunSize() + i*4096, Length: 4096})
+		c.send(&block.Request{Op: block.OpRead, Offset: g.GroupSize() + i*4096, Length: 4096})
 	}
 	d := r.open("")
 	for i := range int64(100) {
@@ -185,10 +185,10 @@ func TestHungDiskHoldsUpItsRunsOnlyInLine(t *testing.T) {
 	c.s.asked = make(chan func(), 1)
 	var batch []*block.Request
 	for _, q := range []struct {
-		op  block.Op
-		run int64
+		op    block.Op
+		group int64
 	}{{block.OpRead, 0}, {block.OpWrite, 0}, {block.OpWrite, 1}, {block.OpRead, 0}, {block.OpWrite, 0}} {
-		at := q.run*g.RunSize() + int64(len(batch))*4096
+		at := q.group*g.GroupSize() + int64(len(batch))*4096
 		batch = append(batch, &block.Request{Op: q.op, Offset: at, Length: 4096, Data: block4k(7), Stream: c.s})
 	}
 	submitted := make(chan struct{})
@@ -376,8 +376,8 @@ func TestOpenGivesUpWithItsContext(t *testing.T) {
 	faults := new(fault.Set)
 	r := newRig(t, func(m *core.Map) {
 		disk := block.DiskID{UUID: id(1)}
-		m.Runs = []core.Run{{Index: 0, Disks: []block.DiskID{disk}}}
-		m.Members = []core.Membership{{Disk: disk, In: true}}
+		m.ExtentGroups = []core.ExtentGroup{{Index: 0, Disks: []block.DiskID{disk}}}
+		m.Replicas = []core.ReplicaRecord{{Disk: disk, In: true}}
 	})
 	r.m.cfg.Fault = faults
 	testkit.Check(t, faults.Arm(fault.Rule{Point: "primary.seal", Hold: true}))
@@ -482,7 +482,7 @@ func TestRandomClients(t *testing.T) {
 		clients.Wait()
 		close(stop)
 		toggler.Wait()
-		if s := r.m.Status()[0]; s.InFlight+s.Queued+s.Syncing+s.Blocked+s.Births+s.Space != 0 {
+		if s := r.m.Status()[0]; s.InFlight+s.Queued+s.Syncing+s.Blocked+s.Allocations+s.Space != 0 {
 			t.Errorf("left over: %+v", s)
 		}
 	})

@@ -24,20 +24,20 @@ type Metadata interface {
 	ReadMap(ctx context.Context, id block.VolumeID) (core.Map, error)
 	// ReadGroupMap is ReadMap without the other extent groups. Each group of a snapshot reads its
 	// sibling's map, so whole maps would cost the square of the volume's size.
-	ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (core.Map, error)
+	ReadGroupMap(ctx context.Context, id block.VolumeID, group block.GroupIndex) (core.Map, error)
 	// Propose commits one fenced command and returns the volume's new version.
 	Propose(ctx context.Context, f core.Fence, c core.Command) (block.Version, error)
 
 	// PlaceExtentGroups chooses disks for at most core.MaxGroupsPerAllocation unallocated extent
 	// groups. It commits nothing.
-	PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]core.Run, error)
+	PlaceExtentGroups(ctx context.Context, id block.VolumeID, g block.Generation, groups []block.GroupIndex) ([]core.ExtentGroup, error)
 	// ReplaceDisk returns the placement that Map.Move orders for a committed extent group. If there is
 	// nothing to move, the placement is unchanged. It commits nothing.
-	ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (core.Run, error)
+	ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, group block.GroupIndex) (core.ExtentGroup, error)
 	// ReportFull says that a disk refuses writes to at most core.MaxGroupsPerAllocation extent
 	// groups, and returns what to do about it. The disk is zero if PlaceExtentGroups found no room.
 	// An error counts as core.RemedyNone.
-	ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (core.Remedy, error)
+	ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, groups []block.GroupIndex) (core.Remedy, error)
 	// ReserveCopy returns advice for copying between two disks. With reserve set, it also takes a
 	// share of the cluster's rate limit. A core.WorkRebuild makes other servers' snapshots wait.
 	ReserveCopy(ctx context.Context, work core.Work, from, to block.DiskID, reserve bool) (CopyAdvice, error)

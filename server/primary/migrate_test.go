@@ -27,7 +27,7 @@ func TestStatusOfARunThatMoves(t *testing.T) {
 		})
 		r.m.Changed(r.meta.m.Volume.ID)
 		testkit.Eventually(t, 10*time.Second, "the disk has forgotten the run", func() (gone bool) {
-			r.disk.set(func() { gone = !r.disk.born[0] })
+			r.disk.set(func() { gone = !r.disk.allocated[0] })
 			return gone
 		})
 	}
@@ -48,7 +48,7 @@ func TestMoveAndHandOver(t *testing.T) {
 	r.meta.edit(func(m *core.Map) {
 		drain(m, r.disk.disk, to.disk)
 		r.meta.lose = func(call string) error {
-			if call == "MoveRun" {
+			if call == "MoveExtentGroup" {
 				r.meta.fail = func(string) error { return block.ErrUnavailable }
 				return block.ErrUnknown
 			}
@@ -57,7 +57,7 @@ func TestMoveAndHandOver(t *testing.T) {
 	})
 	r.m.Changed(r.meta.m.Volume.ID)
 	testkit.Eventually(t, 10*time.Second, "the run has moved", func() bool {
-		return r.read(func(m *core.Map) bool { return m.Runs[0].Disks[0] == to.disk })
+		return r.read(func(m *core.Map) bool { return m.ExtentGroups[0].Disks[0] == to.disk })
 	})
 	c.must(c.write(0, block4k(2)))
 	before := 0

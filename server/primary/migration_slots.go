@@ -32,13 +32,13 @@ func (s migrationSlots) free() {
 
 // slotsFor returns the slots that limit the migration of an extent group. Rebuilds have their own, so
 // that they do not queue behind balancing, nor those of live volumes behind those of snapshots.
-func (v *volume) slotsFor(run block.RunIndex) migrationSlots {
+func (v *volume) slotsFor(group block.GroupIndex) migrationSlots {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	switch {
-	case !v.core.Degraded(run):
+	case !v.core.Degraded(group):
 		return migrationSlots{v.m.migrations}
-	case v.core.RebuildYields(run):
+	case v.core.RebuildYields(group):
 		return v.m.snapshotSlots(v.core.PlannedTarget())
 	}
 	return migrationSlots{v.m.rebuilds}

@@ -179,7 +179,7 @@ func (m *Manager) grant(mp core.Map, o *opening) {
 	defer cancel()
 	err := m.cfg.Fault.Hit(faultpoint.PrimaryOpen, id.String())
 	if err == nil { // check first, so that repeated failures do not each consume a generation
-		err = m.cfg.Replicas.CheckUnwritten(ctx, id, mp.Members)
+		err = m.cfg.Replicas.CheckUnwritten(ctx, id, mp.Replicas)
 	}
 	before := mp
 	if err == nil {

@@ -51,15 +51,15 @@ func (m *Manager) BusyDisks() []block.DiskID {
 	return slices.Collect(maps.Keys(p.busyUntil))
 }
 
-func (p *pacer) markBusy(replicas []*core.Copy, now time.Duration) {
+func (p *pacer) markBusy(replicas []*core.Replica, now time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.busyUntil == nil {
 		p.busyUntil = map[block.DiskID]time.Duration{}
 	}
-	for _, cp := range replicas {
-		if cp.ServesClients() {
-			p.busyUntil[cp.Disk] = now + busyFor
+	for _, rep := range replicas {
+		if rep.ServesClients() {
+			p.busyUntil[rep.Disk] = now + busyFor
 		}
 	}
 }
@@ -95,7 +95,7 @@ type pacing struct {
 func (v *volume) tickPacing(now time.Duration) {
 	p, answered := &v.pacing, v.core.Requests()
 	if n := answered - p.answered; n >= busyRequests || n > 0 && v.core.Running() > 0 {
-		v.m.pacer.markBusy(v.core.Copies(), now)
+		v.m.pacer.markBusy(v.core.Replicas(), now)
 	}
 	p.answered = answered
 	v.hurryIfUrgent()

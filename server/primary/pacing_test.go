@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/internal/pace"
 	"github.com/gabion-storage/gabion/server/primary/repair"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 func TestDisksAreBusyWhileClientsUseThem(t *testing.T) {
@@ -43,16 +43,16 @@ func rebuildWithOtherSlotsTaken(t *testing.T, snapshot bool) {
 		r.m.migrations <- struct{}{}
 		others <- struct{}{}
 	}
-	r.disk.set(func() { r.disk.born = map[block.RunIndex]bool{0: true} })
+	r.disk.set(func() { r.disk.allocated = map[block.GroupIndex]bool{0: true} })
 	r.meta.edit(func(m *core.Map) {
 		m.Volume.Snapshot = snapshot
-		m.Volume.Replicas, m.Runs = 2, []core.Run{{Disks: []block.DiskID{r.disk.disk, lost}}}
-		m.Members = []core.Membership{{Disk: r.disk.disk, In: true}, {Disk: lost}}
+		m.Volume.Replicas, m.ExtentGroups = 2, []core.ExtentGroup{{Disks: []block.DiskID{r.disk.disk, lost}}}
+		m.Replicas = []core.ReplicaRecord{{Disk: r.disk.disk, In: true}, {Disk: lost}}
 		drain(m, lost, to)
 	})
 	r.open("/1/1")
 	testkit.Eventually(t, 10*time.Second, "the replica is rebuilt", func() bool {
-		return r.read(func(m *core.Map) bool { return slices.Contains(m.Runs[0].Disks, to) })
+		return r.read(func(m *core.Map) bool { return slices.Contains(m.ExtentGroups[0].Disks, to) })
 	})
 }
 
@@ -72,7 +72,7 @@ func TestSnapshotsForOneDiskLeaveSlotsForAnother(t *testing.T) {
 
 // digestLog is a replica that records the length of each comparison. Its content is all zeros.
 type digestLog struct {
-	member.Replica
+	replicaio.Replica
 	lengths []int64
 }
 
@@ -96,8 +96,8 @@ func TestSteadyRepairUsesSmallPiecesWhileClientsAreActive(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			v := &volume{m: &Manager{cfg: Config{Metadata: new(memMetadata)}}, ctx: t.Context(), core: new(core.Core)}
 			source := new(digestLog)
-			a := core.Equalise{
-				From: &core.Copy{Member: source}, To: &core.Copy{Member: new(digestLog)},
+			a := core.RepairRange{
+				From: &core.Replica{Handle: source}, To: &core.Replica{Handle: new(digestLog)},
 				Length: length, Paced: test.paced, MayBeSlow: test.yielding,
 			}
 			v.m.streamTo(a.To.Disk, core.WorkRebuild).Wait(t.Context(), pace.Step{Bytes: length, Busy: test.busy})

@@ -7,30 +7,30 @@ import "github.com/gabion-storage/gabion/server/primary/core"
 
 // reportProgress tells the core what each replica has observed; mu is held.
 func (v *volume) reportProgress() {
-	for _, cp := range v.core.Copies() {
-		replica := cp.Member
-		if call := v.seals[cp]; call != nil {
+	for _, rep := range v.core.Replicas() {
+		replica := rep.Handle
+		if call := v.seals[rep]; call != nil {
 			replica = call.replica
 		}
 		if replica == nil {
 			continue
 		}
 		if replica.Congested() {
-			v.core.Congested(cp)
+			v.core.Congested(rep)
 		}
-		v.core.StandsStill(cp, replica.Standstill())
+		v.core.StandsStill(rep, replica.Standstill())
 	}
 }
 
 // beginStep lets the core watch a call to a replica until end is called. An action may involve
 // several replicas, and only its single calls show which one hangs.
-func (v *volume) beginStep(cp *core.Copy) (end func()) {
+func (v *volume) beginStep(rep *core.Replica) (end func()) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	began := v.core.BeginStep(cp)
+	began := v.core.BeginStep(rep)
 	return func() {
 		v.mu.Lock()
 		defer v.mu.Unlock()
-		v.core.EndStep(cp, began)
+		v.core.EndStep(rep, began)
 	}
 }

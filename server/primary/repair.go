@@ -17,13 +17,13 @@ import (
 var repairBuffers = sync.Pool{New: func() any { return new([core.RepairStep]byte) }}
 
 // repairRange carries out a RepairRange and reports its result.
-func (v *volume) equalise(a core.Equalise) {
+func (v *volume) repairRange(a core.RepairRange) {
 	began, turn := time.Now(), a.Op.Turn()
 	copied, of, err := v.repair(a, turn.Work)
 	if a.Paced {
 		v.m.endTurn(a.To.Disk, turn, a.Length-copied, copied, time.Since(began))
 	}
-	v.event(func(c *core.Core) { c.Equalised(a, copied, of, err) })
+	v.event(func(c *core.Core) { c.RangeRepaired(a, copied, of, err) })
 }
 
 // diskPair names the repairs between two disks that share a limit. Paced ones have their own, so
@@ -47,7 +47,7 @@ func (m *Manager) repairSlot(key diskPair) (release func()) {
 
 // repair compares a range of two replicas block by block and copies the blocks that differ. of is
 // the replica that caused err.
-func (v *volume) repair(a core.Equalise, work core.Work) (copied int64, of *core.Copy, err error) {
+func (v *volume) repair(a core.RepairRange, work core.Work) (copied int64, of *core.Replica, err error) {
 	size := int64(repair.MaxStep)
 	if a.Paced && !a.MayBeSlow && v.m.streamTo(a.To.Disk, work).Contended() {
 		size = repair.ContendedStep
@@ -75,7 +75,7 @@ func (v *volume) runTask(t repair.Task) {
 	for calls := t.Next(); len(calls) > 0; calls = t.Next() {
 		errs, last := make([]error, len(calls)), len(calls)-1
 		run := func(i int) error {
-			defer v.beginStep(calls[i].Copy)()
+			defer v.beginStep(calls[i].Replica)()
 			errs[i] = calls[i].Do(v.ctx)
 			return nil
 		}
@@ -95,13 +95,13 @@ func (v *volume) runTask(t repair.Task) {
 
 // readDirtyBits returns the union of several replicas' dirty bits. of is the replica that caused
 // err.
-func (v *volume) readDirtyBits(a core.ReadMarks) (all []block.ExtentMarks, of *core.Copy, err error) {
-	for _, cp := range a.Of {
-		end := v.beginStep(cp)
-		list, err := cp.Member.Marks(v.ctx, v.core.Generation())
+func (v *volume) readDirtyBits(a core.ReadDirtyBits) (all []block.DirtyExtent, of *core.Replica, err error) {
+	for _, rep := range a.Of {
+		end := v.beginStep(rep)
+		list, err := rep.Handle.DirtyExtents(v.ctx, v.core.Generation())
 		end()
 		if err != nil {
-			return nil, cp, err
+			return nil, rep, err
 		}
 		all = repair.MergeDirtyBits(all, list)
 	}

@@ -51,9 +51,9 @@ var errMustWait = errors.New("reserving space would wait for a disk")
 func reserve(op *core.Op, s *scratch, wait bool) (failed int, err error) {
 	for i := range op.IOs {
 		io := &op.IOs[i]
-		if err = io.Copy.Tag.(*lane).reserve(io, s, wait); err != nil {
+		if err = io.Replica.Tag.(*lane).reserve(io, s, wait); err != nil {
 			for j := range i {
-				op.IOs[j].Member.Release(&op.IOs[j].IO)
+				op.IOs[j].Handle.Release(&op.IOs[j].IO)
 			}
 			return i, err
 		}
@@ -64,7 +64,7 @@ func reserve(op *core.Op, s *scratch, wait bool) (failed int, err error) {
 // reserve reserves space for one IO. Only one thread of a lane waits for its disk.
 func (l *lane) reserve(io *core.IO, s *scratch, wait bool) error {
 	switch {
-	case io.Member.TryReserve(&io.IO):
+	case io.Handle.TryReserve(&io.IO):
 		return nil
 	case !wait:
 		return errMustWait
@@ -72,7 +72,7 @@ func (l *lane) reserve(io *core.IO, s *scratch, wait bool) error {
 	s.batch.Submit() // its IOs may be for other disks
 	l.reserving.Lock()
 	defer l.reserving.Unlock()
-	return io.Member.Reserve(&io.IO)
+	return io.Handle.Reserve(&io.IO)
 }
 
 // write starts the IOs of a mutation, unless reserve has returned an error.
@@ -95,11 +95,11 @@ func start(op *core.Op, s *scratch) {
 				continue
 			}
 			left--
-			if io.Copy == nil { // a read of an unallocated range
+			if io.Replica == nil { // a read of an unallocated range
 				clear(io.Data)
 				s.finished = append(s.finished, io)
 			} else {
-				io.Copy.Tag.(*lane).start(io, &s.batch)
+				io.Replica.Tag.(*lane).start(io, &s.batch)
 			}
 		}
 	}

@@ -15,10 +15,10 @@ func (s *script) check(a core.Check) {
 	s.core.Checked(a, r)
 }
 
-func replicaNames(replicas []*core.Copy) string {
+func replicaNames(replicas []*core.Replica) string {
 	var names []string
-	for _, cp := range replicas {
-		names = append(names, diskName(cp.Disk))
+	for _, rep := range replicas {
+		names = append(names, diskName(rep.Disk))
 	}
 	return strings.Join(names, "+")
 }

@@ -32,8 +32,8 @@ func (s *script) planVerb(verb string, args []string) {
 	case "remedy": // none | move | mark-out: the answer to ReportFull
 		s.remedy = core.Remedy(slices.Index(remedyNames, args[0]))
 	case "flag": // A [full]: sets the computed fields of a replica record
-		for i := range s.meta.m.Members {
-			if m := &s.meta.m.Members[i]; m.Disk == diskID(args[0]) {
+		for i := range s.meta.m.Replicas {
+			if m := &s.meta.m.Replicas[i]; m.Disk == diskID(args[0]) {
 				m.Full = has(args, "full")
 			}
 		}
@@ -56,7 +56,7 @@ func moveOf(args []string) (m core.Move) {
 	runs, _ := option(args, "runs")
 	for text := range strings.SplitSeq(runs, ",") {
 		if n, err := strconv.Atoi(text); err == nil {
-			m.Runs = append(m.Runs, block.RunIndex(n))
+			m.ExtentGroups = append(m.ExtentGroups, block.GroupIndex(n))
 		}
 	}
 	return m
@@ -67,22 +67,22 @@ func (s *script) answerPlan(a core.Action) {
 	c := s.core
 	switch a := a.(type) {
 	case core.Replace:
-		run, err := s.meta.ReplaceDisk(context.Background(), s.meta.m.Volume.ID, c.Generation(), a.Run)
-		s.printf("replace %d:%s: %s", a.Run, diskNames(run.Disks), errorName(err))
-		c.Replaced(run, err)
-	case core.ArriveRun:
+		group, err := s.meta.ReplaceDisk(context.Background(), s.meta.m.Volume.ID, c.Generation(), a.ExtentGroup)
+		s.printf("replace %d:%s: %s", a.ExtentGroup, diskNames(group.Disks), errorName(err))
+		c.Replaced(group, err)
+	case core.ArriveGroup:
 		err := s.next("fail arrive")
-		s.printf("arrive %d on %s: %s", a.Run, diskName(a.Copy.Disk), errorName(err))
-		c.Arrived(a.Copy, err)
-	case core.SettleRuns:
-		s.printf("settle %s keep %v delete %v", diskName(a.Copy.Disk), a.Here, a.Gone)
+		s.printf("arrive %d on %s: %s", a.ExtentGroup, diskName(a.Replica.Disk), errorName(err))
+		c.Arrived(a.Replica, err)
+	case core.SettleGroups:
+		s.printf("settle %s keep %v delete %v", diskName(a.Replica.Disk), a.Here, a.Gone)
 		c.Settled(a, s.next("fail settle"))
 	case core.ReportFull:
 		name, err := "placement", s.next("fail full")
 		if !a.Disk.IsZero() {
 			name = diskName(a.Disk)
 		}
-		s.printf("report full %s %v: %s %s", name, a.Runs, remedyNames[s.remedy], errorName(err))
+		s.printf("report full %s %v: %s %s", name, a.ExtentGroups, remedyNames[s.remedy], errorName(err))
 		c.FullReported(a, s.remedy, err)
 	default:
 		s.answerSilently(a)
@@ -96,7 +96,7 @@ func (s *script) answerSilently(a core.Action) {
 	case core.StoreLayout:
 		c.LayoutStored(a, nil)
 	case core.StoreStamp:
-		s.member(diskName(a.Copy.Disk)).stamp = a.Stamp
+		s.replica(diskName(a.Replica.Disk)).stamp = a.Stamp
 		c.StampStored(a, nil)
 	case core.ReportStamps:
 		c.StampsReported(a, nil)
@@ -107,8 +107,8 @@ func (s *script) answerSilently(a core.Action) {
 		for n := range all {
 			all[n] = ^uint64(0)
 		}
-		for _, cp := range a.Of {
-			c.Surveyed(a, cp, all)
+		for _, rep := range a.Of {
+			c.Surveyed(a, rep, all)
 		}
 	}
 }
@@ -121,9 +121,9 @@ func diskNames(disks []block.DiskID) (names string) {
 }
 
 // plannedPlacement applies the stored move to an extent group.
-func (s *memMetadata) plannedPlacement(r core.Run) core.Run {
+func (s *memMetadata) plannedPlacement(r core.ExtentGroup) core.ExtentGroup {
 	switch m := s.m.Move; {
-	case !slices.Contains(m.Runs, r.Index) || m.To.IsZero():
+	case !slices.Contains(m.ExtentGroups, r.Index) || m.To.IsZero():
 	case m.From.IsZero():
 		r.Disks = append(r.Disks, m.To)
 	default:
@@ -132,16 +132,16 @@ func (s *memMetadata) plannedPlacement(r core.Run) core.Run {
 	return r
 }
 
-// moveRun changes the placement of an extent group, and strikes it off the stored move.
-func (s *memMetadata) moveRun(next core.Run) {
-	i := slices.IndexFunc(s.m.Runs, func(r core.Run) bool { return r.Index == next.Index })
-	for n, m := range s.m.Members {
-		if slices.Contains(s.m.Runs[i].Disks, m.Disk) && !slices.Contains(next.Disks, m.Disk) {
-			s.m.Members[n].Moved = s.m.Generation
+// moveGroup changes the placement of an extent group, and strikes it off the stored move.
+func (s *memMetadata) moveGroup(next core.ExtentGroup) {
+	i := slices.IndexFunc(s.m.ExtentGroups, func(r core.ExtentGroup) bool { return r.Index == next.Index })
+	for n, m := range s.m.Replicas {
+		if slices.Contains(s.m.ExtentGroups[i].Disks, m.Disk) && !slices.Contains(next.Disks, m.Disk) {
+			s.m.Replicas[n].Moved = s.m.Generation
 		}
 	}
-	s.m.Runs[i] = next
-	if s.m.Move.Runs = without(s.m.Move.Runs, next.Index); len(s.m.Move.Runs) == 0 {
+	s.m.ExtentGroups[i] = next
+	if s.m.Move.ExtentGroups = without(s.m.Move.ExtentGroups, next.Index); len(s.m.Move.ExtentGroups) == 0 {
 		s.m.Move = core.Move{}
 	}
 }

@@ -98,7 +98,7 @@ type script struct {
 
 const (
 	scriptExtent = 1 << 20
-	scriptRun    = block.ExtentsPerRun * scriptExtent
+	scriptRun    = block.ExtentsPerGroup * scriptExtent
 )
 
 func (s *script) printf(format string, args ...any) {
@@ -197,7 +197,7 @@ func (s *script) verb(verb string, args []string) {
 		return
 	case "place": // A,B+C: where extent groups are allocated
 		disks := strings.Split(args[0], ",")
-		s.meta.place = func(r block.RunIndex) []block.DiskID { return disksOf(disks[int(r)%len(disks)]) }
+		s.meta.place = func(r block.GroupIndex) []block.DiskID { return disksOf(disks[int(r)%len(disks)]) }
 		return
 	case "mark": // A extent:region,...: sets dirty bits
 		s.mark(args)
@@ -243,8 +243,8 @@ func (s *script) verb(verb string, args []string) {
 		s.submit(verb, args)
 	case "scatter": // conn runs=5,1,4: completes a write to each extent group in turn
 		list, _ := option(args, "runs")
-		for run := range strings.SplitSeq(list, ",") {
-			s.verb("write", []string{args[0], "scattered", "at=" + run + "run"})
+		for group := range strings.SplitSeq(list, ",") {
+			s.verb("write", []string{args[0], "scattered", "at=" + group + "run"})
 			s.verb("finish", []string{"scattered"})
 		}
 	case "finish": // request [part=N] [error]
@@ -255,11 +255,11 @@ func (s *script) verb(verb string, args []string) {
 		s.meta.edit(func(m *core.Map) { m.Volume.WantedSize = number(args, "to", 0) })
 	case "cut": // volume [revert]: requests a clone; "uncut" deletes it
 		s.meta.edit(func(m *core.Map) {
-			m.Cuts = append(m.Cuts, core.PendingCut{Volume: block.VolumeID{UUID: id(args[0][0])}, Name: args[0], Size: m.Volume.Size, Revert: slices.Contains(args, "revert")})
+			m.Clones = append(m.Clones, core.PendingClone{Volume: block.VolumeID{UUID: id(args[0][0])}, Name: args[0], Size: m.Volume.Size, Revert: slices.Contains(args, "revert")})
 		})
 	case "uncut":
 		s.meta.edit(func(m *core.Map) {
-			m.Cuts = slices.DeleteFunc(slices.Clone(m.Cuts), func(p core.PendingCut) bool { return p.Name == args[0] })
+			m.Clones = slices.DeleteFunc(slices.Clone(m.Clones), func(p core.PendingClone) bool { return p.Name == args[0] })
 		})
 	case "touch": // an administrator's command that changes nothing of interest
 		s.meta.edit(func(*core.Map) {})
@@ -277,9 +277,9 @@ func (s *script) verb(verb string, args []string) {
 			s.settle()
 		}
 	case "congested": // A: its disk or link has worked off part of a backlog
-		for _, cp := range s.core.Copies() {
-			if cp.Disk == diskID(args[0]) {
-				s.core.Congested(cp)
+		for _, rep := range s.core.Replicas() {
+			if rep.Disk == diskID(args[0]) {
+				s.core.Congested(rep)
 			}
 		}
 		return
@@ -302,10 +302,10 @@ func (s *script) verb(verb string, args []string) {
 	case "look": // [at=0]: where BLOCK_STATUS of 4 KiB is asked
 		s.core.Now(s.now)
 		at := number(args, "at", 0)
-		if p := s.core.Look(at, at+4096); p.Member == nil {
+		if p := s.core.Look(at, at+4096); p.Handle == nil {
 			s.printf("data")
 		} else {
-			s.printf("ask %s", diskName(p.Member.Disk()))
+			s.printf("ask %s", diskName(p.Handle.Disk()))
 		}
 		return
 	case "wait": // the long wait that the status reports
@@ -317,7 +317,7 @@ func (s *script) verb(verb string, args []string) {
 	case "status":
 		st := s.core.Status()
 		s.printf("sessions %d, in flight %d, queued %d, blocked %d, births %d, space %d, syncing %d, epoch %d, size %dM",
-			st.Sessions, st.InFlight, st.Queued, st.Blocked, st.Births, st.Space, st.Syncing, st.CacheEpoch, st.Size>>20)
+			st.Sessions, st.InFlight, st.Queued, st.Blocked, st.Allocations, st.Space, st.Syncing, st.CacheEpoch, st.Size>>20)
 		if st.Problem != "" {
 			s.printf("%s %s", st.Problem, st.Remedy)
 		}
@@ -343,8 +343,8 @@ func (s *script) volume(args []string) {
 	list, _ := option(args, "disks")
 	for d := range strings.SplitSeq(list, ",") {
 		if d != "" {
-			m := newMember(diskID(d), block.Geometry{ExtentSize: scriptExtent}, 0)
-			s.disks.members = append(s.disks.members, m)
+			m := newReplica(diskID(d), block.Geometry{ExtentSize: scriptExtent}, 0)
+			s.disks.replicas = append(s.disks.replicas, m)
 		}
 	}
 	runs, _ := option(args, "runs")
@@ -355,19 +355,19 @@ func (s *script) volume(args []string) {
 		}
 		index, disks, _ := strings.Cut(r, ":")
 		n, _ := strconv.Atoi(index)
-		s.meta.m.Runs = append(s.meta.m.Runs, core.Run{Index: block.RunIndex(n), Disks: disksOf(disks)})
+		s.meta.m.ExtentGroups = append(s.meta.m.ExtentGroups, core.ExtentGroup{Index: block.GroupIndex(n), Disks: disksOf(disks)})
 		for _, d := range disksOf(disks) {
-			if !slices.ContainsFunc(s.meta.m.Members, func(m core.Membership) bool { return m.Disk == d }) {
-				s.meta.m.Members = append(s.meta.m.Members,
-					core.Membership{Disk: d, In: !strings.Contains(out, diskName(d)), Incarnation: s.member(diskName(d)).incarnation})
+			if !slices.ContainsFunc(s.meta.m.Replicas, func(m core.ReplicaRecord) bool { return m.Disk == d }) {
+				s.meta.m.Replicas = append(s.meta.m.Replicas,
+					core.ReplicaRecord{Disk: d, In: !strings.Contains(out, diskName(d)), Incarnation: s.replica(diskName(d)).incarnation})
 			}
 		}
 	}
 	if d, ok := option(args, "emptied"); ok { // a replica whose extent groups have all moved away
-		s.meta.m.Members = append(s.meta.m.Members,
-			core.Membership{Disk: diskID(d), In: true, Incarnation: s.member(d).incarnation})
+		s.meta.m.Replicas = append(s.meta.m.Replicas,
+			core.ReplicaRecord{Disk: diskID(d), In: true, Incarnation: s.replica(d).incarnation})
 	}
-	s.meta.place = func(block.RunIndex) []block.DiskID { return []block.DiskID{diskID("A")} }
+	s.meta.place = func(block.GroupIndex) []block.DiskID { return []block.DiskID{diskID("A")} }
 }
 
 func (s *script) attachment(n byte) {
@@ -375,8 +375,8 @@ func (s *script) attachment(n byte) {
 		core.Attachment{ID: block.AttachmentID{UUID: id(n)}, Node: fmt.Sprintf("c%d", n), TokenDigest: sha256.Sum256([]byte{n})})
 }
 
-func (s *script) member(name string) *memMember {
-	for _, m := range s.disks.members {
+func (s *script) replica(name string) *memReplica {
+	for _, m := range s.disks.replicas {
 		if m.disk == diskID(name) {
 			return m
 		}
@@ -386,7 +386,7 @@ func (s *script) member(name string) *memMember {
 }
 
 func (s *script) disk(name string, args []string) {
-	m := s.member(name)
+	m := s.replica(name)
 	if has(args, "boot") {
 		m.incarnation.Boot = id(byte(number(args, "boot", 0)))
 	}
@@ -400,8 +400,8 @@ func (s *script) disk(name string, args []string) {
 		m.unflushed = v != "false"
 	}
 	if has(args, "arriving") {
-		r := block.RunIndex(number(args, "arriving", 0))
-		m.born[r], m.moving[r] = true, true
+		r := block.GroupIndex(number(args, "arriving", 0))
+		m.allocated[r], m.moving[r] = true, true
 	}
 	if has(args, "lost") {
 		m.lost = []block.ExtentIndex{block.ExtentIndex(number(args, "lost", 0))}
@@ -413,7 +413,7 @@ func (s *script) disk(name string, args []string) {
 }
 
 func (s *script) mark(args []string) {
-	m := s.member(args[0])
+	m := s.replica(args[0])
 	for r := range strings.SplitSeq(args[1], ",") {
 		var x, region int64
 		if _, err := fmt.Sscanf(r, "%d:%d", &x, &region); err != nil {
@@ -530,11 +530,11 @@ func describeWait(w core.Wait) string {
 func describeIOs(op *core.Op) string {
 	var b strings.Builder
 	for _, io := range op.IOs {
-		if io.Copy == nil {
+		if io.Replica == nil {
 			fmt.Fprintf(&b, " zeros[%dk+%dk]", io.Offset>>10, io.Length>>10)
 			continue
 		}
-		fmt.Fprintf(&b, " %s[%dk+%dk]", diskName(io.Copy.Disk), io.Offset>>10, io.Length>>10)
+		fmt.Fprintf(&b, " %s[%dk+%dk]", diskName(io.Replica.Disk), io.Offset>>10, io.Length>>10)
 		if io.Sequence > 0 {
 			fmt.Fprintf(&b, "#%d", io.Sequence)
 		}
@@ -545,35 +545,35 @@ func describeIOs(op *core.Op) string {
 // kind is an action's name for hold and go.
 func kind(a core.Action) string {
 	switch a := a.(type) {
-	case core.SealCopy:
+	case core.SealReplica:
 		return "seal"
-	case core.AskPromise:
+	case core.AskLease:
 		return "promise"
-	case core.SyncCopy:
+	case core.SyncReplica:
 		return "sync"
-	case core.BirthRuns:
+	case core.AllocateGroups:
 		return "birth"
-	case core.GrowCopy:
+	case core.GrowReplica:
 		return "grow"
-	case core.ClearMarks:
+	case core.ClearDirtyBits:
 		return "clear"
-	case core.RestoreRuns:
+	case core.RestoreGroups:
 		return "restore"
-	case core.ReadMarks:
+	case core.ReadDirtyBits:
 		return "marks"
-	case core.Equalise, core.Check:
+	case core.RepairRange, core.Check:
 		return "equalise"
-	case core.CutCopy:
+	case core.StartClone:
 		return "cut"
-	case core.FinishCopy:
+	case core.AwaitClone:
 		return "finish-cut"
 	case core.Place:
 		return "place"
 	case core.Replace:
 		return "replace"
-	case core.ArriveRun:
+	case core.ArriveGroup:
 		return "arrive"
-	case core.SettleRuns:
+	case core.SettleGroups:
 		return "settle"
 	case core.ReportFull:
 		return "full"
@@ -603,14 +603,14 @@ func (s *script) letGo(kinds []string) {
 	for _, a := range waiting {
 		of := ""
 		switch a := a.(type) {
-		case core.GrowCopy:
-			of = diskName(a.Copy.Disk)
-		case core.SyncCopy:
-			of = diskName(a.Copy.Disk)
-		case core.CutCopy:
-			of = diskName(a.Copy.Disk)
-		case core.FinishCopy:
-			of = diskName(a.Copy.Disk)
+		case core.GrowReplica:
+			of = diskName(a.Replica.Disk)
+		case core.SyncReplica:
+			of = diskName(a.Replica.Disk)
+		case core.StartClone:
+			of = diskName(a.Replica.Disk)
+		case core.AwaitClone:
+			of = diskName(a.Replica.Disk)
 		}
 		if slices.Contains(kinds, kind(a)) || slices.Contains(kinds, kind(a)+":"+of) {
 			s.answer(a)
@@ -627,71 +627,71 @@ func (s *script) letGo(kinds []string) {
 func (s *script) answer(a core.Action) {
 	ctx, c := context.Background(), s.core
 	switch a := a.(type) {
-	case core.SealCopy:
-		m, err := s.disks.Member(ctx, a.Volume, a.Copy.Disk)
+	case core.SealReplica:
+		m, err := s.disks.Replica(ctx, a.Volume, a.Replica.Disk)
 		var sealed block.Sealed
 		if err == nil {
 			if err = s.next("fail seal"); err == nil {
 				sealed, err = m.Seal(ctx, a.Seal)
 			}
 		}
-		s.printf("seal %s born %v: %s", diskName(a.Copy.Disk), a.Seal.Born, errorName(err))
-		c.Sealed(a.Copy, m, sealed, err)
-	case core.AskPromise:
+		s.printf("seal %s born %v: %s", diskName(a.Replica.Disk), a.Seal.Allocated, errorName(err))
+		c.Sealed(a.Replica, m, sealed, err)
+	case core.AskLease:
 		err := s.next("fail promise")
 		if err != nil {
-			s.printf("promise %s: %s", diskName(a.Copy.Disk), errorName(err))
+			s.printf("promise %s: %s", diskName(a.Replica.Disk), errorName(err))
 		}
-		c.Promised(a.Copy, err)
-	case core.EndPromise:
-		s.printf("end promise %s", diskName(a.Member.Disk()))
-	case core.SyncCopy:
+		c.LeaseGranted(a.Replica, err)
+	case core.EndLease:
+		s.printf("end promise %s", diskName(a.Handle.Disk()))
+	case core.SyncReplica:
 		err := s.next("fail sync")
-		s.printf("sync %s: %s", diskName(a.Copy.Disk), errorName(err))
-		c.Synced(a.Copy, err)
-	case core.BirthRuns:
+		s.printf("sync %s: %s", diskName(a.Replica.Disk), errorName(err))
+		c.Synced(a.Replica, err)
+	case core.AllocateGroups:
 		err := s.next("fail birth")
-		s.printf("birth %s %v: %s", diskName(a.Copy.Disk), a.Runs, errorName(err))
-		c.Born(a.Copy, err)
-	case core.GrowCopy:
+		s.printf("birth %s %v: %s", diskName(a.Replica.Disk), a.ExtentGroups, errorName(err))
+		c.Allocated(a.Replica, err)
+	case core.GrowReplica:
 		err := s.next("fail grow")
-		s.printf("grow %s to %dM: %s", diskName(a.Copy.Disk), a.Size>>20, errorName(err))
-		c.Grown(a.Copy, err)
-	case core.ClearMarks:
+		s.printf("grow %s to %dM: %s", diskName(a.Replica.Disk), a.Size>>20, errorName(err))
+		c.Grown(a.Replica, err)
+	case core.ClearDirtyBits:
 		kinds := ""
 		if !a.Equal {
 			kinds = ", unflushed only"
 		} else if a.Expire {
 			kinds = ", by expiry"
 		}
-		s.printf("clear %s up to %d%s", diskName(a.Copy.Disk), a.Upto, kinds)
-		c.Cleared(a.Copy, nil)
-	case core.RestoreRuns:
+		s.printf("clear %s up to %d%s", diskName(a.Replica.Disk), a.Upto, kinds)
+		c.Cleared(a.Replica, nil)
+	case core.RestoreGroups:
 		err := s.next("fail restore")
-		s.printf("restore %s %v: %s", diskName(a.Copy.Disk), a.Runs, errorName(err))
-		c.Restored(a.Copy, err)
-	case core.CutCopy:
+		s.printf("restore %s %v: %s", diskName(a.Replica.Disk), a.ExtentGroups, errorName(err))
+		c.Restored(a.Replica, err)
+	case core.StartClone:
 		err := s.next("fail cut")
-		s.printf("cut %s %v for %s@%d, %dM: %s", diskName(a.Copy.Disk), a.Cut.Runs, a.Cut.Name, a.Cut.Generation, a.Cut.Size>>20, errorName(err))
-		c.Cut(a, err)
-	case core.FinishCopy:
+		s.printf("cut %s %v for %s@%d, %dM: %s", diskName(a.Replica.Disk), a.Clone.ExtentGroups, a.Clone.Name, a.Clone.Generation, a.Clone.Size>>20, errorName(err))
+		c.CloneStarted(a, err)
+	case core.AwaitClone:
 		err := s.next("fail finish-cut")
-		s.printf("finish %s on %s: %s", volumeName(a.Volume), diskName(a.Copy.Disk), errorName(err))
-		c.CopyFinished(a, err)
-	case core.EndCut:
-		s.printf("end cut of %s on %s", volumeName(a.Volume), diskName(a.Member.Disk()))
-	case core.ReadMarks:
-		s.marks(a)
-	case core.Equalise:
-		s.equalise(a)
+		s.printf("finish %s on %s: %s", volumeName(a.Volume), diskName(a.Replica.Disk), errorName(err))
+		c.CloneAwaited(a, err)
+	case core.AbortClone:
+		s.printf("end cut of %s on %s", volumeName(a.Volume), diskName(a.Handle.Disk()))
+	case core.ReadDirtyBits:
+		s.dirtyExtents(a)
+	case core.RepairRange:
+		s.repairRange(a)
 	case core.Check:
 		s.check(a)
 	case core.HangUp:
-		s.printf("release %s", diskName(a.Member.Disk()))
+		s.printf("release %s", diskName(a.Handle.Disk()))
 	case core.Place:
-		runs, err := s.meta.PlaceRuns(ctx, s.meta.m.Volume.ID, c.Generation(), a.Runs)
-		s.printf("place %v: %s", a.Runs, errorName(err))
-		c.Placed(runs, err)
+		groups, err := s.meta.PlaceExtentGroups(ctx, s.meta.m.Volume.ID, c.Generation(), a.ExtentGroups)
+		s.printf("place %v: %s", a.ExtentGroups, errorName(err))
+		c.Placed(groups, err)
 	case core.Send:
 		v, err := s.meta.Propose(ctx, a.Fence, a.Command)
 		s.printf("send %s at %d: %s", describeCommand(a.Command), a.Fence.Version, errorName(err))
@@ -718,34 +718,34 @@ func (s *script) answer(a core.Action) {
 	}
 }
 
-// marks reads the dirty bits that a script set with "mark A 0:3".
-func (s *script) marks(a core.ReadMarks) {
+// dirtyExtents reads the dirty bits that a script set with "mark A 0:3".
+func (s *script) dirtyExtents(a core.ReadDirtyBits) {
 	err := s.next("fail marks")
-	var all []block.ExtentMarks
+	var all []block.DirtyExtent
 	names := ""
-	for _, cp := range a.Of {
-		names += " " + diskName(cp.Disk)
-		list, _ := s.member(diskName(cp.Disk)).Marks(context.Background(), s.core.Generation())
+	for _, rep := range a.Of {
+		names += " " + diskName(rep.Disk)
+		list, _ := s.replica(diskName(rep.Disk)).DirtyExtents(context.Background(), s.core.Generation())
 		all = repair.MergeDirtyBits(all, list)
 	}
 	s.printf("marks of%s: %v %s", names, all, errorName(err))
-	s.core.Marked(a, all, a.Of[0], err)
+	s.core.DirtyBitsRead(a, all, a.Of[0], err)
 }
 
-// equalise performs a repair. A failure is attributed to the target.
-func (s *script) equalise(a core.Equalise) {
+// repairRange performs a repair. A failure is attributed to the target.
+func (s *script) repairRange(a core.RepairRange) {
 	err := s.next("fail equalise")
 	if !a.Migrates() || a.Offset%scriptRun == 0 || err != nil { // one step stands for a migration
 		s.printf("equalise %s from %s [%dk+%dk]#%d: %s", diskName(a.To.Disk), diskName(a.From.Disk), a.Offset>>10, a.Length>>10, a.Sequence, errorName(err))
 	}
-	s.core.Equalised(a, a.Length, a.To, err)
+	s.core.RangeRepaired(a, a.Length, a.To, err)
 }
 
 func describeCommand(c core.Command) string {
 	switch c := c.(type) {
 	case core.Takeover:
 		var b strings.Builder
-		for _, m := range c.Members {
+		for _, m := range c.Replicas {
 			fmt.Fprintf(&b, " %s@%d", diskName(m.Disk), m.Admitted)
 			if !m.In {
 				b.WriteString("(out)")
@@ -755,22 +755,22 @@ func describeCommand(c core.Command) string {
 			b.WriteString(" raise")
 		}
 		return "takeover" + b.String()
-	case core.CommitRuns:
+	case core.CommitExtentGroups:
 		var b strings.Builder
-		for _, r := range c.Runs {
+		for _, r := range c.ExtentGroups {
 			fmt.Fprintf(&b, " %d:", r.Index)
 			for _, d := range r.Disks {
 				b.WriteString(diskName(d))
 			}
 		}
-		for _, m := range c.Members {
+		for _, m := range c.Replicas {
 			fmt.Fprintf(&b, " new %s", diskName(m.Disk))
 			if !m.In {
 				b.WriteString("(out)")
 			}
 		}
 		return "commit" + b.String()
-	case core.Leave:
+	case core.MarkOut:
 		if c.Full {
 			return "leave " + diskName(c.Disk) + " full"
 		}
@@ -778,20 +778,20 @@ func describeCommand(c core.Command) string {
 			return "leave " + diskName(c.Disk) + " restarted"
 		}
 		return "leave " + diskName(c.Disk)
-	case core.Join:
-		return "join " + diskName(c.Member.Disk)
-	case core.MoveRun:
-		return fmt.Sprintf("move %d:%s", c.Run.Index, diskNames(c.Run.Disks))
+	case core.MarkIn:
+		return "join " + diskName(c.Replica.Disk)
+	case core.MoveExtentGroup:
+		return fmt.Sprintf("move %d:%s", c.ExtentGroup.Index, diskNames(c.ExtentGroup.Disks))
 	case core.DropReplica:
-		return fmt.Sprintf("drop %s from %v", diskName(c.Disk), c.Runs)
+		return fmt.Sprintf("drop %s from %v", diskName(c.Disk), c.ExtentGroups)
 	case core.ConfirmWriteThrough:
 		return "confirm write-through"
-	case core.TakeCut:
+	case core.TakeClone:
 		if c.Identical {
 			return fmt.Sprintf("take identical %s@%d", volumeName(c.Volume), c.Generation)
 		}
 		return fmt.Sprintf("take %s@%d", volumeName(c.Volume), c.Generation)
-	case core.FinishCut:
+	case core.FinishClone:
 		return "finish " + volumeName(c.Volume)
 	case core.ConfirmSize:
 		return fmt.Sprintf("confirm %dM", c.Size>>20)

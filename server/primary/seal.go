@@ -8,53 +8,53 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
-// sealCall is a SealCopy that has left the disk's queue. The volume's mu guards it.
+// sealCall is a SealReplica that has left the disk's queue. The volume's mu guards it.
 type sealCall struct {
-	replica member.Replica // nil until the replica has been reached
+	replica replicaio.Replica // nil until the replica has been reached
 	cancel  context.CancelFunc
 	abort   error // why the core has cancelled it, or nil
 }
 
-// seal carries out a SealCopy. It has no deadline: the core watches its progress.
-func (v *volume) seal(a core.SealCopy) {
-	var replica member.Replica
+// seal carries out a SealReplica. It has no deadline: the core watches its progress.
+func (v *volume) seal(a core.SealReplica) {
+	var replica replicaio.Replica
 	var sealed block.Sealed
 	ctx, cancel := context.WithCancel(v.ctx)
 	defer cancel()
 	call := &sealCall{cancel: cancel}
-	v.event(func(c *core.Core) { c.SealQueued(a.Copy, true) })
+	v.event(func(c *core.Core) { c.SealQueued(a.Replica, true) })
 	err := v.hit(faultpoint.PrimarySeal)
 	if err == nil {
-		err = v.m.sealQueue(a.Copy.Disk).run(ctx, func() (err error) {
+		err = v.m.sealQueue(a.Replica.Disk).run(ctx, func() (err error) {
 			v.event(func(c *core.Core) {
-				v.seals[a.Copy] = call
-				c.SealQueued(a.Copy, false)
+				v.seals[a.Replica] = call
+				c.SealQueued(a.Replica, false)
 			})
-			replica, sealed, err = v.sealMember(ctx, a, call)
+			replica, sealed, err = v.sealReplica(ctx, a, call)
 			return err
 		})
 	}
 	v.event(func(c *core.Core) {
-		delete(v.seals, a.Copy)
+		delete(v.seals, a.Replica)
 		if call.abort != nil && err != nil && !errors.Is(err, block.ErrStale) {
 			err = call.abort
 		}
-		if a.Copy.Tag == nil {
-			a.Copy.Tag = newLane(v, a.Copy)
+		if a.Replica.Tag == nil {
+			a.Replica.Tag = newLane(v, a.Replica)
 		}
-		c.Sealed(a.Copy, replica, sealed, err)
-		if replica != nil && !replica.Remote() && !a.Copy.IsSealed() { // the core rejected the seal, and closes only links
+		c.Sealed(a.Replica, replica, sealed, err)
+		if replica != nil && !replica.Remote() && !a.Replica.IsSealed() { // the core rejected the seal, and closes only links
 			replica.Close()
 		}
 	})
 }
 
-// sealMember connects to a replica and seals it.
-func (v *volume) sealMember(ctx context.Context, a core.SealCopy, call *sealCall) (member.Replica, block.Sealed, error) {
-	replica, err := v.m.cfg.Replicas.Member(ctx, a.Volume, a.Copy.Disk)
+// sealReplica connects to a replica and seals it.
+func (v *volume) sealReplica(ctx context.Context, a core.SealReplica, call *sealCall) (replicaio.Replica, block.Sealed, error) {
+	replica, err := v.m.cfg.Replicas.Replica(ctx, a.Volume, a.Replica.Disk)
 	if err != nil {
 		return nil, block.Sealed{}, err
 	}
@@ -73,18 +73,18 @@ func (v *volume) sealMember(ctx context.Context, a core.SealCopy, call *sealCall
 
 // restoreChosen makes a replica usable that an operator chose because no better one exists. It
 // fills missing extents with zeros, and accepts a rolled-back disk.
-func (v *volume) restoreChosen(ctx context.Context, replica member.Replica, a core.SealCopy, s *block.Sealed) error {
+func (v *volume) restoreChosen(ctx context.Context, replica replicaio.Replica, a core.SealReplica, s *block.Sealed) error {
 	g := v.core.Generation()
 	if len(s.Lost) == 0 && s.Generation >= a.Seal.Admitted {
 		return nil
 	}
 	var err error
-	gone := slices.DeleteFunc(slices.Clone(s.Unsettled), func(r block.RunIndex) bool { return slices.Contains(a.Seal.Born, r) })
+	gone := slices.DeleteFunc(slices.Clone(s.Unsettled), func(r block.GroupIndex) bool { return slices.Contains(a.Seal.Allocated, r) })
 	if len(gone) > 0 { // first, because Restore erases the evidence that explains them
 		err = replica.Settle(ctx, g, nil, gone)
 	}
 	if err == nil {
-		err = replica.Restore(ctx, g, a.Seal.Born)
+		err = replica.Restore(ctx, g, a.Seal.Allocated)
 	}
 	s.Lost, s.Generation = nil, g
 	return err
@@ -93,7 +93,7 @@ func (v *volume) restoreChosen(ctx context.Context, replica member.Replica, a co
 func (v *volume) abortSeal(a core.AbortSeal) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if call := v.seals[a.Copy]; call != nil {
+	if call := v.seals[a.Replica]; call != nil {
 		call.abort = a.Reason
 		call.cancel()
 	}

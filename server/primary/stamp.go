@@ -105,19 +105,19 @@ func (v *volume) stampFinally(ctx context.Context, plan core.FinalSync, syncErrs
 	defer cancel()
 	errs := slices.Clone(syncErrs)
 	var calls sync.WaitGroup
-	for i, cp := range plan.Copies {
+	for i, rep := range plan.Replicas {
 		if errs[i] == nil {
 			calls.Go(func() {
-				errs[i] = v.await(ctx, func() error { return cp.Member.StoreStamp(ctx, v.core.Generation(), plan.Stamp) })
+				errs[i] = v.await(ctx, func() error { return rep.Handle.StoreStamp(ctx, v.core.Generation(), plan.Stamp) })
 			})
 		}
 	}
 	calls.Wait()
 	report := core.ReportStamps{Fence: core.Fence{Volume: v.id, Generation: v.core.Generation()}}
-	for i, cp := range plan.Copies {
+	for i, rep := range plan.Replicas {
 		if errs[i] == nil {
-			report.Replicas = append(report.Replicas, core.ReplicaStamp{Disk: cp.Disk, Stamp: plan.Stamp})
+			report.Replicas = append(report.Replicas, core.ReplicaStamp{Disk: rep.Disk, Stamp: plan.Stamp})
 		}
 	}
-	return len(report.Replicas) > 0 && submit(ctx, v.m.witness.urgent, report) == nil && len(report.Replicas) == len(plan.Copies)
+	return len(report.Replicas) > 0 && submit(ctx, v.m.witness.urgent, report) == nil && len(report.Replicas) == len(plan.Replicas)
 }

@@ -12,12 +12,12 @@ import (
 func (v *volume) survey(a core.Survey) {
 	repair.Relate(a, v.core.Generation(), blockingDriver{v.m.cfg.Replicas, v}, func() {})
 	var running sync.WaitGroup
-	for _, cp := range a.Of {
+	for _, rep := range a.Of {
 		running.Go(func() {
-			end := v.beginStep(cp)
-			data := repair.FindData(v.ctx, a, v.core.Generation(), cp.Member)
+			end := v.beginStep(rep)
+			data := repair.FindData(v.ctx, a, v.core.Generation(), rep.Handle)
 			end()
-			v.event(func(c *core.Core) { c.Surveyed(a, cp, data) })
+			v.event(func(c *core.Core) { c.Surveyed(a, rep, data) })
 		})
 	}
 	running.Wait()
@@ -29,16 +29,16 @@ type blockingDriver struct {
 	v *volume
 }
 
-func (d blockingDriver) Call(cp *core.Copy, do func(context.Context) error, then func(error)) {
-	end := d.v.beginStep(cp)
+func (d blockingDriver) Call(rep *core.Replica, do func(context.Context) error, then func(error)) {
+	end := d.v.beginStep(rep)
 	err := do(d.v.ctx)
 	end()
 	then(err)
 }
 
-func (d blockingDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then func(core.Map, error)) {
+func (d blockingDriver) ReadGroupMap(id block.VolumeID, group block.GroupIndex, then func(core.Map, error)) {
 	m := d.v.m
 	then(queued(d.v.ctx, m.queries, func(ctx context.Context) (core.Map, error) {
-		return m.cfg.Metadata.ReadRunMap(ctx, id, run)
+		return m.cfg.Metadata.ReadGroupMap(ctx, id, group)
 	}))
 }

@@ -5,7 +5,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/internal/latency"
 	"github.com/gabion-storage/gabion/server/iosched"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // laneSync is the sync of one replica, and its block.Completion. The core runs at most one at a time.
@@ -16,12 +16,12 @@ type laneSync struct {
 	began latency.Instant
 }
 
-// start executes SyncCopy.
+// start executes SyncReplica.
 func (y *laneSync) start(in *iosched.Batch) {
 	v := y.lane.v
 	y.begin()
 	y.io = block.IO{Op: block.OpFlush, Generation: v.core.Generation()}
-	replica, r := y.lane.cp.Member, iosched.Request{Context: v.ctx, IO: &y.io, Done: y}
+	replica, r := y.lane.rep.Handle, iosched.Request{Context: v.ctx, IO: &y.io, Done: y}
 	if v.armed(faultpoint.PrimaryFlush) {
 		go y.startAfterFault(replica, r)
 		return
@@ -29,7 +29,7 @@ func (y *laneSync) start(in *iosched.Batch) {
 	replica.Start(r, in)
 }
 
-func (y *laneSync) startAfterFault(replica member.Replica, r iosched.Request) {
+func (y *laneSync) startAfterFault(replica replicaio.Replica, r iosched.Request) {
 	if err := y.lane.v.hit(faultpoint.PrimaryFlush); err != nil {
 		y.Complete(err)
 		y.Settle()
@@ -69,7 +69,7 @@ func (y *laneSync) Settle() { y.lane.report() }
 // report passes the result to the core; the volume's mu is held.
 func (y *laneSync) report() {
 	v := y.lane.v
-	v.core.Synced(y.lane.cp, y.err)
+	v.core.Synced(y.lane.rep, y.err)
 	v.work.Done()
 }
 

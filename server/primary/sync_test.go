@@ -13,7 +13,7 @@ import (
 // A write and its sync take two requests on each link, and the FLUSH that follows takes none,
 // unless it renews the read leases. They use the real clock, even under synctest.
 func TestRequestsAndSyncsPerDurableWrite(t *testing.T) {
-	const rounds, renewEvery = 100, (block.PromiseTime - block.PromiseMargin) / 2
+	const rounds, renewEvery = 100, (block.LeaseTime - block.LeaseMargin) / 2
 	write := func(fua bool) *block.Request {
 		return &block.Request{Op: block.OpWrite, FUA: fua, Length: 4096, Data: block4k(1)}
 	}
@@ -30,7 +30,7 @@ func TestRequestsAndSyncsPerDurableWrite(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				began, renewals := clock.Boot(), 0
-				r := newMembersRig(t)
+				r := newReplicasRig(t)
 				links := overPipes(t, r)
 				c := r.open("")
 				play := func(check bool) {
@@ -50,13 +50,13 @@ func TestRequestsAndSyncsPerDurableWrite(t *testing.T) {
 				for range 20 {
 					play(false)
 				}
-				for _, m := range r.disks.members {
+				for _, m := range r.disks.replicas {
 					m.set(func() { m.syncs = 0 })
 				}
 				for range rounds {
 					play(true)
 				}
-				for _, m := range r.disks.members {
+				for _, m := range r.disks.replicas {
 					if m.syncs < rounds || m.syncs > rounds+renewals {
 						t.Errorf("%d syncs in %d rounds", m.syncs, rounds)
 					}
@@ -125,7 +125,7 @@ func TestEarlySyncsAllocateNothing(t *testing.T) {
 	if testkit.Race {
 		t.Skip("the race detector makes pools forget")
 	}
-	r := newMembersRig(t)
+	r := newReplicasRig(t)
 	overLinks(t, r)
 	write, flush, fua := batches(t, r, block.OpWrite, false, 1), batches(t, r, block.OpFlush, false, 1), batches(t, r, block.OpWrite, true, 1)
 	round := func() {

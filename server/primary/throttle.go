@@ -53,4 +53,4 @@ func (d *device) announce(l block.Limits) {
 func (d *device) overrun() { d.v.event(func(c *core.Core) { c.Overrun(&d.conn) }) }
 
 // onSharedDisk reports whether another volume has recently used the disk of a replica in service.
-func onSharedDisk(cp *core.Copy) bool { return cp.ServesClients() && cp.Member.Shared() }
+func onSharedDisk(rep *core.Replica) bool { return rep.ServesClients() && rep.Handle.Shared() }

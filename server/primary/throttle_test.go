@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/clock"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Once the burst allowance is used up, the alarm starts every request.
@@ -38,14 +38,14 @@ func TestThrottledRequestsAllocateNothing(t *testing.T) {
 // sharedDisks are local disks that other volumes use too.
 type sharedDisks struct{ *memDisks }
 
-type sharedMember struct{ *memMember }
+type sharedReplica struct{ *memReplica }
 
-func (sharedMember) Shared() bool { return true }
+func (sharedReplica) Shared() bool { return true }
 
-func (d sharedDisks) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
-	m, err := d.memDisks.Member(ctx, v, disk)
-	if local, ok := m.(*memMember); ok {
-		m = sharedMember{local}
+func (d sharedDisks) Replica(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (replicaio.Replica, error) {
+	m, err := d.memDisks.Replica(ctx, v, disk)
+	if local, ok := m.(*memReplica); ok {
+		m = sharedReplica{local}
 	}
 	return m, err
 }

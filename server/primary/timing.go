@@ -52,8 +52,8 @@ func (t *writeTimer) started(ops []*core.Op) {
 		if op.Req.Op == block.OpWrite {
 			*t = writeTimer{op: op, left: len(op.IOs), began: latency.Now()}
 			for i := range op.IOs {
-				if cp := op.IOs[i].Copy; cp != nil {
-					cp.Tag.(*lane).meters.write.Begin(t.began)
+				if rep := op.IOs[i].Replica; rep != nil {
+					rep.Tag.(*lane).meters.write.Begin(t.began)
 				}
 			}
 			return
@@ -66,8 +66,8 @@ func (t *writeTimer) finished(io *core.IO) {
 	if io.Request() != t.op {
 		return
 	}
-	if io.Copy != nil {
-		l, now := io.Copy.Tag.(*lane), latency.Now()
+	if io.Replica != nil {
+		l, now := io.Replica.Tag.(*lane), latency.Now()
 		written := io.Err == nil && !t.op.Undone && t.op.Err == nil
 		l.meters.write.End(t.began, now, written)
 		if written {
@@ -116,8 +116,8 @@ func (m *Manager) Latencies() Latencies {
 func (v *volume) latencies(now latency.Instant) (replicas map[block.DiskID]latency.Figures) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	for _, cp := range v.core.Copies() {
-		l, ok := cp.Tag.(*lane)
+	for _, rep := range v.core.Replicas() {
+		l, ok := rep.Tag.(*lane)
 		if !ok {
 			continue
 		}
@@ -125,7 +125,7 @@ func (v *volume) latencies(now latency.Instant) (replicas map[block.DiskID]laten
 			if replicas == nil {
 				replicas = map[block.DiskID]latency.Figures{}
 			}
-			replicas[cp.Disk] = f
+			replicas[rep.Disk] = f
 		}
 	}
 	return replicas

@@ -30,8 +30,8 @@ type volume struct {
 	pacing pacing
 	alarm  alarm
 	timer  writeTimer
-	seals  map[*core.Copy]*sealCall // under way
-	idle   chan struct{}            // created by drain; closed when no request is running
+	seals  map[*core.Replica]*sealCall // under way
+	idle   chan struct{}               // created by drain; closed when no request is running
 	// resizing is closed when the pending ConfirmSize returns. It is nil if none is pending.
 	resizing chan struct{}
 	callDone chan struct{}  // closed when a call returns; nil unless locate is waiting
@@ -59,7 +59,7 @@ func (s *scratch) reported() bool { return len(s.finished)+len(s.unbuffered) == 
 // newVolume returns a volume that starts working at its first event.
 func newVolume(m *Manager, mp, before core.Map) *volume {
 	v := &volume{m: m, id: mp.Volume.ID, name: mp.Volume.ID.String(), core: core.New(m.cfg.Geometry, mp, clock.Boot(), before)}
-	v.seals = map[*core.Copy]*sealCall{}
+	v.seals = map[*core.Replica]*sealCall{}
 	wake := func() { v.event(func(*core.Core) {}) }
 	v.core.FollowRelatives(func(to block.DiskID) core.Hold { return m.cfg.Replicas.NewHold(v.id, to, wake) })
 	if m.brokenInvariant != nil {
@@ -175,12 +175,12 @@ func (v *volume) finish(s *scratch) {
 // do executes an action: directly if it cannot block, and otherwise on a new goroutine.
 func (v *volume) do(a core.Action, s *scratch) {
 	switch a := a.(type) {
-	case core.SyncCopy:
-		a.Copy.Tag.(*lane).sync.start(&s.batch)
-	case core.EndPromise:
-		a.Member.EndPromise(v.core.Generation())
-	case core.EndCut:
-		a.Member.EndCut(v.core.Generation(), a.Volume)
+	case core.SyncReplica:
+		a.Replica.Tag.(*lane).sync.start(&s.batch)
+	case core.EndLease:
+		a.Handle.EndLease(v.core.Generation())
+	case core.AbortClone:
+		a.Handle.AbortClone(v.core.Generation(), a.Volume)
 	case core.Answer:
 		a.Conn.Tag.(*device).answer <- a.Err
 	case core.CloseConn:
@@ -205,16 +205,16 @@ func (v *volume) do(a core.Action, s *scratch) {
 func (v *volume) tick(now time.Duration) {
 	v.event(func(c *core.Core) {
 		v.reportProgress()
-		c.SharesDisk(slices.ContainsFunc(c.Copies(), onSharedDisk))
+		c.SharesDisk(slices.ContainsFunc(c.Replicas(), onSharedDisk))
 		c.Tick(now)
 		v.tickPacing(now)
 		v.timer.due = true
-		for _, cp := range c.Copies() {
-			if cp.Member == nil {
+		for _, rep := range c.Replicas() {
+			if rep.Handle == nil {
 				continue
 			}
-			if err := cp.Member.Err(); err != nil {
-				c.LinkLost(cp, err)
+			if err := rep.Handle.Err(); err != nil {
+				c.LinkLost(rep, err)
 			}
 		}
 		c.CloseIfIdle()

@@ -21,7 +21,7 @@ type rig struct {
 	t      testing.TB
 	meta   *memMetadata
 	disks  *memDisks
-	disk   *memMember
+	disk   *memReplica
 	m      *Manager
 	secret []byte
 }
@@ -32,8 +32,8 @@ func newRig(t testing.TB, edit func(*core.Map)) *rig {
 	t.Helper()
 	g := block.Geometry{ExtentSize: block.MinExtentSize}
 	disk := block.DiskID{UUID: id(1)}
-	r := &rig{t: t, secret: bytes.Repeat([]byte{7}, 32), disk: newMember(disk, g, 2*rigSize)}
-	r.meta = &memMetadata{place: func(block.RunIndex) []block.DiskID { return []block.DiskID{disk} }}
+	r := &rig{t: t, secret: bytes.Repeat([]byte{7}, 32), disk: newReplica(disk, g, 2*rigSize)}
+	r.meta = &memMetadata{place: func(block.GroupIndex) []block.DiskID { return []block.DiskID{disk} }}
 	r.meta.m = core.Map{Volume: core.VolumeInfo{
 		ID: block.VolumeID{UUID: id(9)}, Name: "v", Size: rigSize, WantedSize: rigSize, WaitWhenFull: true,
 		BlockSize: 4096, Replicas: 1, Version: 1, CacheEpoch: 1,
@@ -41,7 +41,7 @@ func newRig(t testing.TB, edit func(*core.Map)) *rig {
 	if edit != nil {
 		edit(&r.meta.m)
 	}
-	r.disks = &memDisks{members: []*memMember{r.disk}}
+	r.disks = &memDisks{replicas: []*memReplica{r.disk}}
 	m, err := New(Config{Metadata: r.meta, Replicas: r.disks, Geometry: g, Node: "n1"})
 	testkit.Check(t, err)
 	r.m = m

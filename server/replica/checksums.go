@@ -16,24 +16,24 @@ import (
 const maxCheckpoints = 4
 
 // Inspect reads a range and describes each block. It returns the same errors as Read.
-func (c *Copy) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
-	return c.Fetch(ctx, q, found, nil)
+func (rep *Replica) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
+	return rep.Fetch(ctx, q, found, nil)
 }
 
 // Fetch is Inspect, and also returns the blocks; see image.Image.Fetch.
-func (c *Copy) Fetch(_ context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
-	return c.use(q.Generation, func(img *image.Image) error { return c.rangeError(img.Fetch(q, found, data)) })
+func (rep *Replica) Fetch(_ context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
+	return rep.use(q.Generation, func(img *image.Image) error { return rep.rangeError(img.Fetch(q, found, data)) })
 }
 
 // Resolve carries out verdicts on inspected blocks; see image.Image.Resolve.
-func (c *Copy) Resolve(_ context.Context, g block.Generation, verdicts []block.Verdict) error {
-	return c.use(g, func(img *image.Image) error { return c.noteSpace(img.Resolve(verdicts)) })
+func (rep *Replica) Resolve(_ context.Context, g block.Generation, verdicts []block.Verdict) error {
+	return rep.use(g, func(img *image.Image) error { return rep.noteSpace(img.Resolve(verdicts)) })
 }
 
 // Stale lists, in order, the regions that the primary should check: those in which the disk has found
 // bad blocks, or else the recently written ones, whose checksums a crash would make uncertain.
-func (c *Copy) Stale(_ context.Context, g block.Generation) (list []block.ExtentMarks, err error) {
-	err = c.use(g, func(img *image.Image) error {
+func (rep *Replica) Stale(_ context.Context, g block.Generation) (list []block.DirtyExtent, err error) {
+	err = rep.use(g, func(img *image.Image) error {
 		if list = img.Damaged(); len(list) == 0 {
 			list = img.RecentlyStale()
 		}

@@ -11,13 +11,13 @@ import (
 )
 
 // summed returns a replica that is sealed with checksums at g and holds extent group 0.
-func (n *node) summed(s *Store, v image.Description, g block.Generation) (*Copy, block.Sealed) {
+func (n *node) summed(s *Store, v image.Description, g block.Generation) (*Replica, block.Sealed) {
 	n.t.Helper()
-	c := n.copy(s, v, 0)
-	sealed, err := c.Seal(n.t.Context(), block.Seal{Generation: g, Size: v.Size, Checksums: true, Born: []block.RunIndex{0}})
+	rep := n.replica(s, v, 0)
+	sealed, err := rep.Seal(n.t.Context(), block.Seal{Generation: g, Size: v.Size, Checksums: true, Allocated: []block.GroupIndex{0}})
 	n.must(err)
-	n.must(c.Restore(n.t.Context(), g, []block.RunIndex{0}))
-	return c, sealed
+	n.must(rep.Restore(n.t.Context(), g, []block.GroupIndex{0}))
+	return rep, sealed
 }
 
 // rot changes the first byte of a volume on disk /a.
@@ -35,19 +35,19 @@ func TestIntegrityOutlivesAnInstance(t *testing.T) {
 		n, v := newNode(t, "/a"), volume()
 		s := n.open()
 		defer n.run(s)()
-		c, _ := n.summed(s, v, 1)
-		n.must(write(c, 1, 1, 'x'))
+		rep, _ := n.summed(s, v, 1)
+		n.must(write(rep, 1, 1, 'x'))
 		n.rot(v)
-		if err := c.Read(1, make([]byte, 512), 0); !errors.Is(err, block.ErrCorrupt) {
+		if err := rep.Read(1, make([]byte, 512), 0); !errors.Is(err, block.ErrCorrupt) {
 			t.Fatalf("read: %v", err)
 		}
-		n.must(write(c, 1, 2, 'y'))
+		n.must(write(rep, 1, 2, 'y'))
 		before := s.Reports()[0].Integrity
 		if before.CorruptBlocks != 1 || before.RepairedBlocks != 1 || before.CacheBytes == 0 || before.CacheHits == 0 {
 			t.Errorf("%+v", before)
 		}
 		n.must(n.rules.Add("datasync head.img #1 eio"))
-		_ = c.Sync(t.Context(), 1)
+		_ = rep.Sync(t.Context(), 1)
 		<-n.changed // failed
 		<-n.changed // opened again
 		if before.CacheBytes = 0; s.Reports()[0].Integrity != before {
@@ -64,11 +64,11 @@ func TestRunClearsStaleBits(t *testing.T) {
 		n := newNode(t, "/a")
 		s := n.open()
 		defer n.run(s)()
-		c, _ := n.summed(s, volume(), 1)
-		n.must(write(c, 1, 1, 'x'))
+		rep, _ := n.summed(s, volume(), 1)
+		n.must(write(rep, 1, 1, 'x'))
 		for _, expected := range []int{1, 0} {
 			time.Sleep(image.CheckpointEvery + time.Second)
-			if stale, err := c.Stale(t.Context(), 1); len(stale) != expected || err != nil {
+			if stale, err := rep.Stale(t.Context(), 1); len(stale) != expected || err != nil {
 				t.Errorf("stale: %x, %v", stale, err)
 			}
 		}
@@ -79,7 +79,7 @@ func TestVerdictsAreFenced(t *testing.T) {
 	n, v := newNode(t, "/a"), volume()
 	s := n.open()
 	old, _ := n.summed(s, v, 1)
-	c, _ := n.summed(s, v, 2)
+	rep, _ := n.summed(s, v, 2)
 	found, verdicts := make([]block.Inspected, 1), []block.Verdict{{Kind: block.CondemnBlind}}
 	_, err := old.Stale(t.Context(), 1)
 	for _, err := range []error{
@@ -89,8 +89,8 @@ func TestVerdictsAreFenced(t *testing.T) {
 			t.Errorf("by a replaced primary: %v", err)
 		}
 	}
-	n.must(c.Resolve(t.Context(), 2, verdicts))
-	n.must(c.Inspect(t.Context(), block.Inspection{Generation: 2, Length: 4096}, found))
+	n.must(rep.Resolve(t.Context(), 2, verdicts))
+	n.must(rep.Inspect(t.Context(), block.Inspection{Generation: 2, Length: 4096}, found))
 	if found[0].Condition != block.Condemned {
 		t.Errorf("%+v", found[0])
 	}

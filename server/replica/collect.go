@@ -26,7 +26,7 @@ type Registry interface {
 	Fate(ctx context.Context, cluster block.ClusterID, id block.VolumeID) (Fate, error)
 	// Standing returns a live volume's latest granted generation, and whether the disk holds one of
 	// its replicas, in or out.
-	Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error)
+	Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, hasReplica bool, err error)
 	// RevertedIn returns the generation of a volume's latest revert, or 0 if there was none. Images of
 	// lower generations hold discarded data; see raft/metadata/REVERTS.md.
 	RevertedIn(ctx context.Context, id block.VolumeID) (block.Generation, error)
@@ -129,7 +129,7 @@ func (s *Store) removeReplaced(d *image.Disk, id block.VolumeID) error {
 
 // removeAttempts deletes what a crash has left of a snapshot on a disk that holds none of its replicas.
 func (s *Store) removeAttempts(ctx context.Context, d *image.Disk, id block.VolumeID) error {
-	if _, member, err := s.cfg.Registry.Standing(ctx, id, d.ID()); err != nil || member {
+	if _, hasReplica, err := s.cfg.Registry.Standing(ctx, id, d.ID()); err != nil || hasReplica {
 		return err
 	}
 	return d.PurgeAttempts(id)
@@ -139,22 +139,22 @@ func (s *Store) removeAttempts(ctx context.Context, d *image.Disk, id block.Volu
 // once their primary is superseded and can no longer commit the migration. A concurrent seal is
 // safe: the image then has another generation and rejects the removal.
 func (s *Store) removeStranded(ctx context.Context, d *image.Disk, id block.VolumeID) error {
-	runs, sealed, err := d.Arriving(id)
-	if err != nil || len(runs) == 0 {
+	groups, sealed, err := d.Arriving(id)
+	if err != nil || len(groups) == 0 {
 		return nil //nolint:nilerr // an image that cannot be read is the next seal's business
 	}
-	if g, member, err := s.cfg.Registry.Standing(ctx, id, d.ID()); err != nil || member || g <= sealed {
+	if g, hasReplica, err := s.cfg.Registry.Standing(ctx, id, d.ID()); err != nil || hasReplica || g <= sealed {
 		return err
 	}
 	img, err := d.Image(id)
 	if err == nil {
-		err = img.Settle(sealed, nil, runs)
+		err = img.Settle(sealed, nil, groups)
 	}
 	if errors.Is(err, block.ErrStale) {
 		return nil
 	}
 	if err == nil {
-		s.cfg.Log.Info("removed the files of an unfinished migration", "volume_id", id.String(), "disk_id", d.ID().String(), "runs", len(runs))
+		s.cfg.Log.Info("removed the files of an unfinished migration", "volume_id", id.String(), "disk_id", d.ID().String(), "runs", len(groups))
 	}
 	return err
 }

@@ -18,14 +18,14 @@ func (withoutStanding) Standing(context.Context, block.VolumeID, block.DiskID) (
 
 func TestWhenTheLayerOfACrashedAttemptIsCollected(t *testing.T) {
 	for name, c := range map[string]struct {
-		fate                   Fate
-		member, fails, deleted bool
+		fate                       Fate
+		hasReplica, fails, deleted bool
 	}{
 		"the disk is no member":   {fate: Live, deleted: true},
-		"the disk is a member":    {fate: Live, member: true},
+		"the disk is a member":    {fate: Live, hasReplica: true},
 		"the lookup fails":        {fate: Live, fails: true},
 		"the snapshot is unknown": {fate: Unknown},
-		"the snapshot is deleted": {fate: Tombstone, member: true, deleted: true},
+		"the snapshot is deleted": {fate: Tombstone, hasReplica: true, deleted: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := newNode(t, "/a")
@@ -34,14 +34,14 @@ func TestWhenTheLayerOfACrashedAttemptIsCollected(t *testing.T) {
 			}
 			s := n.open()
 			source := n.sealed(s, volume(), 1)
-			cut := snapshot(source, 0, 1)
-			cut.Snapshot = true
-			n.must(errors.Join(source.Cut(t.Context(), 1, cut), source.FinishCut(t.Context(), 1, cut.Volume), s.Close()))
+			clone := snapshot(source, 0, 1)
+			clone.Snapshot = true
+			n.must(errors.Join(source.StartClone(t.Context(), 1, clone), source.FinishClone(t.Context(), 1, clone.Volume), s.Close()))
 			volumes := testkit.Must(n.mem.OpenDir("/a/volumes"))
-			n.must(volumes.Rename(cut.Volume.String(), volumes, ".new-attempt")) // as before the commit
+			n.must(volumes.Rename(clone.Volume.String(), volumes, ".new-attempt")) // as before the commit
 
-			n.fates.set(cut.Volume, c.fate)
-			n.fates.member = c.member
+			n.fates.set(clone.Volume, c.fate)
+			n.fates.hasReplica = c.hasReplica
 			s = n.open()
 			s.collectAll(t.Context(), s.slots[0])
 			if left := s.online()[0].Quarantined(); (len(left) == 0) != c.deleted {

@@ -18,11 +18,11 @@ import (
 // still returns the answer that would permit a removal.
 type scriptedRegistry struct {
 	Registry
-	fates   []Fate
-	granted block.Generation
-	member  bool
-	failsAt int // counted from 1
-	calls   int
+	fates      []Fate
+	granted    block.Generation
+	hasReplica bool
+	failsAt    int // counted from 1
+	calls      int
 }
 
 func (r *scriptedRegistry) call() error {
@@ -38,7 +38,7 @@ func (r *scriptedRegistry) Fate(context.Context, block.ClusterID, block.VolumeID
 }
 
 func (r *scriptedRegistry) Standing(context.Context, block.VolumeID, block.DiskID) (block.Generation, bool, error) {
-	return r.granted, r.member, r.call()
+	return r.granted, r.hasReplica, r.call()
 }
 
 // An extent group was moving to the disk in generation 3.
@@ -60,7 +60,7 @@ func TestCollectionRules(t *testing.T) {
 		"the unlinking fails":        {scriptedRegistry{fates: deleted}, "unlink head.img #1 enospc", setAside, true},
 		"the move is stranded":       {scriptedRegistry{fates: live, granted: 4}, "", emptied, false},
 		"the move may still finish":  {scriptedRegistry{fates: live, granted: 3}, "", kept, false},
-		"the move was committed":     {scriptedRegistry{fates: live, granted: 4, member: true}, "", kept, false},
+		"the move was committed":     {scriptedRegistry{fates: live, granted: 4, hasReplica: true}, "", kept, false},
 		"Standing fails":             {scriptedRegistry{fates: live, granted: 4, failsAt: 2}, "", kept, true},
 	} {
 		for _, restarted := range []bool{false, true} {
@@ -68,9 +68,9 @@ func TestCollectionRules(t *testing.T) {
 			var log bytes.Buffer
 			n.cfg.Registry, n.cfg.Log = &registry, slog.New(slog.NewTextHandler(&log, nil))
 			s := n.open()
-			replica := n.copy(s, v, 0)
+			replica := n.replica(s, v, 0)
 			testkit.Must(replica.Seal(t.Context(), block.Seal{Generation: 3, Size: v.Size}))
-			n.must(errors.Join(replica.Arrive(t.Context(), 3, []block.RunIndex{0}), write(replica, 3, 1, 'x')))
+			n.must(errors.Join(replica.Arrive(t.Context(), 3, []block.GroupIndex{0}), write(replica, 3, 1, 'x')))
 			if restarted {
 				n.must(s.Close())
 				s = n.open()
@@ -80,8 +80,8 @@ func TestCollectionRules(t *testing.T) {
 			}
 			d, got := s.online()[0], removed
 			s.collectAll(t.Context(), s.slots[0])
-			switch runs, _, _ := d.Arriving(v.ID); {
-			case len(runs) > 0:
+			switch groups, _, _ := d.Arriving(v.ID); {
+			case len(groups) > 0:
 				got = kept
 			case len(d.Images()) > 0:
 				got = emptied
@@ -135,18 +135,18 @@ func TestCollectionOfAnImageThatChanges(t *testing.T) {
 		registry := &interruptedRegistry{Registry: n.fates}
 		n.cfg.Registry = registry
 		s := n.open()
-		d, c := s.online()[0], n.copy(s, v, 0)
+		d, rep := s.online()[0], n.replica(s, v, 0)
 		arrive := func(g block.Generation) {
-			testkit.Must(c.Seal(t.Context(), block.Seal{Generation: g, Size: v.Size}))
-			n.must(c.Arrive(t.Context(), g, []block.RunIndex{0}))
+			testkit.Must(rep.Seal(t.Context(), block.Seal{Generation: g, Size: v.Size}))
+			n.must(rep.Arrive(t.Context(), g, []block.GroupIndex{0}))
 		}
 		arrive(3)
 		if registry.meanwhile = func() { arrive(4) }; !sealed {
 			registry.meanwhile = func() { n.must(d.Quarantine(v.ID, "damaged")) }
 		}
 		err := s.removeStranded(t.Context(), d, v.ID)
-		if runs, _, _ := d.Arriving(v.ID); (err == nil) != sealed || (len(runs) == 1) != sealed {
-			t.Errorf("sealed again %t: %v are on the move, %v", sealed, runs, err)
+		if groups, _, _ := d.Arriving(v.ID); (err == nil) != sealed || (len(groups) == 1) != sealed {
+			t.Errorf("sealed again %t: %v are on the move, %v", sealed, groups, err)
 		}
 		n.must(s.Close())
 	}
@@ -178,7 +178,7 @@ func TestCollectionOfAttemptsNeedsProof(t *testing.T) {
 		want     error
 	}{
 		"no member":      {scriptedRegistry{}, d.PurgeAttempts(id)},
-		"a member":       {scriptedRegistry{member: true}, nil},
+		"a member":       {scriptedRegistry{hasReplica: true}, nil},
 		"Standing fails": {scriptedRegistry{failsAt: 1}, block.ErrUnavailable},
 	} {
 		*registry = c.registry

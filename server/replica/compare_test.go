@@ -12,26 +12,26 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// copyOf returns another handle to c's replica, sealed at g with the extent groups.
-func (n *node) copyOf(s *Store, c *Copy, g block.Generation, runs ...block.RunIndex) (*Copy, block.Sealed) {
+// replicaOf returns another handle to c's replica, sealed at g with the extent groups.
+func (n *node) replicaOf(s *Store, rep *Replica, g block.Generation, groups ...block.GroupIndex) (*Replica, block.Sealed) {
 	n.t.Helper()
-	return n.admitted(s, c, g, 0, runs...)
+	return n.admitted(s, rep, g, 0, groups...)
 }
 
-// admitted is copyOf for a replica that was last admitted in the given generation.
-func (n *node) admitted(s *Store, c *Copy, g, admitted block.Generation, runs ...block.RunIndex) (*Copy, block.Sealed) {
+// admitted is replicaOf for a replica that was last admitted in the given generation.
+func (n *node) admitted(s *Store, rep *Replica, g, admitted block.Generation, groups ...block.GroupIndex) (*Replica, block.Sealed) {
 	n.t.Helper()
-	other, err := s.Copy(c.desc, c.Disk())
+	other, err := s.Replica(rep.desc, rep.Disk())
 	n.must(err)
-	sealed, err := other.Seal(n.t.Context(), block.Seal{Generation: g, Admitted: admitted, Size: c.desc.Size, Born: runs})
+	sealed, err := other.Seal(n.t.Context(), block.Seal{Generation: g, Admitted: admitted, Size: rep.desc.Size, Allocated: groups})
 	n.must(err)
 	return other, sealed
 }
 
 // fromCache executes a transfer that may wait only for memory.
-func fromCache(c *Copy, g block.Generation, op block.Op) error {
+func fromCache(rep *Replica, g block.Generation, op block.Op) error {
 	io := &block.IO{Generation: g, Op: op, Length: 512, Data: make([]byte, 512)}
-	_, err := c.Execute(block.Transfer{IO: io, Wait: block.WaitForMemory})
+	_, err := rep.Execute(block.Transfer{IO: io, Wait: block.WaitForMemory})
 	return err
 }
 
@@ -42,18 +42,18 @@ func TestH29OnlyTheLastSealCounts(t *testing.T) {
 	s := n.open()
 	first := n.sealed(s, volume(), 4)
 	n.must(write(first, 4, 1, 'a'))
-	second, _ := n.copyOf(s, first, 4, 0)
+	second, _ := n.replicaOf(s, first, 4, 0)
 	ctx := t.Context()
-	refused := func(c *Copy, g block.Generation, want error) {
+	refused := func(rep *Replica, g block.Generation, want error) {
 		t.Helper()
-		cached, readInLine := fromCache(c, g, block.OpWrite), fromCache(c, g, block.OpRead)
-		_, marks := c.Marks(ctx, g)
+		cached, readInLine := fromCache(rep, g, block.OpWrite), fromCache(rep, g, block.OpRead)
+		_, dirty := rep.DirtyExtents(ctx, g)
 		for name, err := range map[string]error{
-			"write": write(c, g, 2, 'z'), "cached write": cached, "read": c.Read(g, make([]byte, 512), 0),
-			"cached read": readInLine, "sync": c.Sync(ctx, g), "marks": marks, "clear marks": c.ClearMarks(ctx, g, 9, true),
-			"digest": c.Digest(ctx, g, 1, 0, 4096, make([]uint64, 1)), "birth": c.Birth(ctx, g, []block.RunIndex{0}),
-			"restore": c.Restore(ctx, g, []block.RunIndex{0}), "grow": c.Grow(ctx, g, 0),
-			"arrive": c.Arrive(ctx, g, []block.RunIndex{1}), "settle": c.Settle(ctx, g, nil, []block.RunIndex{0}),
+			"write": write(rep, g, 2, 'z'), "cached write": cached, "read": rep.Read(g, make([]byte, 512), 0),
+			"cached read": readInLine, "sync": rep.Sync(ctx, g), "marks": dirty, "clear marks": rep.ClearDirtyBits(ctx, g, 9, true),
+			"digest": rep.Digest(ctx, g, 1, 0, 4096, make([]uint64, 1)), "birth": rep.Allocate(ctx, g, []block.GroupIndex{0}),
+			"restore": rep.Restore(ctx, g, []block.GroupIndex{0}), "grow": rep.Grow(ctx, g, 0),
+			"arrive": rep.Arrive(ctx, g, []block.GroupIndex{1}), "settle": rep.Settle(ctx, g, nil, []block.GroupIndex{0}),
 		} {
 			if !errors.Is(err, want) {
 				t.Errorf("%s of generation %d: %v, want %v", name, g, err, want)
@@ -64,14 +64,14 @@ func TestH29OnlyTheLastSealCounts(t *testing.T) {
 	refused(first, 3, block.ErrStale)
 	refused(second, 3, block.ErrStale)
 	n.must(write(second, 4, 1, 'b'))
-	third, _ := n.copyOf(s, first, 5, 0)
+	third, _ := n.replicaOf(s, first, 5, 0)
 	refused(first, 4, block.ErrStale)
 	refused(second, 4, block.ErrStale)
 	refused(first, 5, block.ErrUnavailable) // it never had a ticket for that
 	if got := read(t, third, 5); got != 'b' {
 		t.Errorf("read %q", got)
 	}
-	never, err := s.Copy(first.desc, first.Disk())
+	never, err := s.Replica(first.desc, first.Disk())
 	n.must(err)
 	if err := never.Sync(ctx, 5); !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("through a copy that was never sealed: %v", err)
@@ -85,14 +85,14 @@ func TestH29LateSealOfAnEarlierAttempt(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
 	first := n.sealed(s, volume(), 4)
-	late, err := s.Copy(first.desc, first.Disk())
+	late, err := s.Replica(first.desc, first.Disk())
 	n.must(err)
-	serves, _ := n.copyOf(s, first, 4, 0)
+	serves, _ := n.replicaOf(s, first, 4, 0)
 	if _, err := late.Seal(t.Context(), block.Seal{Generation: 4, Size: first.desc.Size}); !errors.Is(err, block.ErrUnavailable) {
 		t.Errorf("the late seal: %v", err)
 	}
 	n.must(write(serves, 4, 1, 'a'))
-	_, err = late.Seal(t.Context(), block.Seal{Generation: 5, Size: first.desc.Size, Born: []block.RunIndex{0}})
+	_, err = late.Seal(t.Context(), block.Seal{Generation: 5, Size: first.desc.Size, Allocated: []block.GroupIndex{0}})
 	n.must(err)
 	if got := read(t, late, 5); got != 'a' {
 		t.Errorf("read %q", got)
@@ -122,10 +122,10 @@ func TestH29SealDrainsItsOwnGeneration(t *testing.T) {
 		late := make(chan error, 1)
 		go func() { late <- write(first, 1, 2, 'b') }()
 		<-started
-		sealed := make(chan *Copy)
+		sealed := make(chan *Replica)
 		go func() {
-			c, _ := n.copyOf(s, first, 1, 0)
-			sealed <- c
+			rep, _ := n.replicaOf(s, first, 1, 0)
+			sealed <- rep
 		}()
 		synctest.Wait()
 		select {
@@ -168,7 +168,7 @@ func TestSealsRaceWithWrites(t *testing.T) {
 				}
 			})
 		}
-		first, _ = n.copyOf(s, old, 1, 0)
+		first, _ = n.replicaOf(s, old, 1, 0)
 		sealed.Store(true)
 		n.must(write(first, 1, 2, round))
 		writers.Wait()
@@ -185,31 +185,31 @@ func TestComingBack(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
 	ctx := t.Context()
-	c := n.sealed(s, volume(), 1)
-	n.must(write(c, 1, 1, 'x'))
-	n.must(c.Sync(ctx, 1))
-	n.must(c.ClearMarks(ctx, 1, 1, false))
-	c, sealed := n.copyOf(s, c, 3, 0, 1)
-	if sealed.Generation != 1 || sealed.Unflushed || len(sealed.Lost) != block.ExtentsPerRun || sealed.Lost[0] != 16 {
+	rep := n.sealed(s, volume(), 1)
+	n.must(write(rep, 1, 1, 'x'))
+	n.must(rep.Sync(ctx, 1))
+	n.must(rep.ClearDirtyBits(ctx, 1, 1, false))
+	rep, sealed := n.replicaOf(s, rep, 3, 0, 1)
+	if sealed.Generation != 1 || sealed.Unflushed || len(sealed.Lost) != block.ExtentsPerGroup || sealed.Lost[0] != 16 {
 		t.Errorf("%+v", sealed)
 	}
-	n.must(c.Restore(ctx, 3, []block.RunIndex{1}))
-	marks, err := c.Marks(ctx, 3)
+	n.must(rep.Restore(ctx, 3, []block.GroupIndex{1}))
+	dirty, err := rep.DirtyExtents(ctx, 3)
 	n.must(err)
-	if len(marks) != 17 || marks[0] != (block.ExtentMarks{Extent: 0, Regions: 1}) || marks[1] != (block.ExtentMarks{Extent: 16, Regions: ^uint64(0)}) {
-		t.Errorf("marks: %v", marks)
+	if len(dirty) != 17 || dirty[0] != (block.DirtyExtent{Extent: 0, Regions: 1}) || dirty[1] != (block.DirtyExtent{Extent: 16, Regions: ^uint64(0)}) {
+		t.Errorf("marks: %v", dirty)
 	}
 	sums := make([]uint64, 2)
-	n.must(c.Digest(ctx, 3, 7, 16*extent, 2*block.DigestBlock, sums))
+	n.must(rep.Digest(ctx, 3, 7, 16*extent, 2*block.DigestBlock, sums))
 	if sums[0] != sums[1] || sums[0] == 0 {
 		t.Errorf("sums of holes: %x", sums)
 	}
-	n.must(c.Sync(ctx, 3))
-	n.must(c.ClearMarks(ctx, 3, 0, true))
-	if marks, err = c.Marks(ctx, 3); err != nil || len(marks) != 0 {
-		t.Errorf("equal, but %v, %v", marks, err)
+	n.must(rep.Sync(ctx, 3))
+	n.must(rep.ClearDirtyBits(ctx, 3, 0, true))
+	if dirty, err = rep.DirtyExtents(ctx, 3); err != nil || len(dirty) != 0 {
+		t.Errorf("equal, but %v, %v", dirty, err)
 	}
-	_, sealed = n.copyOf(s, c, 4, 0, 1)
+	_, sealed = n.replicaOf(s, rep, 4, 0, 1)
 	if sealed.Generation != 3 || len(sealed.Lost) != 0 {
 		t.Errorf("%+v", sealed)
 	}
@@ -221,35 +221,35 @@ func TestComingBack(t *testing.T) {
 func TestH53DiskFromThePast(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
-	c := n.sealed(s, volume(), 2)
-	n.must(write(c, 2, 1, 'x'))
-	n.must(c.Sync(t.Context(), 2))
-	n.must(c.ClearMarks(t.Context(), 2, 1, true))
+	rep := n.sealed(s, volume(), 2)
+	n.must(write(rep, 2, 1, 'x'))
+	n.must(rep.Sync(t.Context(), 2))
+	n.must(rep.ClearDirtyBits(t.Context(), 2, 1, true))
 	n.must(s.Close())
 	past := n.mem.Crash(0)
 	s = n.open()
-	c, _ = n.copyOf(s, c, 5, 0)
-	n.must(write(c, 5, 1, 'y'))
+	rep, _ = n.replicaOf(s, rep, 5, 0)
+	n.must(write(rep, 5, 1, 'y'))
 	n.must(s.Close())
 
 	n.cfg.FS, n.cfg.Boot = past, block.NewUUID()
 	s = n.open()
 	for _, g := range []block.Generation{5, 6, 6, 7} {
 		var sealed block.Sealed
-		if c, sealed = n.admitted(s, c, g, 5, 0); sealed.Generation != 2 {
+		if rep, sealed = n.admitted(s, rep, g, 5, 0); sealed.Generation != 2 {
 			t.Fatalf("sealed at %d: its content is of %d, want 2", g, sealed.Generation)
 		}
 	}
-	n.must(c.Restore(t.Context(), 7, []block.RunIndex{0}))
-	marks, err := c.Marks(t.Context(), 7)
+	n.must(rep.Restore(t.Context(), 7, []block.GroupIndex{0}))
+	dirty, err := rep.DirtyExtents(t.Context(), 7)
 	n.must(err)
-	if len(marks) != block.ExtentsPerRun || slices.ContainsFunc(marks, func(m block.ExtentMarks) bool { return m.Regions != ^uint64(0) }) {
-		t.Errorf("marks: %v", marks)
+	if len(dirty) != block.ExtentsPerGroup || slices.ContainsFunc(dirty, func(m block.DirtyExtent) bool { return m.Regions != ^uint64(0) }) {
+		t.Errorf("marks: %v", dirty)
 	}
-	if got := read(t, c, 7); got != 'x' {
+	if got := read(t, rep, 7); got != 'x' {
 		t.Errorf("read %q: what was there is given up", got)
 	}
-	if _, sealed := n.admitted(s, c, 7, 7, 0); sealed.Generation != 7 {
+	if _, sealed := n.admitted(s, rep, 7, 7, 0); sealed.Generation != 7 {
 		t.Errorf("restored, and sealed with content of %d", sealed.Generation)
 	}
 	n.must(s.Close())

@@ -25,11 +25,11 @@ func TestStoreDefragmentsItsDisks(t *testing.T) {
 		n.cfg.FS, n.cfg.Paths, n.cfg.StateDir, n.cfg.Mode = vfs.OS{}, []string{point}, t.TempDir(), image.Direct
 		s := n.open()
 		defer n.run(s)()
-		c := n.sealed(s, volume(), 1)
+		rep := n.sealed(s, volume(), 1)
 		for _, at := range rand.New(rand.NewPCG(1, 1)).Perm(blocks) {
 			w := &block.IO{Generation: 1, Op: block.OpWrite, Offset: int64(at) * size, Length: size, Data: bytes.Repeat([]byte{1}, size)}
-			n.must(c.Reserve(w))
-			n.must(c.Write(w))
+			n.must(rep.Reserve(w))
+			n.must(rep.Write(w))
 		}
 		time.Sleep(defragmentEvery + time.Second)
 		if got := s.Reports()[0].Defragmented; got != blocks*size {

@@ -15,7 +15,7 @@ import (
 type discardCase struct {
 	*node
 	Registry
-	replica  *Copy
+	replica  *Replica
 	seal     block.Seal
 	reverted block.Generation
 	lookup   func() error // its failure comes with the answer that would permit a removal

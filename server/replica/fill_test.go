@@ -11,7 +11,7 @@ func TestFillIsFenced(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
 	old := n.sealed(s, volume(), 4)
-	n.copyOf(s, old, 5, 0)
+	n.replicaOf(s, old, 5, 0)
 	f := &block.Fill{Generation: 4, Length: block.FillBlock}
 	_, fillErr := old.Fill(f)
 	_, offerErr := old.Offer(f, 0, []uint64{0})

@@ -80,7 +80,7 @@ func TestHungDiskIsRefused(t *testing.T) {
 		defer n.run(s)()
 		a.hang()
 		defer a.goOn()
-		_, err := s.Copy(volume(), <-n.changed)
+		_, err := s.Replica(volume(), <-n.changed)
 		var refused interface{ Refused() }
 		if !errors.Is(err, block.ErrUnavailable) || !errors.As(err, &refused) {
 			t.Errorf("not a refusal: %v", err)
@@ -119,9 +119,9 @@ func TestCollectionWithAHungDisk(t *testing.T) {
 		s := n.open()
 		v := volume()
 		for _, r := range s.Reports() {
-			c, err := s.Copy(v, r.ID)
+			rep, err := s.Replica(v, r.ID)
 			n.must(err)
-			_, err = c.Seal(t.Context(), block.Seal{Generation: 1, Size: v.Size})
+			_, err = rep.Seal(t.Context(), block.Seal{Generation: 1, Size: v.Size})
 			n.must(err)
 		}
 		a.hang()

@@ -13,8 +13,8 @@ const closeIdleEvery = 5 * time.Second
 
 // Close says that the primary will not use this handle again, so its image may be closed. It has
 // no effect on a handle that was sealed later. It does not block.
-func (c *Copy) Close() {
-	if t := c.ticket.Load(); t != nil {
+func (rep *Replica) Close() {
+	if t := rep.ticket.Load(); t != nil {
 		t.abandoned.Store(true)
 	}
 }

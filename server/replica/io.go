@@ -9,110 +9,110 @@ import (
 	"github.com/gabion-storage/gabion/internal/latency"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/iosched"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
-var _ member.Local = (*Copy)(nil)
+var _ replicaio.Local = (*Replica)(nil)
 
 // Start starts a read, a mutation or a sync. The disk's scheduler executes it with the other methods
 // of this file. It never waits.
-func (c *Copy) Start(r iosched.Request, in *iosched.Batch) { c.queue.Start(r, in) }
+func (rep *Replica) Start(r iosched.Request, in *iosched.Batch) { rep.queue.Start(r, in) }
 
 // Reserve takes space credit for io; see image.Image.Reserve.
-func (c *Copy) Reserve(io *block.IO) error {
-	img, err := c.enter(io.Generation)
+func (rep *Replica) Reserve(io *block.IO) error {
+	img, err := rep.enter(io.Generation)
 	if err != nil {
 		return err
 	}
-	defer c.seat.exit()
-	c.slot.neighbours.use(c.seat)
-	return c.noteSpace(img.Reserve(io))
+	defer rep.seat.exit()
+	rep.slot.neighbours.use(rep.seat)
+	return rep.noteSpace(img.Reserve(io))
 }
 
 // TryReserve is a Reserve that never waits for the disk. If it returns false, it had no effect.
-func (c *Copy) TryReserve(io *block.IO) bool {
-	img, err := c.enter(io.Generation)
+func (rep *Replica) TryReserve(io *block.IO) bool {
+	img, err := rep.enter(io.Generation)
 	if err != nil {
 		return false // Reserve will report the error
 	}
-	defer c.seat.exit()
-	c.slot.neighbours.use(c.seat)
+	defer rep.seat.exit()
+	rep.slot.neighbours.use(rep.seat)
 	return img.TryReserve(io)
 }
 
 // Release releases the credit of an io that will not be written. It must follow a successful
 // Reserve, which guarantees that the image exists.
-func (c *Copy) Release(io *block.IO) { c.ticket.Load().img.Release(io) }
+func (rep *Replica) Release(io *block.IO) { rep.ticket.Load().img.Release(io) }
 
 // Execute passes a transfer through the fence to the image; see block.Transfer. A read returns the
 // errors of Read, and a mutation those of image.Image.Execute.
-func (c *Copy) Execute(t block.Transfer) (accepted bool, err error) {
+func (rep *Replica) Execute(t block.Transfer) (accepted bool, err error) {
 	if t.Wait == block.WaitForNothing {
-		return c.post(t), nil
+		return rep.post(t), nil
 	}
 	read := t.IO.Op == block.OpRead
-	img, err := c.enter(t.IO.Generation)
+	img, err := rep.enter(t.IO.Generation)
 	if err != nil {
 		if !read {
-			c.Release(t.IO)
+			rep.Release(t.IO)
 		}
 		return true, err
 	}
 	if read {
-		c.slot.neighbours.use(c.seat)
+		rep.slot.neighbours.use(rep.seat)
 	}
-	began := c.slot.timing.beginWrite(t.IO)
+	began := rep.slot.timing.beginWrite(t.IO)
 	accepted, err = img.Execute(t)
-	c.slot.timing.endWrite(began, accepted && err == nil)
-	return accepted, c.endTransfer(read, err)
+	rep.slot.timing.endWrite(began, accepted && err == nil)
+	return accepted, rep.endTransfer(read, err)
 }
 
 // endTransfer leaves the fence, and returns the result of the transfer.
-func (c *Copy) endTransfer(read bool, err error) error {
-	if c.seat.exit(); read {
-		return c.rangeError(err)
+func (rep *Replica) endTransfer(read bool, err error) error {
+	if rep.seat.exit(); read {
+		return rep.rangeError(err)
 	}
-	return c.noteSpace(err)
+	return rep.noteSpace(err)
 }
 
 // Write executes a mutation and always releases its credit.
-func (c *Copy) Write(io *block.IO) error {
+func (rep *Replica) Write(io *block.IO) error {
 	if !io.Op.Mutates() { // Execute would accept a read
 		return fmt.Errorf("%w: a %s is not a mutation", block.ErrInvalid, io.Op)
 	}
-	_, err := c.Execute(block.Transfer{IO: io})
+	_, err := rep.Execute(block.Transfer{IO: io})
 	return err
 }
 
 // Submit starts the operations that Execute has posted; see image.Image.Submit.
-func (c *Copy) Submit(wait bool) { c.ticket.Load().img.Submit(wait) }
+func (rep *Replica) Submit(wait bool) { rep.ticket.Load().img.Submit(wait) }
 
 // post reports whether the image has accepted the transfer.
-func (c *Copy) post(t block.Transfer) bool {
-	img, err := c.enter(t.IO.Generation)
+func (rep *Replica) post(t block.Transfer) bool {
+	img, err := rep.enter(t.IO.Generation)
 	if err != nil {
 		return false // the repetition with WaitForAll reports the error
 	}
-	c.slot.neighbours.use(c.seat)
+	rep.slot.neighbours.use(rep.seat)
 	p := postings.Get().(*posted)
-	p.copy, p.read, p.done = c, t.IO.Op == block.OpRead, t.Done
+	p.replica, p.read, p.done = rep, t.IO.Op == block.OpRead, t.Done
 	if t.Done = p; t.Commit {
-		p.commitTo, p.began = img, c.slot.timing.flush.Begin(latency.Now())
+		p.commitTo, p.began = img, rep.slot.timing.flush.Begin(latency.Now())
 	} else {
-		p.began = c.slot.timing.beginWrite(t.IO)
+		p.began = rep.slot.timing.beginWrite(t.IO)
 	}
 	if accepted, _ := img.Execute(t); accepted {
 		return true
 	}
 	p.endTiming(false)
 	p.free()
-	c.seat.exit()
+	rep.seat.exit()
 	return false
 }
 
 // posted is an asynchronous operation that has passed the fence.
 type posted struct {
-	copy     *Copy
+	replica  *Replica
 	read     bool
 	commitTo *image.Image // set in a commit, which is timed as a sync
 	done     block.Completion
@@ -123,13 +123,13 @@ var postings = sync.Pool{New: func() any { return new(posted) }}
 
 // Complete implements block.Completion.
 func (p *posted) Complete(err error) {
-	err = p.copy.endTransfer(p.read, err)
+	err = p.replica.endTransfer(p.read, err)
 	p.endTiming(err == nil)
 	p.done.Complete(err)
 }
 
 func (p *posted) endTiming(succeeded bool) {
-	if timing := &p.copy.slot.timing; p.commitTo != nil {
+	if timing := &p.replica.slot.timing; p.commitTo != nil {
 		// A commit that has not synced the image leaves the figure to the sync that follows.
 		timing.flush.End(p.began, latency.Now(), succeeded && p.commitTo.TrySync())
 	} else {
@@ -150,43 +150,43 @@ func (p *posted) free() {
 
 // Read fills p from off. ErrIO and ErrCorrupt concern this range only;
 // ErrUnavailable: the instance has ended.
-func (c *Copy) Read(g block.Generation, p []byte, off int64) error {
-	img, err := c.enter(g)
+func (rep *Replica) Read(g block.Generation, p []byte, off int64) error {
+	img, err := rep.enter(g)
 	if err != nil {
 		return err
 	}
-	c.slot.neighbours.use(c.seat)
-	return c.endTransfer(true, img.ReadAt(p, off))
+	rep.slot.neighbours.use(rep.seat)
+	return rep.endTransfer(true, img.ReadAt(p, off))
 }
 
 // rangeError separates an error in the range from a failure of the whole disk, which says nothing
 // about the range.
-func (c *Copy) rangeError(err error) error {
-	if err == nil || c.disk.Err() == nil {
+func (rep *Replica) rangeError(err error) error {
+	if err == nil || rep.disk.Err() == nil {
 		return err
 	}
-	return c.wrap("read", fmt.Errorf("%w: %v", block.ErrUnavailable, err))
+	return rep.wrap("read", fmt.Errorf("%w: %v", block.ErrUnavailable, err))
 }
 
 // Sync makes every write completed before the call durable.
-func (c *Copy) Sync(_ context.Context, g block.Generation) error {
-	img, err := c.enter(g)
+func (rep *Replica) Sync(_ context.Context, g block.Generation) error {
+	img, err := rep.enter(g)
 	if err != nil {
 		return err
 	}
-	defer c.seat.exit()
-	began := c.slot.timing.flush.Begin(latency.Now())
+	defer rep.seat.exit()
+	began := rep.slot.timing.flush.Begin(latency.Now())
 	err = img.Sync()
-	c.slot.timing.flush.End(began, latency.Now(), err == nil)
-	return c.noteSpace(err)
+	rep.slot.timing.flush.End(began, latency.Now(), err == nil)
+	return rep.noteSpace(err)
 }
 
 // TrySync reports whether Sync would succeed with nothing to do. It never waits.
-func (c *Copy) TrySync(g block.Generation) bool {
-	img, err := c.enter(g)
+func (rep *Replica) TrySync(g block.Generation) bool {
+	img, err := rep.enter(g)
 	if err != nil {
 		return false // Sync will report the error
 	}
-	defer c.seat.exit()
+	defer rep.seat.exit()
 	return img.TrySync()
 }

@@ -11,16 +11,16 @@ import (
 
 // StoreLayout durably replaces the replica's layout record; see image.Image.StoreLayout. A nil
 // layout stands for one that was too large to send, and yields ErrTooLarge.
-func (c *Copy) StoreLayout(_ context.Context, g block.Generation, l *block.Layout) error {
-	return c.use(g, func(img *image.Image) error {
+func (rep *Replica) StoreLayout(_ context.Context, g block.Generation, l *block.Layout) error {
+	return rep.use(g, func(img *image.Image) error {
 		switch {
 		case l == nil:
 			if err := img.AbandonLayout(); err != nil {
 				return err
 			}
-			return c.wrap("store the layout record of", block.ErrTooLarge)
+			return rep.wrap("store the layout record of", block.ErrTooLarge)
 		case l.Generation != g:
-			return c.wrap("store the layout record of", fmt.Errorf("%w: it is of generation %d, not %d", block.ErrInvalid, l.Generation, g))
+			return rep.wrap("store the layout record of", fmt.Errorf("%w: it is of generation %d, not %d", block.ErrInvalid, l.Generation, g))
 		}
 		return img.StoreLayout(l)
 	})
@@ -34,7 +34,7 @@ type Finding struct {
 	// Description is volume.json. It is zero if that file is missing or damaged.
 	Description image.Description
 	// Written lists the extent groups that may have data here, except unsettled migrations.
-	Written []block.RunIndex
+	Written []block.GroupIndex
 	// Lost lists the extents that the image's own layout record places here, and that it lacks.
 	Lost []block.ExtentIndex
 }
@@ -68,11 +68,11 @@ func (s *Store) Find(disk block.DiskID, volume block.VolumeID) (Finding, error) 
 		f.Description = desc
 	}
 	if f.Layout != nil {
-		f.Lost = img.Lost(f.Layout.RunsOn(disk))
+		f.Lost = img.Lost(f.Layout.ExtentGroupsOn(disk))
 	}
 	_, written, err := img.Unsettled(nil, 0)
 	for _, e := range written {
-		f.Written = append(f.Written, e.RunOf())
+		f.Written = append(f.Written, e.GroupOf())
 	}
 	slices.Sort(f.Written)
 	f.Written = slices.Compact(f.Written)

@@ -26,7 +26,7 @@ type lease struct {
 func (p *lease) give(to block.Generation, now time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.to, p.until = to, now+block.PromiseTime
+	p.to, p.until = to, now+block.LeaseTime
 }
 
 // end releases the lease of a generation.
@@ -65,9 +65,9 @@ func (p *lease) recall(to block.Generation, until time.Duration) {
 
 // outwait waits until the replica's lease has ended. sealed is the generation in its image. The
 // fence is closed, so no new lease can be granted during the wait.
-func (c *Copy) outwait(ctx context.Context, sealed block.Generation, by block.Seal) error {
-	p, clk := &c.seat.lease, c.store.cfg.Clock
-	p.recall(sealed, c.store.started+block.PromiseTime)
+func (rep *Replica) outwait(ctx context.Context, sealed block.Generation, by block.Seal) error {
+	p, clk := &rep.seat.lease, rep.store.cfg.Clock
+	p.recall(sealed, rep.store.started+block.LeaseTime)
 	for left := p.left(by, clk.Now()); left > 0; left = p.left(by, clk.Now()) {
 		if err := clk.Wait(ctx, left, p.over); err != nil {
 			return fmt.Errorf("%w: another primary holds a read lease on the replica for %v: %w", block.ErrUnavailable, left, err)
@@ -76,18 +76,18 @@ func (c *Copy) outwait(ctx context.Context, sealed block.Generation, by block.Se
 	return nil
 }
 
-// Promise grants a read lease: for block.PromiseTime the replica answers no seal of a generation
+// GrantLease grants a read lease: for block.LeaseTime the replica answers no seal of a generation
 // above g. It does not block.
-func (c *Copy) Promise(_ context.Context, g block.Generation) error {
-	return c.use(g, func(*image.Image) error {
-		c.seat.lease.give(g, c.store.cfg.Clock.Now())
+func (rep *Replica) GrantLease(_ context.Context, g block.Generation) error {
+	return rep.use(g, func(*image.Image) error {
+		rep.seat.lease.give(g, rep.store.cfg.Clock.Now())
 		return nil
 	})
 }
 
-// EndPromise releases the read lease of generation g. The replica need not be open for g, because a
+// EndLease releases the read lease of generation g. The replica need not be open for g, because a
 // superseded primary also uses it to report that it has stopped reading. It does not block.
-func (c *Copy) EndPromise(g block.Generation) { c.seat.lease.end(g) }
+func (rep *Replica) EndLease(g block.Generation) { rep.seat.lease.end(g) }
 
 // Clock is the time source for read leases.
 type Clock interface {

@@ -19,11 +19,11 @@ func (bubble) Now() time.Duration { return time.Duration(time.Now().UnixNano()) 
 // seal seals another Replica, and says how long that took.
 func (n *node) seal(s *Store, v image.Description, by block.Seal) time.Duration {
 	n.t.Helper()
-	c, err := s.Copy(v, s.Reports()[0].ID)
+	rep, err := s.Replica(v, s.Reports()[0].ID)
 	n.must(err)
 	began := time.Now()
-	by.Size, by.Born = v.Size, []block.RunIndex{0}
-	_, err = c.Seal(n.t.Context(), by)
+	by.Size, by.Allocated = v.Size, []block.GroupIndex{0}
+	_, err = rep.Seal(n.t.Context(), by)
 	n.must(err)
 	return time.Since(began)
 }
@@ -32,18 +32,18 @@ func TestSealWaitsForAPromise(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		by   block.Seal
-		then func(n *node, c *Copy) // after the read lease is granted
+		then func(n *node, rep *Replica) // after the read lease is granted
 		want time.Duration
 	}{
-		{"held", block.Seal{Generation: 6}, nil, block.PromiseTime},
-		{"partly over", block.Seal{Generation: 6}, func(*node, *Copy) { time.Sleep(700 * time.Millisecond) }, 300 * time.Millisecond},
+		{"held", block.Seal{Generation: 6}, nil, block.LeaseTime},
+		{"partly over", block.Seal{Generation: 6}, func(*node, *Replica) { time.Sleep(700 * time.Millisecond) }, 300 * time.Millisecond},
 		{"its own", block.Seal{Generation: 5}, nil, 0},
 		{"the holder is dead", block.Seal{Generation: 6, Heir: true}, nil, 0},
-		{"another holder is dead", block.Seal{Generation: 7, Heir: true}, nil, block.PromiseTime},
-		{"given back", block.Seal{Generation: 6}, func(_ *node, c *Copy) { c.EndPromise(5) }, 0},
-		{"given back by an older one", block.Seal{Generation: 6}, func(_ *node, c *Copy) { c.EndPromise(4) }, block.PromiseTime},
-		{"given back meanwhile", block.Seal{Generation: 6}, func(_ *node, c *Copy) {
-			time.AfterFunc(200*time.Millisecond, func() { c.EndPromise(5) })
+		{"another holder is dead", block.Seal{Generation: 7, Heir: true}, nil, block.LeaseTime},
+		{"given back", block.Seal{Generation: 6}, func(_ *node, rep *Replica) { rep.EndLease(5) }, 0},
+		{"given back by an older one", block.Seal{Generation: 6}, func(_ *node, rep *Replica) { rep.EndLease(4) }, block.LeaseTime},
+		{"given back meanwhile", block.Seal{Generation: 6}, func(_ *node, rep *Replica) {
+			time.AfterFunc(200*time.Millisecond, func() { rep.EndLease(5) })
 		}, 200 * time.Millisecond},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -51,15 +51,15 @@ func TestSealWaitsForAPromise(t *testing.T) {
 				n := newNode(t, "/a")
 				s, v := n.open(), volume()
 				time.Sleep(time.Minute)
-				cp := n.sealed(s, v, 5)
-				n.must(cp.Promise(t.Context(), 5))
+				rep := n.sealed(s, v, 5)
+				n.must(rep.GrantLease(t.Context(), 5))
 				if c.then != nil {
-					c.then(n, cp)
+					c.then(n, rep)
 				}
 				if took := n.seal(s, v, c.by); took != c.want {
 					t.Errorf("sealed after %v, not %v", took, c.want)
 				}
-				if err := cp.Promise(t.Context(), 5); err == nil {
+				if err := rep.GrantLease(t.Context(), 5); err == nil {
 					t.Error("who was succeeded got another promise")
 				}
 				n.must(s.Close())
@@ -85,7 +85,7 @@ func TestH13MemberForgetsItsPromise(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNode(t, "/a")
 				s, v := n.open(), volume()
-				n.must(n.sealed(s, v, 5).Promise(t.Context(), 5))
+				n.must(n.sealed(s, v, 5).GrantLease(t.Context(), 5))
 				n.must(s.Close())
 				s = n.open()
 				time.Sleep(c.up)
@@ -103,14 +103,14 @@ func TestSealThatDoesNotOutwaitAPromise(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a")
 		s, v := n.open(), volume()
-		c := n.sealed(s, v, 5)
-		n.must(c.Promise(t.Context(), 5))
+		rep := n.sealed(s, v, 5)
+		n.must(rep.GrantLease(t.Context(), 5))
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
-		if _, err := c.Seal(ctx, block.Seal{Generation: 6, Size: v.Size, Born: []block.RunIndex{0}}); !errors.Is(err, block.ErrUnavailable) {
+		if _, err := rep.Seal(ctx, block.Seal{Generation: 6, Size: v.Size, Allocated: []block.GroupIndex{0}}); !errors.Is(err, block.ErrUnavailable) {
 			t.Errorf("sealed: %v", err)
 		}
-		if err := write(c, 5, 1, 'a'); !errors.Is(err, block.ErrStale) {
+		if err := write(rep, 5, 1, 'a'); !errors.Is(err, block.ErrStale) {
 			t.Errorf("a write of who is being succeeded: %v", err)
 		}
 		if took := n.seal(s, v, block.Seal{Generation: 6}); took != 900*time.Millisecond {

@@ -79,12 +79,12 @@ func TestARemovedDiskRefusesIOAndCanReturn(t *testing.T) {
 		n := newNode(t, "/a")
 		s, v := n.open(), volume()
 		defer n.run(s)()
-		c, before := n.sealed(s, v, 1), s.Reports()[0]
-		n.must(write(c, 1, 1, 'x'))
+		rep, before := n.sealed(s, v, 1), s.Reports()[0]
+		n.must(write(rep, 1, 1, 'x'))
 		n.must(errors.Join(s.Remove(before.ID), s.AwaitClosed(t.Context(), before.ID)))
 		_, err := s.Add("/a")
 		n.must(err)
-		if write(c, 1, 2, 'y') == nil {
+		if write(rep, 1, 2, 'y') == nil {
 			t.Error("a handle from before the removal can write")
 		}
 		if now := s.Reports()[0]; now.ID != before.ID || now.Incarnation == before.Incarnation {

@@ -55,4 +55,4 @@ func recent(at, now int64) bool { return time.Duration(now-at).Abs() < sharedFor
 
 // Shared reports whether several volumes have kept using the disk within the last second.
 // Their primaries then keep little data in flight.
-func (c *Copy) Shared() bool { return c.slot.neighbours.shared() }
+func (rep *Replica) Shared() bool { return rep.slot.neighbours.shared() }

@@ -81,11 +81,11 @@ func (b *notebook) read(heir key, q block.Comparison, blocks []block.BlockSet, n
 }
 
 // withdraw removes an author's notes about some extent groups.
-func (b *notebook) withdraw(author key, g block.Geometry, runs []block.RunIndex) {
+func (b *notebook) withdraw(author key, g block.Geometry, groups []block.GroupIndex) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for at, n := range b.notes {
-		if (key{at.heir.disk, n.author}) == author && slices.Contains(runs, g.Run(at.offset)) {
+		if (key{at.heir.disk, n.author}) == author && slices.Contains(groups, g.ExtentGroup(at.offset)) {
 			b.remove(at)
 		}
 	}

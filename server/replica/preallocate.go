@@ -23,8 +23,8 @@ const (
 type PreallocationRegistry interface {
 	// Preallocated lists the volumes that have the policy, in a new slice.
 	Preallocated() []block.VolumeID
-	// RunsOn lists a volume's extent groups on a disk, in order.
-	RunsOn(block.VolumeID, block.DiskID) []block.RunIndex
+	// ExtentGroupsOn lists a volume's extent groups on a disk, in order.
+	ExtentGroupsOn(block.VolumeID, block.DiskID) []block.GroupIndex
 	// Rebuilding reports whether a disk is receiving a lost replica of any volume.
 	Rebuilding(block.DiskID) bool
 }
@@ -63,7 +63,7 @@ func (s *Store) preallocateRound(d *image.Disk, ids []block.VolumeID, takeSpace 
 // preallocateSome works on an image for one burst, and reports whether work may be left.
 func (s *Store) preallocateSome(d *image.Disk, id block.VolumeID, takeSpace bool) bool {
 	desc, more := s.cfg.Describe(id)
-	placed := func() []block.RunIndex { return s.cfg.Preallocation.RunsOn(id, d.ID()) }
+	placed := func() []block.GroupIndex { return s.cfg.Preallocation.ExtentGroupsOn(id, d.ID()) }
 	for began := time.Now(); more && time.Since(began) < preallocateBurst; {
 		var err error
 		if more, err = d.Preallocate(desc, takeSpace, placed); err != nil {

@@ -19,8 +19,8 @@ type thickVolumes struct {
 func (r *thickVolumes) Preallocated() []block.VolumeID { return []block.VolumeID{r.local, r.remote} }
 func (r *thickVolumes) Rebuilding(block.DiskID) bool   { return r.rebuilding.Load() }
 
-func (r *thickVolumes) RunsOn(block.VolumeID, block.DiskID) []block.RunIndex {
-	return []block.RunIndex{0}
+func (r *thickVolumes) ExtentGroupsOn(block.VolumeID, block.DiskID) []block.GroupIndex {
+	return []block.GroupIndex{0}
 }
 
 func TestPreallocationWaitsForARebuild(t *testing.T) {

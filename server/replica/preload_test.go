@@ -26,7 +26,7 @@ func TestPreloadOutlastsTheSealsThatTimeOut(t *testing.T) {
 		s, v := n.open(), volume()
 		for attempt, want := range []error{block.ErrUnavailable, block.ErrUnavailable, block.ErrUnavailable, nil} {
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-			_, err := n.copy(s, v, 0).Seal(ctx, block.Seal{Generation: 1, Size: v.Size})
+			_, err := n.replica(s, v, 0).Seal(ctx, block.Seal{Generation: 1, Size: v.Size})
 			if cancel(); !errors.Is(err, want) || loads.Load() != 1 {
 				t.Errorf("seal %d: %v after %d loads, want %v after one", attempt, err, loads.Load(), want)
 			}

@@ -21,43 +21,43 @@ func (s *Store) HasLostBlocks(disk block.DiskID, snapshot InSyncImage, off, leng
 // discardBeforeSeal deletes the replica's image if a revert has discarded it, so that a seal never
 // gives old data a new generation. Every replica is admitted at or after the revert, so an image
 // that has reached its admission needs no lookup. Called with seat.sealing held.
-func (c *Copy) discardBeforeSeal(ctx context.Context, by block.Seal) error {
-	img, err := c.disk.Image(c.desc.ID)
+func (rep *Replica) discardBeforeSeal(ctx context.Context, by block.Seal) error {
+	img, err := rep.disk.Image(rep.desc.ID)
 	if err != nil || img.Generation() >= by.Generation || by.Admitted > 0 && img.Generation() >= by.Admitted {
 		return nil //nolint:nilerr // the seal creates a missing image, and reports an unreadable one
 	}
-	if old, err := c.store.discarded(ctx, img); err != nil || !old {
+	if old, err := rep.store.discarded(ctx, img); err != nil || !old {
 		return err
 	}
-	return c.store.discard(c.disk, c.desc.ID)
+	return rep.store.discard(rep.disk, rep.desc.ID)
 }
 
 // discardBeforeClone deletes the image that a reverting volume has on this disk, to make way for
 // the clone of its snapshot.
-func (c *Copy) discardBeforeClone(ctx context.Context, volume block.VolumeID) error {
-	if img, err := c.disk.Image(volume); err != nil || !img.Sealed() {
+func (rep *Replica) discardBeforeClone(ctx context.Context, volume block.VolumeID) error {
+	if img, err := rep.disk.Image(volume); err != nil || !img.Sealed() {
 		return nil //nolint:nilerr // the clone itself replaces an unused or corrupt image
 	}
-	c.store.mu.Lock()
-	st := c.store.seat(key{c.disk.ID(), volume})
-	c.store.mu.Unlock()
+	rep.store.mu.Lock()
+	st := rep.store.seat(key{rep.disk.ID(), volume})
+	rep.store.mu.Unlock()
 	select {
 	case st.sealing <- struct{}{}:
 	case <-ctx.Done():
 		return fmt.Errorf("%w: a seal of volume %s has not finished: %w", block.ErrUnavailable, volume, ctx.Err())
 	}
 	defer func() { <-st.sealing }()
-	img, err := c.disk.Image(volume) // another attempt may have replaced it meanwhile
+	img, err := rep.disk.Image(volume) // another attempt may have replaced it meanwhile
 	if err != nil || !img.Sealed() {
 		return nil //nolint:nilerr // as above
 	}
-	if old, err := c.store.discarded(ctx, img); err != nil || !old {
+	if old, err := rep.store.discarded(ctx, img); err != nil || !old {
 		return err
 	}
 	if err := st.end(ctx); err != nil {
 		return err
 	}
-	return c.store.discard(c.disk, volume)
+	return rep.store.discard(rep.disk, volume)
 }
 
 // discarded reports whether an image predates its volume's latest revert.

@@ -14,7 +14,7 @@ func TestRevertOnAFullDisk(t *testing.T) {
 		n, _, reverts, vol, snap := revertLab(t)
 		reverts.generation = 5
 		n.must(n.rules.Add("mkdir .new-" + vol.desc.ID.String() + ".2 #1 enospc"))
-		err := snap.Cut(t.Context(), 2, block.Cut{Volume: vol.desc.ID, Name: "v", Size: vol.desc.Size, Generation: 6, Runs: []block.RunIndex{0}})
+		err := snap.StartClone(t.Context(), 2, block.Clone{Volume: vol.desc.ID, Name: "v", Size: vol.desc.Size, Generation: 6, ExtentGroups: []block.GroupIndex{0}})
 		if !errors.Is(err, block.ErrNoSpace) {
 			t.Fatalf("got %v", err)
 		}

@@ -21,7 +21,7 @@ func (r *revertRegistry) RevertedIn(context.Context, block.VolumeID) (block.Gene
 }
 
 // revertLab has a volume with 'b' at generation 4, and its sealed snapshot with 'a'.
-func revertLab(t *testing.T) (n *node, s *Store, reverts *revertRegistry, vol, snap *Copy) {
+func revertLab(t *testing.T) (n *node, s *Store, reverts *revertRegistry, vol, snap *Replica) {
 	n = newNode(t, "/a")
 	reverts = &revertRegistry{registry: n.fates}
 	n.cfg.Registry = reverts
@@ -29,11 +29,11 @@ func revertLab(t *testing.T) (n *node, s *Store, reverts *revertRegistry, vol, s
 	t.Cleanup(func() { n.must(s.Close()) })
 	vol = n.sealed(s, volume(), 4)
 	n.must(write(vol, 4, 1, 'a'))
-	cut := snapshot(vol, 1, 1)
-	n.must(vol.Cut(t.Context(), 4, cut))
-	n.must(vol.FinishCut(t.Context(), 4, cut.Volume))
+	clone := snapshot(vol, 1, 1)
+	n.must(vol.StartClone(t.Context(), 4, clone))
+	n.must(vol.FinishClone(t.Context(), 4, clone.Volume))
 	n.must(write(vol, 4, 2, 'b'))
-	snap, _ = n.admitted(s, n.copy(s, image.Description{ID: cut.Volume, Name: "snap", Size: cut.Size}, 0), 2, 1, 0)
+	snap, _ = n.admitted(s, n.replica(s, image.Description{ID: clone.Volume, Name: "snap", Size: clone.Size}, 0), 2, 1, 0)
 	return n, s, reverts, vol, snap
 }
 
@@ -42,8 +42,8 @@ func TestCloneReplacesOnlyADiscardedImage(t *testing.T) { synctest.Test(t, clone
 func cloneOverImages(t *testing.T) {
 	n, s, reverts, vol, snap := revertLab(t)
 	cloneBack := func(g block.Generation) error {
-		n.must(snap.Cut(t.Context(), 2, block.Cut{Volume: vol.desc.ID, Name: "v", Size: vol.desc.Size, Generation: g, Runs: []block.RunIndex{0}}))
-		return snap.FinishCut(t.Context(), 2, vol.desc.ID)
+		n.must(snap.StartClone(t.Context(), 2, block.Clone{Volume: vol.desc.ID, Name: "v", Size: vol.desc.Size, Generation: g, ExtentGroups: []block.GroupIndex{0}}))
+		return snap.FinishClone(t.Context(), 2, vol.desc.ID)
 	}
 	if err := cloneBack(6); !errors.Is(err, block.ErrPrecondition) || read(t, vol, 4) != 'b' {
 		t.Fatalf("without a revert: %v", err)
@@ -73,12 +73,12 @@ func TestSealNeverRevivesADiscardedImage(t *testing.T) {
 func sealDiscarded(t *testing.T, admitted block.Generation) {
 	n, s, reverts, vol, _ := revertLab(t)
 	reverts.generation, reverts.err = 5, block.ErrNotFound
-	_, err := n.copy(s, vol.desc, 0).Seal(t.Context(), block.Seal{Generation: 7, Admitted: admitted, Size: vol.desc.Size})
+	_, err := n.replica(s, vol.desc, 0).Seal(t.Context(), block.Seal{Generation: 7, Admitted: admitted, Size: vol.desc.Size})
 	if !errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrNotFound) {
 		t.Fatalf("without an answer from the metadata service: %v", err)
 	}
 	reverts.err = nil
-	if _, sealed := n.admitted(s, vol, 7, admitted, 0); sealed.Generation != 0 || len(sealed.Lost) != block.ExtentsPerRun {
+	if _, sealed := n.admitted(s, vol, 7, admitted, 0); sealed.Generation != 0 || len(sealed.Lost) != block.ExtentsPerGroup {
 		t.Errorf("the old image survived: %+v", sealed)
 	}
 	if left := vol.disk.Quarantined(); len(left) > 0 {

@@ -9,23 +9,23 @@ import (
 
 // Compare executes q, and adds its result to blocks. That holds only if the sibling was in sync
 // throughout the call, which the caller must verify afterwards. An error may concern only the sibling.
-func (c *Copy) Compare(ctx context.Context, q block.Comparison, blocks []block.BlockSet) error {
+func (rep *Replica) Compare(ctx context.Context, q block.Comparison, blocks []block.BlockSet) error {
 	if err := q.Validate(len(blocks)); err != nil {
-		return c.wrap("compare", err)
+		return rep.wrap("compare", err)
 	}
-	return c.use(q.Generation, func(img *image.Image) error {
-		switch own, now := (key{c.disk.ID(), c.desc.ID}), c.store.cfg.Clock.Now(); q.Kind {
+	return rep.use(q.Generation, func(img *image.Image) error {
+		switch own, now := (key{rep.disk.ID(), rep.desc.ID}), rep.store.cfg.Clock.Now(); q.Kind {
 		case block.LeaveNote:
-			c.store.notes.leave(own, q, blocks, now)
+			rep.store.notes.leave(own, q, blocks, now)
 			return nil
 		case block.AddNoted:
-			return c.store.notes.read(own, q, blocks, now)
+			return rep.store.notes.read(own, q, blocks, now)
 		}
 		m, err := changeMapOf(q, blocks)
 		if err != nil {
 			return err
 		}
-		if err := c.compareImages(ctx, img, q, m); err != nil {
+		if err := rep.compareImages(ctx, img, q, m); err != nil {
 			return err
 		}
 		for r := range m.Ranges() {
@@ -50,16 +50,16 @@ func changeMapOf(q block.Comparison, blocks []block.BlockSet) (*block.ChangeMap,
 	return m, nil
 }
 
-func (c *Copy) compareImages(ctx context.Context, img *image.Image, q block.Comparison, m *block.ChangeMap) error {
+func (rep *Replica) compareImages(ctx context.Context, img *image.Image, q block.Comparison, m *block.ChangeMap) error {
 	if q.Kind == block.AddOwn {
 		return img.MarkOwn(m)
 	}
-	sibling, err := c.store.inSyncImage(c.disk.ID(), InSyncImage{q.Sibling, q.Admitted, q.Stamp})
+	sibling, err := rep.store.inSyncImage(rep.disk.ID(), InSyncImage{q.Sibling, q.Admitted, q.Stamp})
 	if err != nil {
 		return err
 	}
 	if q.Kind == block.AddDifferences {
 		return img.Diff(ctx, sibling, m)
 	}
-	return c.noteSpace(img.Adopt(sibling, m, q.Sequence))
+	return rep.noteSpace(img.Adopt(sibling, m, q.Sequence))
 }

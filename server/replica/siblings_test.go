@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-func twoSiblings(t *testing.T) (first, second *Copy) {
+func twoSiblings(t *testing.T) (first, second *Replica) {
 	n := newNode(t, "/a")
 	s, other := n.open(), volume()
 	other.ID = block.VolumeID{UUID: block.UUID{0xcc}}
@@ -38,7 +38,7 @@ func TestNoteEndsWhenItsGroupArrivesAgain(t *testing.T) {
 	got := make([]block.BlockSet, 1)
 	err := errors.Join(
 		author.Compare(t.Context(), leave, []block.BlockSet{{1}}), heir.Compare(t.Context(), read, got),
-		author.Arrive(t.Context(), 2, []block.RunIndex{0}),
+		author.Arrive(t.Context(), 2, []block.GroupIndex{0}),
 	)
 	if err != nil || got[0].Empty() {
 		t.Fatalf("read %v: %v", got, err)

@@ -7,16 +7,16 @@ import (
 
 // SuggestLineage supplies the lineage that a remote primary knows, for the same reason as
 // SuggestRelatives. Call it before Seal.
-func (c *Copy) SuggestLineage(l block.Lineage) { c.lineage = l }
+func (rep *Replica) SuggestLineage(l block.Lineage) { rep.lineage = l }
 
 // create creates an empty image: a logged one for a snapshot.
-func (c *Copy) create(size int64) (*image.Image, error) {
-	desc := c.desc
+func (rep *Replica) create(size int64) (*image.Image, error) {
+	desc := rep.desc
 	desc.Size = size
-	for _, l := range []block.Lineage{c.store.cfg.Lineage(desc.ID), c.lineage} {
+	for _, l := range []block.Lineage{rep.store.cfg.Lineage(desc.ID), rep.lineage} {
 		if !l.Source.IsZero() {
-			return c.disk.CreateSnapshotImage(desc, l.Source, l.Older)
+			return rep.disk.CreateSnapshotImage(desc, l.Source, l.Older)
 		}
 	}
-	return c.disk.CreateImage(desc)
+	return rep.disk.CreateImage(desc)
 }

@@ -37,9 +37,9 @@ func TestFormOfAnArrivingImage(t *testing.T) {
 		n := newNode(t, "/a")
 		n.cfg.Lineage = c.registry.Lineage
 		s := n.open()
-		cp := n.copy(s, v, 0)
-		cp.SuggestLineage(c.greeting)
-		_, err := cp.Seal(t.Context(), block.Seal{Generation: 1, Size: v.Size})
+		rep := n.replica(s, v, 0)
+		rep.SuggestLineage(c.greeting)
+		_, err := rep.Seal(t.Context(), block.Seal{Generation: 1, Size: v.Size})
 		if n.must(err); n.isLogged(v.ID) != c.logged {
 			t.Errorf("%s: logged is not %t", name, c.logged)
 		}
@@ -55,11 +55,11 @@ func TestCollectorRemovesAChain(t *testing.T) {
 		source := n.sealed(s, volume(), 1)
 		var all []image.Description
 		for i := range 100 {
-			cut, v := snapshot(source, 0, 1), volume()
-			cut.Volume, cut.Snapshot, all = v.ID, true, append(all, v)
+			clone, v := snapshot(source, 0, 1), volume()
+			clone.Volume, clone.Snapshot, all = v.ID, true, append(all, v)
 			n.must(write(source, 1, block.Sequence(i+1), byte(i)))
-			n.must(source.Cut(t.Context(), 1, cut))
-			n.must(source.FinishCut(t.Context(), 1, v.ID))
+			n.must(source.StartClone(t.Context(), 1, clone))
+			n.must(source.FinishClone(t.Context(), 1, v.ID))
 			n.fates.set(v.ID, Live)
 		}
 		defer n.run(s)()
@@ -76,9 +76,9 @@ func TestCollectorRemovesAChain(t *testing.T) {
 		if open := s.online()[0].OpenImages(); len(open) > 0 || len(s.Reports()[0].Unknown) > 0 {
 			t.Errorf("%d images are open, and the report is %+v", len(open), s.Reports())
 		}
-		c := n.copy(s, all[kept], 0)
-		_, err := c.Seal(t.Context(), block.Seal{Generation: 2, Admitted: 1, Size: c.desc.Size, Born: []block.RunIndex{0}})
-		if n.must(err); read(t, c, 2) != kept || !n.isLogged(c.desc.ID) {
+		rep := n.replica(s, all[kept], 0)
+		_, err := rep.Seal(t.Context(), block.Seal{Generation: 2, Admitted: 1, Size: rep.desc.Size, Allocated: []block.GroupIndex{0}})
+		if n.must(err); read(t, rep, 2) != kept || !n.isLogged(rep.desc.ID) {
 			t.Error("a snapshot has changed, or is not logged")
 		}
 		remove(all...)

@@ -8,8 +8,8 @@ import (
 )
 
 // StoreStamp durably raises the replica's stamp; see server/primary/STAMPS.md.
-func (c *Copy) StoreStamp(_ context.Context, g block.Generation, s block.Stamp) error {
-	return c.use(g, func(img *image.Image) error { return img.StoreStamp(s) })
+func (rep *Replica) StoreStamp(_ context.Context, g block.Generation, s block.Stamp) error {
+	return rep.use(g, func(img *image.Image) error { return img.StoreStamp(s) })
 }
 
 // Predating lists the disks whose image of a volume is older than a generation or a stamp that the

@@ -224,10 +224,10 @@ func Open(cfg Config) (*Store, error) {
 	return s, nil
 }
 
-// Copy returns a handle to a volume's replica, bound to the disk's current open instance. No file
+// Replica returns a handle to a volume's replica, bound to the disk's current open instance. No file
 // is created until it is sealed. ErrUnavailable means that the disk is not on this node, has
 // failed or is hung.
-func (s *Store) Copy(desc image.Description, id block.DiskID) (*Copy, error) {
+func (s *Store) Replica(desc image.Description, id block.DiskID) (*Replica, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	i := slices.IndexFunc(s.slots, func(sl *slot) bool { return sl.id == id })
@@ -242,10 +242,10 @@ func (s *Store) Copy(desc image.Description, id block.DiskID) (*Copy, error) {
 		return nil, hungError{fmt.Errorf("%w: disk %s (%s) is hung", block.ErrUnavailable, id, sl.path)}
 	}
 	seat := s.seat(key{id, desc.ID})
-	seat.copies++
-	c := &Copy{store: s, seat: seat, slot: sl, disk: sl.disk, desc: desc, number: seat.copies}
-	c.queue = sl.scheduler.Queue(c)
-	return c, nil
+	seat.handles++
+	rep := &Replica{store: s, seat: seat, slot: sl, disk: sl.disk, desc: desc, number: seat.handles}
+	rep.queue = sl.scheduler.Queue(rep)
+	return rep, nil
 }
 
 // seat finds or makes the seat of a volume on a disk; mu is held.
@@ -267,9 +267,9 @@ func (s *Store) findSeat(d *image.Disk, id block.VolumeID) *seat {
 // among the given disks, which means that the metadata was restored from an old backup. Leftovers
 // of an interrupted migration do not count. It returns ErrCorrupt for an unreadable image. It skips
 // failed disks, but waits for a hanging disk, whose contents are unknown.
-func (s *Store) CheckUnwritten(id block.VolumeID, members []block.DiskID) error {
+func (s *Store) CheckUnwritten(id block.VolumeID, disks []block.DiskID) error {
 	for _, d := range s.online() {
-		if slices.Contains(members, d.ID()) {
+		if slices.Contains(disks, d.ID()) {
 			continue
 		}
 		img, err := d.Image(id)

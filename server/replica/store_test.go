@@ -37,8 +37,8 @@ type registry struct {
 	err   error
 	asked int
 
-	granted block.Generation // to every volume
-	member  bool             // every disk is
+	granted    block.Generation // to every volume
+	hasReplica bool             // every disk is
 }
 
 func (*registry) RevertedIn(context.Context, block.VolumeID) (block.Generation, error) { return 0, nil }
@@ -46,7 +46,7 @@ func (*registry) RevertedIn(context.Context, block.VolumeID) (block.Generation, 
 func (r *registry) Standing(context.Context, block.VolumeID, block.DiskID) (block.Generation, bool, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.granted, r.member, r.err
+	return r.granted, r.hasReplica, r.err
 }
 
 func (r *registry) Fate(_ context.Context, _ block.ClusterID, id block.VolumeID) (Fate, error) {
@@ -127,36 +127,36 @@ func volume() image.Description {
 	return image.Description{ID: block.VolumeID{UUID: block.NewUUID()}, Name: "v", Size: 64 * extent}
 }
 
-// copy returns a replica on one of the disks.
-func (n *node) copy(s *Store, v image.Description, disk int) *Copy {
+// replica returns a replica on one of the disks.
+func (n *node) replica(s *Store, v image.Description, disk int) *Replica {
 	n.t.Helper()
-	c, err := s.Copy(v, s.Reports()[disk].ID)
+	rep, err := s.Replica(v, s.Reports()[disk].ID)
 	n.must(err)
-	return c
+	return rep
 }
 
 // sealed returns a replica that is sealed at g and holds extent group 0.
-func (n *node) sealed(s *Store, v image.Description, g block.Generation) *Copy {
+func (n *node) sealed(s *Store, v image.Description, g block.Generation) *Replica {
 	n.t.Helper()
-	c := n.copy(s, v, 0)
-	_, err := c.Seal(n.t.Context(), block.Seal{Generation: g, Size: v.Size})
+	rep := n.replica(s, v, 0)
+	_, err := rep.Seal(n.t.Context(), block.Seal{Generation: g, Size: v.Size})
 	n.must(err)
-	n.must(c.Birth(n.t.Context(), g, []block.RunIndex{0}))
-	return c
+	n.must(rep.Allocate(n.t.Context(), g, []block.GroupIndex{0}))
+	return rep
 }
 
-func write(c *Copy, g block.Generation, seq block.Sequence, b byte) error {
+func write(rep *Replica, g block.Generation, seq block.Sequence, b byte) error {
 	io := &block.IO{Generation: g, Sequence: seq, Op: block.OpWrite, Length: 4096, Data: bytes.Repeat([]byte{b}, 4096)}
-	if err := c.Reserve(io); err != nil {
+	if err := rep.Reserve(io); err != nil {
 		return err
 	}
-	return c.Write(io)
+	return rep.Write(io)
 }
 
-func read(t *testing.T, c *Copy, g block.Generation) byte {
+func read(t *testing.T, rep *Replica, g block.Generation) byte {
 	t.Helper()
 	p := make([]byte, 4096)
-	testkit.Check(t, c.Read(g, p, 0))
+	testkit.Check(t, rep.Read(g, p, 0))
 	return p[0]
 }
 
@@ -290,26 +290,26 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 		s := n.open()
 		stop := n.run(s)
 		before := s.Reports()[0].Incarnation
-		var copies []*Copy
+		var replicas []*Replica
 		for range 10 {
-			c := n.sealed(s, volume(), 1)
-			n.must(write(c, 1, 1, 'x'))
-			copies = append(copies, c)
+			rep := n.sealed(s, volume(), 1)
+			n.must(write(rep, 1, 1, 'x'))
+			replicas = append(replicas, rep)
 		}
 		n.must(n.rules.Add("datasync head.img #1 eio"))
-		if err := copies[3].Sync(t.Context(), 1); !errors.Is(err, block.ErrIO) {
+		if err := replicas[3].Sync(t.Context(), 1); !errors.Is(err, block.ErrIO) {
 			t.Fatalf("sync: %v", err)
 		}
-		for i, c := range copies {
-			if err := c.Sync(t.Context(), 1); !errors.Is(err, block.ErrIO) {
+		for i, rep := range replicas {
+			if err := rep.Sync(t.Context(), 1); !errors.Is(err, block.ErrIO) {
 				t.Errorf("copy %d of the ended instance: sync: %v", i, err)
 			}
-			if err := write(c, 1, 2, 'y'); err == nil {
+			if err := write(rep, 1, 2, 'y'); err == nil {
 				t.Errorf("copy %d of the ended instance takes writes", i)
 			}
 			// Not ErrIO: that would be a bad range, and the client's error.
-			err := c.Read(1, make([]byte, 512), 0)
-			if try := fromCache(c, 1, block.OpRead); !isUnavailable(err) || !isUnavailable(try) {
+			err := rep.Read(1, make([]byte, 512), 0)
+			if try := fromCache(rep, 1, block.OpRead); !isUnavailable(err) || !isUnavailable(try) {
 				t.Errorf("copy %d of the ended instance: read: %v, in line: %v", i, err, try)
 			}
 		}
@@ -319,14 +319,14 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 		if !after.Online || after.Incarnation.Since(before) != block.Rebooted {
 			t.Errorf("%+v after %+v", after.Incarnation, before)
 		}
-		c, err := s.Copy(copies[3].desc, after.ID)
+		rep, err := s.Replica(replicas[3].desc, after.ID)
 		n.must(err)
-		sealed, err := c.Seal(t.Context(), block.Seal{Generation: 1, Size: copies[3].desc.Size, Born: []block.RunIndex{0}})
+		sealed, err := rep.Seal(t.Context(), block.Seal{Generation: 1, Size: replicas[3].desc.Size, Allocated: []block.GroupIndex{0}})
 		n.must(err)
 		if !sealed.Unflushed || sealed.Incarnation != after.Incarnation || len(sealed.Lost) != 0 {
 			t.Errorf("%+v", sealed)
 		}
-		n.must(c.Sync(t.Context(), 1))
+		n.must(rep.Sync(t.Context(), 1))
 		stop()
 	})
 }
@@ -342,12 +342,12 @@ func TestFlappingDiskIsOpenedEverMoreRarely(t *testing.T) {
 		n.must(n.rules.Add("datasync head.img * eio"))
 		began, fails := time.Now(), 0
 		for ; time.Since(began) < 30*time.Second; fails++ {
-			c, err := s.Copy(v, s.Reports()[0].ID)
+			rep, err := s.Replica(v, s.Reports()[0].ID)
 			n.must(err)
-			if _, err := c.Seal(t.Context(), block.Seal{Generation: 1, Size: v.Size}); err != nil {
+			if _, err := rep.Seal(t.Context(), block.Seal{Generation: 1, Size: v.Size}); err != nil {
 				t.Fatal(err)
 			}
-			_ = c.Sync(t.Context(), 1)
+			_ = rep.Sync(t.Context(), 1)
 			<-n.changed // failed
 			<-n.changed // opened again
 		}
@@ -366,10 +366,10 @@ func TestH24ProofThatCannotBeRemoved(t *testing.T) {
 		s := n.open()
 		stop := n.run(s)
 		before := s.Reports()[0].Incarnation
-		c := n.sealed(s, volume(), 1)
+		rep := n.sealed(s, volume(), 1)
 		n.must(n.rules.Add("datasync head.img #1 eio"))
 		n.must(n.rules.Add("unlink disk-*.json #1 eio"))
-		if err := c.Sync(t.Context(), 1); !errors.Is(err, block.ErrIO) {
+		if err := rep.Sync(t.Context(), 1); !errors.Is(err, block.ErrIO) {
 			t.Fatalf("sync: %v", err)
 		}
 		<-n.changed // failed
@@ -395,9 +395,9 @@ func TestSealDescribesTheVolume(t *testing.T) {
 	for _, epoch := range []string{"1", "2"} {
 		s = n.open()
 		v.Policy = map[string]string{"cache-epoch": epoch}
-		c, err := s.Copy(v, s.Reports()[0].ID)
+		rep, err := s.Replica(v, s.Reports()[0].ID)
 		n.must(err)
-		_, err = c.Seal(t.Context(), block.Seal{Generation: 1, Size: v.Size, Born: []block.RunIndex{0}})
+		_, err = rep.Seal(t.Context(), block.Seal{Generation: 1, Size: v.Size, Allocated: []block.GroupIndex{0}})
 		n.must(err)
 		n.must(s.Close())
 		p, err := vfs.ReadFile(dir, "volume.json", 1<<16)
@@ -416,24 +416,24 @@ func TestSealFences(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
 	v := volume()
-	c := n.sealed(s, v, 4)
-	n.must(write(c, 4, 1, 'x'))
+	rep := n.sealed(s, v, 4)
+	n.must(write(rep, 4, 1, 'x'))
 	for _, g := range []block.Generation{0, 3, 5} {
-		if err := write(c, g, 2, 'y'); !errors.Is(err, block.ErrStale) {
+		if err := write(rep, g, 2, 'y'); !errors.Is(err, block.ErrStale) {
 			t.Errorf("write of generation %d into 4: %v", g, err)
 		}
 	}
-	other, err := s.Copy(v, c.Disk())
+	other, err := s.Replica(v, rep.Disk())
 	n.must(err)
 	if _, err := other.Seal(t.Context(), block.Seal{Generation: 3, Size: v.Size}); !errors.Is(err, block.ErrStale) {
 		t.Errorf("seal 3 after 4: %v", err)
 	}
-	if err := write(c, 4, 3, 'x'); err != nil { // a primary that was succeeded does not shut its successor out
+	if err := write(rep, 4, 3, 'x'); err != nil { // a primary that was succeeded does not shut its successor out
 		t.Errorf("after a refused seal: %v", err)
 	}
-	_, err = other.Seal(t.Context(), block.Seal{Generation: 6, Size: v.Size, Born: []block.RunIndex{0}})
+	_, err = other.Seal(t.Context(), block.Seal{Generation: 6, Size: v.Size, Allocated: []block.GroupIndex{0}})
 	n.must(err)
-	if err := write(c, 4, 4, 'z'); !errors.Is(err, block.ErrStale) {
+	if err := write(rep, 4, 4, 'z'); !errors.Is(err, block.ErrStale) {
 		t.Errorf("write of generation 4 into 6: %v", err)
 	}
 	if got := read(t, other, 6); got != 'x' {
@@ -441,7 +441,7 @@ func TestSealFences(t *testing.T) {
 	}
 	n.must(s.Close())
 	s = n.open()
-	again, err := s.Copy(v, c.Disk())
+	again, err := s.Replica(v, rep.Disk())
 	n.must(err)
 	if _, err := again.Seal(t.Context(), block.Seal{Generation: 5, Size: v.Size}); !errors.Is(err, block.ErrStale) {
 		t.Errorf("seal 5 after 6 and a restart: %v", err)
@@ -466,23 +466,23 @@ func TestH29SealDrains(t *testing.T) {
 		})
 		s := n.open()
 		v := volume()
-		c := n.sealed(s, v, 1)
-		n.must(write(c, 1, 1, 'a'))
+		rep := n.sealed(s, v, 1)
+		n.must(write(rep, 1, 1, 'a'))
 		armed = true
 		done := make(chan error, 1)
-		go func() { done <- write(c, 1, 2, 'b') }()
+		go func() { done <- write(rep, 1, 2, 'b') }()
 		<-started
 		short, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if _, err := c.Seal(short, block.Seal{Generation: 2, Size: v.Size}); !errors.Is(err, block.ErrUnavailable) {
+		if _, err := rep.Seal(short, block.Seal{Generation: 2, Size: v.Size}); !errors.Is(err, block.ErrUnavailable) {
 			t.Errorf("a seal that cannot drain: %v", err)
 		}
-		if err := write(c, 1, 3, 'c'); !errors.Is(err, block.ErrStale) {
+		if err := write(rep, 1, 3, 'c'); !errors.Is(err, block.ErrStale) {
 			t.Errorf("write at the closed fence: %v", err)
 		}
 		sealed := make(chan error, 1)
 		go func() {
-			_, err := c.Seal(t.Context(), block.Seal{Generation: 2, Size: v.Size, Born: []block.RunIndex{0}})
+			_, err := rep.Seal(t.Context(), block.Seal{Generation: 2, Size: v.Size, Allocated: []block.GroupIndex{0}})
 			sealed <- err
 		}()
 		synctest.Wait()
@@ -494,7 +494,7 @@ func TestH29SealDrains(t *testing.T) {
 		close(hold)
 		n.must(<-done)
 		n.must(<-sealed)
-		if got := read(t, c, 2); got != 'b' {
+		if got := read(t, rep, 2); got != 'b' {
 			t.Errorf("read %q", got)
 		}
 		n.must(s.Close())
@@ -519,10 +519,10 @@ func TestHungSealHoldsUpNobody(t *testing.T) {
 		s := n.open()
 		hung, other := volume(), volume()
 		n.sealed(s, hung, 1)
-		_, err := n.copy(s, other, 1).Seal(t.Context(), block.Seal{Generation: 1, Size: other.Size})
+		_, err := n.replica(s, other, 1).Seal(t.Context(), block.Seal{Generation: 1, Size: other.Size})
 		n.must(err)
-		first, second := n.copy(s, hung, 0), n.copy(s, hung, 0)
-		by := block.Seal{Generation: 2, Size: hung.Size, Born: []block.RunIndex{0}}
+		first, second := n.replica(s, hung, 0), n.replica(s, hung, 0)
+		by := block.Seal{Generation: 2, Size: hung.Size, Allocated: []block.GroupIndex{0}}
 		sealed := make(chan error, 1)
 		armed = true
 		go func() {
@@ -602,11 +602,11 @@ func TestCollectionOfAReplacedCopy(t *testing.T) {
 	n.must(err)
 	n.must(dir.Unlink("head.idx"))
 	s = n.open()
-	c := n.copy(s, v, 0)
-	_, err = c.Seal(t.Context(), block.Seal{Generation: 2, Size: v.Size, Born: []block.RunIndex{0}, Renew: true})
+	rep := n.replica(s, v, 0)
+	_, err = rep.Seal(t.Context(), block.Seal{Generation: 2, Size: v.Size, Allocated: []block.GroupIndex{0}, Renew: true})
 	n.must(err)
 	for _, equal := range []bool{false, true} {
-		n.must(c.ClearMarks(t.Context(), 2, 0, equal))
+		n.must(rep.ClearDirtyBits(t.Context(), 2, 0, equal))
 		s.collectAll(t.Context(), s.slots[0])
 		if left := s.online()[0].Quarantined(); (len(left) == 0) != equal {
 			t.Errorf("all copies are equal: %v; put aside: %v", equal, left)
@@ -653,11 +653,11 @@ func TestH68SpaceComesBack(t *testing.T) {
 		n.mem.SetCapacity(16 << 20)
 		s := n.open()
 		stop := n.run(s)
-		c := n.sealed(s, volume(), 1)
+		rep := n.sealed(s, volume(), 1)
 		n.mem.SetCapacity(1)
 		io := &block.IO{Generation: 1, Sequence: 1, Op: block.OpWrite, Offset: extent, Length: extent, Data: make([]byte, extent)}
-		for ; c.Reserve(io) == nil; io.Sequence++ {
-			c.Release(io)
+		for ; rep.Reserve(io) == nil; io.Sequence++ {
+			rep.Release(io)
 			time.Sleep(time.Second) // of the bubble's clock: credits are an estimate that is renewed
 		}
 		time.Sleep(2 * time.Second)
@@ -668,8 +668,8 @@ func TestH68SpaceComesBack(t *testing.T) {
 		}
 		n.mem.SetCapacity(16 << 20)
 		<-n.space
-		n.must(c.Reserve(io))
-		c.Release(io)
+		n.must(rep.Reserve(io))
+		rep.Release(io)
 		stop()
 	})
 }
@@ -683,10 +683,10 @@ func TestH68RoomOnAnotherDisk(t *testing.T) {
 		n.cfg.FS = &hanging{FS: n.mem, a: full}
 		s := n.open()
 		stop := n.run(s)
-		c := n.sealed(s, volume(), 1)
+		rep := n.sealed(s, volume(), 1)
 		full.SetCapacity(1)
 		time.Sleep(2 * checkEvery) // until its free space is known again
-		if err := write(c, 1, 1, 'x'); !errors.Is(err, block.ErrNoSpace) {
+		if err := write(rep, 1, 1, 'x'); !errors.Is(err, block.ErrNoSpace) {
 			t.Fatalf("written to a full disk: %v", err)
 		}
 		time.Sleep(time.Minute)
@@ -713,17 +713,17 @@ func TestB134CleanerMeetsTheUnborn(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			n := newNode(t, "/a")
 			s := n.open()
-			var copies []*Copy
+			var replicas []*Replica
 			for range 20 {
-				c := n.sealed(s, volume(), 1) // its allocation is durable here but not committed
-				n.fates.set(c.desc.ID, answer.fate)
-				copies = append(copies, c)
+				rep := n.sealed(s, volume(), 1) // its allocation is durable here but not committed
+				n.fates.set(rep.desc.ID, answer.fate)
+				replicas = append(replicas, rep)
 			}
 			n.fates.err = answer.err
 			s.collectAll(t.Context(), s.slots[0])
-			for _, c := range copies {
-				n.must(write(c, 1, 1, 'x'))
-				if got := read(t, c, 1); got != 'x' {
+			for _, rep := range replicas {
+				n.must(write(rep, 1, 1, 'x'))
+				if got := read(t, rep, 1); got != 'x' {
 					t.Errorf("read %q", got)
 				}
 			}
@@ -738,33 +738,33 @@ func TestH70MapFromAnOlderBackup(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
 	v := volume()
-	c := n.sealed(s, v, 1)
-	n.must(write(c, 1, 1, 'x'))
-	n.must(c.Birth(t.Context(), 1, []block.RunIndex{1})) // never written: an orphan is no reason
+	rep := n.sealed(s, v, 1)
+	n.must(write(rep, 1, 1, 'x'))
+	n.must(rep.Allocate(t.Context(), 1, []block.GroupIndex{1})) // never written: an orphan is no reason
 	for g := block.Generation(1); g < 5; g++ {
-		if _, err := c.Seal(t.Context(), block.Seal{Generation: g, Size: v.Size}); !errors.Is(err, block.ErrPrecondition) {
+		if _, err := rep.Seal(t.Context(), block.Seal{Generation: g, Size: v.Size}); !errors.Is(err, block.ErrPrecondition) {
 			t.Fatalf("generation %d: %v", g, err)
 		}
 	}
-	_, err := c.Seal(t.Context(), block.Seal{Generation: 2, Size: v.Size, Born: []block.RunIndex{0}})
+	_, err := rep.Seal(t.Context(), block.Seal{Generation: 2, Size: v.Size, Allocated: []block.GroupIndex{0}})
 	n.must(err)
-	if got := read(t, c, 2); got != 'x' {
+	if got := read(t, rep, 2); got != 'x' {
 		t.Errorf("read %q", got)
 	}
 	if err := s.CheckUnwritten(v.ID, nil); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("as a volume without runs: %v", err)
 	}
-	n.must(s.CheckUnwritten(v.ID, []block.DiskID{c.Disk()})) // its seal compares
+	n.must(s.CheckUnwritten(v.ID, []block.DiskID{rep.Disk()})) // its seal compares
 	w := volume()
 	w.ID = block.VolumeID{UUID: block.UUID{9}}
 	n.must(s.CheckUnwritten(w.ID, nil)) // unknown here
-	n.must(n.sealed(s, w, 1).Birth(t.Context(), 1, []block.RunIndex{0}))
+	n.must(n.sealed(s, w, 1).Allocate(t.Context(), 1, []block.GroupIndex{0}))
 	n.must(s.CheckUnwritten(w.ID, nil)) // allocated but never written
 	n.must(s.Close())
 	s = n.open() // and with records that are not in memory
-	c, err = s.Copy(v, c.Disk())
+	rep, err = s.Replica(v, rep.Disk())
 	n.must(err)
-	if _, err := c.Seal(t.Context(), block.Seal{Generation: 9, Size: v.Size, Born: []block.RunIndex{1}}); !errors.Is(err, block.ErrPrecondition) {
+	if _, err := rep.Seal(t.Context(), block.Seal{Generation: 9, Size: v.Size, Allocated: []block.GroupIndex{1}}); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("after a restart: %v", err)
 	}
 	n.must(s.Close())

@@ -18,7 +18,7 @@ import (
 
 const (
 	extent  = block.MinExtentSize
-	group   = extent * block.ExtentsPerRun
+	group   = extent * block.ExtentsPerGroup
 	labSize = 3 * group
 )
 
@@ -50,16 +50,16 @@ func newLab(t *testing.T, records bool) *lab {
 		img, err := l.disks[name].CreateImage(image.Description{ID: labVolume, Name: "db", Size: labSize})
 		testkit.Check(t, err)
 		testkit.Check(t, errors.Join(img.Seal(1, 0), img.SetChecksums(records)))
-		l.layout.Members = append(l.layout.Members, block.LayoutMember{Disk: l.id(name), In: true, Admitted: 1})
+		l.layout.Replicas = append(l.layout.Replicas, block.LayoutReplica{Disk: l.id(name), In: true, Admitted: 1})
 	}
-	for run, names := range []string{"ab", "bc"} {
-		placed := block.LayoutRun{Index: block.RunIndex(run)}
+	for extentGroup, names := range []string{"ab", "bc"} {
+		placed := block.LayoutGroup{Index: block.GroupIndex(extentGroup)}
 		for _, name := range names {
-			testkit.Check(t, l.image(name).Birth(1, []block.RunIndex{placed.Index}))
+			testkit.Check(t, l.image(name).Allocate(1, []block.GroupIndex{placed.Index}))
 			placed.Disks = append(placed.Disks, l.id(name))
 		}
-		l.layout.Runs = append(l.layout.Runs, placed)
-		l.flushed(names, int64(run)*group, 3, 'x'+byte(run))
+		l.layout.ExtentGroups = append(l.layout.ExtentGroups, placed)
+		l.flushed(names, int64(extentGroup)*group, 3, 'x'+byte(extentGroup))
 	}
 	if records {
 		l.record("abc")
@@ -82,7 +82,7 @@ func (l *lab) addDisk(name rune, cluster block.ClusterID) {
 
 func (l *lab) id(name rune) block.DiskID { return l.disks[name].ID() }
 
-func (l *lab) member(name rune) *block.LayoutMember { return &l.layout.Members[name-'a'] }
+func (l *lab) replica(name rune) *block.LayoutReplica { return &l.layout.Replicas[name-'a'] }
 
 func (l *lab) image(name rune) *image.Image {
 	img, err := l.disks[name].Image(labVolume)
@@ -120,7 +120,7 @@ func (l *lab) flushed(names string, off int64, blocks int, fill byte) {
 // markClean stores the checksums and clears the dirty bits, as an idle primary does.
 func (l *lab) markClean(names string) {
 	for _, name := range names {
-		testkit.Check(l.t, l.image(name).ClearMarks(1, image.Behind|image.Unflushed))
+		testkit.Check(l.t, l.image(name).ClearDirtyBits(1, image.Behind|image.Unflushed))
 	}
 }
 

@@ -35,28 +35,28 @@ const (
 
 // pieces yields the whole volume in order; see "Choosing replicas" in DESIGN.md.
 func (v *volume) pieces(yield func(piece) bool) {
-	proofs := map[block.RunIndex]*block.RunProof{}
-	var runs []block.RunIndex
-	for n, run := range v.proof.Runs {
-		proofs[run.Index], runs = &v.proof.Runs[n], append(runs, run.Index)
+	proofs := map[block.GroupIndex]*block.GroupProof{}
+	var groups []block.GroupIndex
+	for n, group := range v.proof.ExtentGroups {
+		proofs[group.Index], groups = &v.proof.ExtentGroups[n], append(groups, group.Index)
 	}
 	if !v.proof.Complete { // otherwise the other groups on the disks are leftovers
 		for _, r := range v.replicas {
-			runs = append(runs, r.runs...)
+			groups = append(groups, r.groups...)
 		}
 	}
-	slices.Sort(runs)
+	slices.Sort(groups)
 	size, off := v.Size, int64(0)
 	if v.proof.Complete { // any growth beyond the record has no flushed write
 		size = v.proof.Layout.Size
 	}
-	for _, run := range slices.Compact(runs) {
-		start := min(int64(run)*v.geometry.RunSize(), size)
+	for _, group := range slices.Compact(groups) {
+		start := min(int64(group)*v.geometry.GroupSize(), size)
 		if off < start && !yield(v.unallocated(off, start)) {
 			return
 		}
-		for off = start; off < min(start+v.geometry.RunSize(), size); {
-			p := v.pieceAt(off, size, proofs[run])
+		for off = start; off < min(start+v.geometry.GroupSize(), size); {
+			p := v.pieceAt(off, size, proofs[group])
 			if off += p.Length; !yield(p) {
 				return
 			}
@@ -76,7 +76,7 @@ func (v *volume) unallocated(off, end int64) piece {
 }
 
 // pieceAt returns the piece that starts at off. proof is nil if no record lists its extent group.
-func (v *volume) pieceAt(off, size int64, proof *block.RunProof) piece {
+func (v *volume) pieceAt(off, size int64, proof *block.GroupProof) piece {
 	var inSync, doubtful, others []source
 	e := v.geometry.Extent(off)
 	for _, r := range v.replicas {
@@ -128,7 +128,7 @@ func mostReliable(list []source) []source {
 }
 
 // whyLacking explains why no in-sync replica has a part of an allocated extent group.
-func (v *volume) whyLacking(proof *block.RunProof) string {
+func (v *volume) whyLacking(proof *block.GroupProof) string {
 	switch {
 	case proof == nil:
 		return "its image is truncated, has a damaged index, or was still arriving"

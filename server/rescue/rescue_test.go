@@ -35,7 +35,7 @@ func TestWholeVolume(t *testing.T) {
 
 func TestReplicaThatIsOut(t *testing.T) {
 	l := newLab(t, true)
-	l.member('b').In = false
+	l.replica('b').In = false
 	l.record("ac")
 	l.flushed("a", 0, 1, 'n')
 	l.flushed("c", group, 1, 'n')
@@ -57,7 +57,7 @@ func TestReplicaThatIsOut(t *testing.T) {
 // A replica that may be outdated still supplies a block that has the expected checksum.
 func TestSpareReplica(t *testing.T) {
 	l := newLab(t, true)
-	l.member('b').In = false
+	l.replica('b').In = false
 	l.record("ac")
 	l.corrupt('a', blockSize)
 	if r := l.rescue("abc", ""); r.Replaced != blockSize {
@@ -98,7 +98,7 @@ func TestDiskRestoredFromAnOldCopy(t *testing.T) {
 					testkit.Check(l.t, l.image(name).Seal(2, 1))
 				}
 				for _, name := range "abc" {
-					l.member(name).Admitted = 2
+					l.replica(name).Admitted = 2
 				}
 				l.record(current)
 			}, map[rune]string{'a': "unproven 0+1024, unproven 2048+1024", 'b': "unproven 0+2048, unproven 2048+1024"}[old]},
@@ -203,7 +203,7 @@ func TestUnusableImages(t *testing.T) {
 
 func TestMigrations(t *testing.T) {
 	l := newLab(t, true)
-	testkit.Check(t, l.image('c').Arrive(1, []block.RunIndex{0}))
+	testkit.Check(t, l.image('c').Arrive(1, []block.GroupIndex{0}))
 	l.write("c", 0, 1, 'x') // partly copied
 	l.rescue("abc", "")
 	model := l.model
@@ -212,7 +212,7 @@ func TestMigrations(t *testing.T) {
 	l.model = model
 
 	l.write("c", 0, 3, 'x')
-	l.layout.Runs[0].Disks = []block.DiskID{l.id('c')} // committed, but not cleaned up: /a and /b have leftovers
+	l.layout.ExtentGroups[0].Disks = []block.DiskID{l.id('c')} // committed, but not cleaned up: /a and /b have leftovers
 	l.record("abc")
 	l.flushed("c", 0, 1, 'n')
 	l.rescue("abc", "")

@@ -20,8 +20,8 @@ func newSnapshotLab(t *testing.T) *lab {
 	l := newLab(t, true)
 	for n, id := range []block.VolumeID{labSnapshot, {UUID: block.UUID{0xc}}} {
 		for _, name := range "abc" {
-			c := block.Cut{Volume: id, Name: "snap", Size: labSize, Generation: 1, Runs: l.layout.RunsOn(l.id(name)), Snapshot: true}
-			testkit.Check(t, errors.Join(l.image(name).Cut(c), l.image(name).Finish(id)(t.Context())))
+			c := block.Clone{Volume: id, Name: "snap", Size: labSize, Generation: 1, ExtentGroups: l.layout.ExtentGroupsOn(l.id(name)), Snapshot: true}
+			testkit.Check(t, errors.Join(l.image(name).StartClone(c), l.image(name).Finish(id)(t.Context())))
 		}
 		l.write("ab", int64(n)*blockSize, 1, 'n')
 		l.write("bc", group+int64(n)*blockSize, 1, 'n')
@@ -56,7 +56,7 @@ func TestLoggedSnapshot(t *testing.T) {
 			testkit.Check(l.t, errors.Join(l.disks[name].Quarantine(labVolume, "test"), l.disks[name].Purge(labVolume)))
 			l.tidy(name)
 		},
-		"with kept extents":           func(l *lab, name rune) { testkit.Check(l.t, l.image(name).Settle(1, nil, []block.RunIndex{0, 1})) },
+		"with kept extents":           func(l *lab, name rune) { testkit.Check(l.t, l.image(name).Settle(1, nil, []block.GroupIndex{0, 1})) },
 		"with one copy of each index": func(l *lab, name rune) { l.truncateChain(name, ".a") },
 	} {
 		t.Run(when, func(t *testing.T) {
@@ -120,7 +120,7 @@ func TestOutOfSyncSnapshotBeatsTheSourcesLaterBlocks(t *testing.T) {
 			l := newSnapshotLab(t)
 			l.layout.Volume = labSnapshot
 			for _, name := range out {
-				l.member(name).In = false
+				l.replica(name).In = false
 			}
 			l.layout.Serial++
 			for _, name := range "ac" {

@@ -43,9 +43,9 @@ type volume struct {
 
 // replica is a volume's image on one disk.
 type replica struct {
-	disk  *disk
-	image *image.OfflineImage
-	runs  []block.RunIndex // of which it has records
+	disk   *disk
+	image  *image.OfflineImage
+	groups []block.GroupIndex // of which it has records
 }
 
 // compareAge is negative if r is newer than o, by the generation of its data and then by its record.
@@ -102,12 +102,12 @@ func openReplica(d *disk, id block.VolumeID) (*replica, error) {
 	if err != nil {
 		return nil, err
 	}
-	runs, err := img.Runs()
+	groups, err := img.ExtentGroups()
 	if err != nil {
 		img.Close()
 		return nil, err
 	}
-	return &replica{disk: d, image: img, runs: runs}, nil
+	return &replica{disk: d, image: img, groups: groups}, nil
 }
 
 func (v *volume) note(format string, args ...any) {
@@ -127,15 +127,15 @@ func (v *volume) explainProof() {
 		}
 		return all
 	}
-	for _, run := range v.proof.Runs {
-		v.Needs, stale = collect(v.Needs, run.Needs), collect(stale, run.Stale)
+	for _, group := range v.proof.ExtentGroups {
+		v.Needs, stale = collect(v.Needs, group.Needs), collect(stale, group.Stale)
 	}
 	for _, id := range stale {
 		v.note("the replica on %s is stale", v.disks.name(id))
 	}
 	for _, r := range v.replicas {
 		l, id := v.proof.Layout, r.disk.Disk
-		if r.image.Evidence.Layout.Compare(l) < 0 && l.Member(id).In && !slices.Contains(stale, id) {
+		if r.image.Evidence.Layout.Compare(l) < 0 && l.Replica(id).In && !slices.Contains(stale, id) {
 			v.note("%s lacks the newest layout record; if it was restored from a copy, it may lack data too", r.disk.path)
 		}
 	}

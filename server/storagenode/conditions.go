@@ -108,8 +108,8 @@ func urgency(c *metapb.Condition) int {
 
 // resyncLeft returns the bytes that a volume's resyncs have yet to compare, or nil if none runs.
 func resyncLeft(v core.VolumeStatus) (left *int64) {
-	for _, m := range v.Members {
-		if m.State == core.MemberJoining {
+	for _, m := range v.Replicas {
+		if m.State == core.StateResyncing {
 			left = cmp.Or(left, new(int64))
 			*left += m.Left
 		}

@@ -21,10 +21,10 @@ func TestResyncsAreOmittedFirst(t *testing.T) {
 	}
 	for i := range maxConditions + 5 {
 		v := core.VolumeStatus{ID: block.VolumeID{UUID: block.UUID{byte(i)}}, Name: "v", Problem: "It resyncs.", Degraded: true}
-		v.Members = []core.MemberStatus{{State: core.MemberIn}, {State: core.MemberJoining, Left: 7}}
+		v.Replicas = []core.ReplicaStatus{{State: core.StateIn}, {State: core.StateResyncing, Left: 7}}
 		volumes, c.problems[v.ID] = append(volumes, v), volumeProblem{first: time.Now().Add(-debounce)}
 	}
-	volumes[maxConditions+4].Problem, volumes[maxConditions+4].Members = "Its resync failed.", nil
+	volumes[maxConditions+4].Problem, volumes[maxConditions+4].Replicas = "Its resync failed.", nil
 	list := c.current()
 	if list[0].Problem != "Its resync failed." || list[0].ResyncLeft != nil || list[1].GetResyncLeft() != 7 {
 		t.Errorf("the report begins with %v", list[:2])

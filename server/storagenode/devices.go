@@ -24,8 +24,8 @@ import (
 const (
 	// deviceInterval is how soon the status shows what the keeper or `gabion disk prepare` has done.
 	deviceInterval = 2 * time.Second
-	// keeperPatience lets the keeper restart, and a mount propagate, without a warning.
-	keeperPatience = 15 * time.Second
+	// keeperTimeout lets the keeper restart, and a mount propagate, without a warning.
+	keeperTimeout = 15 * time.Second
 	// noKeeper is the value of --accept-risk for devices that the operator maintains.
 	noKeeper = "no-keeper"
 )
@@ -137,13 +137,13 @@ func (s *diskSet) followDevices(ctx context.Context) {
 		keeping.Go(func() { s.devices.keeper.Run(ctx) })
 	}
 	for fine := time.Now(); ctx.Err() == nil; wait.Sleep(ctx, deviceInterval) {
-		call, cancel := context.WithTimeout(ctx, keeperPatience)
+		call, cancel := context.WithTimeout(ctx, keeperTimeout)
 		status, err := s.askKeeper(call, rawdisk.Request{Operation: rawdisk.Status})
 		cancel()
 		_, _ = s.readDevices() // the keeper reports a damaged record
 		if w := s.keeperWarning(status, err); w == nil {
 			fine = time.Now()
-		} else if time.Since(fine) >= keeperPatience {
+		} else if time.Since(fine) >= keeperTimeout {
 			status.Warnings = append(status.Warnings, *w)
 		}
 		s.devices.warnings.Store(&status.Warnings)
@@ -229,10 +229,10 @@ func (s *diskSet) releaseDevice(ctx context.Context, d *metapb.Disk, path string
 		return
 	}
 	defer s.devices.adding.Unlock()
-	if at := s.devices.addedAt.Load(); at != nil && time.Since(*at) < keeperPatience {
+	if at := s.devices.addedAt.Load(); at != nil && time.Since(*at) < keeperTimeout {
 		return
 	}
-	call, cancel := context.WithTimeout(ctx, keeperPatience)
+	call, cancel := context.WithTimeout(ctx, keeperTimeout)
 	defer cancel()
 	if err := s.unmountDevice(call, path); err != nil && ctx.Err() == nil {
 		s.log.Warn("cannot release the device of a removed disk; will retry", "path", path, "err", err)

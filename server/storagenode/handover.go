@@ -127,13 +127,13 @@ func (s *Server) awaitRemoteReplica(ctx context.Context, id block.VolumeID) erro
 			return nil // it is not served here any more
 		}
 		remote := s.remoteReplicas(all[i])
-		has := func(state core.MemberState) bool {
-			return slices.ContainsFunc(remote, func(m core.MemberStatus) bool { return m.State == state })
+		has := func(state core.ReportedState) bool {
+			return slices.ContainsFunc(remote, func(m core.ReplicaStatus) bool { return m.State == state })
 		}
 		switch {
-		case has(core.MemberIn), len(all[i].Members) == 0:
+		case has(core.StateIn), len(all[i].Replicas) == 0:
 			return nil
-		case !has(core.MemberJoining):
+		case !has(core.StateResyncing):
 			return fmt.Errorf("%w: no other server has an in-sync replica", block.ErrPrecondition)
 		}
 		if wait.Sleep(ctx, handoverPollInterval); ctx.Err() != nil {

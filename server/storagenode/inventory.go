@@ -66,12 +66,12 @@ func (s *diskSet) findImage(disk block.DiskID, volume block.VolumeID) (*metapb.F
 		VolumeId: volume.String(), Name: metapb.TruncateText(f.Description.Name),
 		Current: f.Current, Content: uint64(f.Content), Sealed: uint64(f.Sealed), Size: f.Size, Stamp: uint64(f.Stamp),
 	}
-	for _, run := range f.Written {
-		found.Written = append(found.Written, uint32(run))
+	for _, group := range f.Written {
+		found.Written = append(found.Written, uint32(group))
 	}
 	for _, extent := range f.Lost {
-		if _, written := slices.BinarySearch(f.Written, extent.RunOf()); !written {
-			found.Absent = append(found.Absent, uint32(extent.RunOf()))
+		if _, written := slices.BinarySearch(f.Written, extent.GroupOf()); !written {
+			found.Absent = append(found.Absent, uint32(extent.GroupOf()))
 		}
 	}
 	found.Absent = slices.Compact(found.Absent)

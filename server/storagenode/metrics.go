@@ -76,15 +76,15 @@ func (s *Server) volumeMetrics(m process.Scrape) {
 		m.Gauge("volume_sessions", "Open client connections to the volume.", "volume_id").Set(float64(v.Sessions), id)
 		m.Gauge("volume_problem", "1 if the volume has a problem; see `gabion status`.", "volume_id").Set(boolValue(v.Problem != ""), id)
 		for state, n := range map[string]int{
-			"running": v.InFlight, "queued": v.Queued, "blocked": v.Blocked, "birth": v.Births, "space": v.Space, "syncing": v.Syncing,
+			"running": v.InFlight, "queued": v.Queued, "blocked": v.Blocked, "birth": v.Allocations, "space": v.Space, "syncing": v.Syncing,
 		} {
 			m.Gauge("volume_requests", "Outstanding requests, by what they wait for: disk I/O (running), a conflicting request (queued), "+
 				"an unreachable replica (blocked), allocation (birth), free space (space), a sync (syncing).", "volume_id", "state").Set(float64(n), id, state)
 		}
-		states, left := map[core.MemberState]int{core.MemberIn: 0, core.MemberAway: 0, core.MemberJoining: 0, core.MemberOut: 0}, int64(0)
-		for _, member := range v.Members {
-			states[member.State]++
-			left += member.Left
+		states, left := map[core.ReportedState]int{core.StateIn: 0, core.StateUnreachable: 0, core.StateResyncing: 0, core.StateOut: 0}, int64(0)
+		for _, replica := range v.Replicas {
+			states[replica.State]++
+			left += replica.Left
 		}
 		for state, n := range states {
 			m.Gauge("volume_members", "Replicas by state: in (in sync), away (unreachable, not marked out), joining (resyncing), out (marked out).", "volume_id", "state").Set(float64(n), id, string(state))

@@ -28,14 +28,14 @@ func (r preallocationRegistry) Preallocated() (ids []block.VolumeID) {
 	return ids
 }
 
-func (r preallocationRegistry) RunsOn(id block.VolumeID, disk block.DiskID) (runs []block.RunIndex) {
+func (r preallocationRegistry) ExtentGroupsOn(id block.VolumeID, disk block.DiskID) (groups []block.GroupIndex) {
 	name := disk.String()
-	for run := range r.server.machine.View().Runs(id) {
-		if slices.Contains(run.GetDisks(), name) {
-			runs = append(runs, block.RunIndex(run.GetIndex()))
+	for group := range r.server.machine.View().ExtentGroups(id) {
+		if slices.Contains(group.GetDisks(), name) {
+			groups = append(groups, block.GroupIndex(group.GetIndex()))
 		}
 	}
-	return runs
+	return groups
 }
 
 func (r preallocationRegistry) Rebuilding(disk block.DiskID) bool {

@@ -18,7 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 	"github.com/gabion-storage/gabion/server/storagenode/lineage"
@@ -38,10 +38,10 @@ type replicaConnector struct {
 // dialTimeout bounds how long an unresponsive node delays the opening of a volume.
 const dialTimeout = time.Second
 
-func (c replicaConnector) Member(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (member.Replica, error) {
-	cp, err := c.store.Copy(description(v), disk)
+func (c replicaConnector) Replica(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (replicaio.Replica, error) {
+	rep, err := c.store.Replica(description(v), disk)
 	if err == nil {
-		return cp, nil
+		return rep, nil
 	}
 	view := c.view()
 	node := view.Disk(disk).GetNode()
@@ -91,11 +91,11 @@ func description(v core.VolumeInfo) image.Description {
 	return d
 }
 
-func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID, members []core.Membership) error {
-	except := make([]block.DiskID, 0, len(members))
+func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID, replicas []core.ReplicaRecord) error {
+	except := make([]block.DiskID, 0, len(replicas))
 	var admitted block.Generation
 	var stamp block.Stamp
-	for _, m := range members {
+	for _, m := range replicas {
 		except, admitted, stamp = append(except, m.Disk), max(admitted, m.Admitted), max(stamp, m.Stamp)
 	}
 	var err error
@@ -113,8 +113,8 @@ func (c replicaConnector) NewHold(snapshot block.VolumeID, to block.DiskID, wake
 	return c.order.Hold(snapshot, to, wake)
 }
 
-func (c replicaConnector) Sibling(id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID {
-	return lineage.Sibling(c.view(), id, run, disks)
+func (c replicaConnector) Sibling(id block.VolumeID, group block.GroupIndex, disks []block.DiskID) block.VolumeID {
+	return lineage.Sibling(c.view(), id, group, disks)
 }
 
 func (c replicaConnector) SharesScrub(id block.VolumeID, scrub uint64) bool {
@@ -122,15 +122,15 @@ func (c replicaConnector) SharesScrub(id block.VolumeID, scrub uint64) bool {
 }
 
 // localReplicaOpener returns the function that opens local replicas for remote primaries.
-func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) (member.Local, error) {
-	return func(_ context.Context, h link.Hello) (member.Local, error) {
-		cp, err := store.Copy(image.Description{ID: h.Volume, Name: h.Name, Size: h.Size, Version: h.Version, Policy: maps.Clone(h.Policy)}, h.Disk)
+func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) (replicaio.Local, error) {
+	return func(_ context.Context, h link.Hello) (replicaio.Local, error) {
+		rep, err := store.Replica(image.Description{ID: h.Volume, Name: h.Name, Size: h.Size, Version: h.Version, Policy: maps.Clone(h.Policy)}, h.Disk)
 		if err != nil {
 			return nil, err
 		}
-		cp.SuggestRelatives(h.Relatives)
-		cp.SuggestLineage(h.Lineage)
-		return cp, nil
+		rep.SuggestRelatives(h.Relatives)
+		rep.SuggestLineage(h.Lineage)
+		return rep, nil
 	}
 }
 

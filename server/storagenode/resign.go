@@ -38,7 +38,7 @@ type resigner struct {
 	node           string
 	client         metapb.MetadataClient
 	volumes        func() []core.VolumeStatus
-	remoteReplicas func(core.VolumeStatus) []core.MemberStatus
+	remoteReplicas func(core.VolumeStatus) []core.ReplicaStatus
 	impaired       func() map[block.VolumeID]metapb.Disk_Impairment
 	log            *slog.Logger
 	outages        map[block.VolumeID]outage
@@ -99,7 +99,7 @@ func (a *resigner) run(ctx context.Context) {
 // diagnose returns the reasons to resign, the gravest first. There is none if the volume is healthy,
 // no request is blocked, or all its replicas are here.
 func (a *resigner) diagnose(v core.VolumeStatus, disk metapb.Disk_Impairment) (reasons []reason) {
-	blank := len(v.Members) == 0 // any server can make the first allocation
+	blank := len(v.Replicas) == 0 // any server can make the first allocation
 	remote := a.remoteReplicas(v)
 	if len(remote) == 0 && !blank {
 		return nil
@@ -113,15 +113,15 @@ func (a *resigner) diagnose(v core.VolumeStatus, disk metapb.Disk_Impairment) (r
 	case v.Hung && !blank:
 		reasons = append(reasons, reason{notResponding, hungDiskTimeout})
 	}
-	answers := func(m core.MemberStatus) bool {
-		return m.State == core.MemberIn || m.State == core.MemberJoining || m.Returning
+	answers := func(m core.ReplicaStatus) bool {
+		return m.State == core.StateIn || m.State == core.StateResyncing || m.Returning
 	}
 	// Replicas whose disks stall together with the local one also look unreachable. The shorter limit
 	// must not overtake their verdicts.
 	if !blank && disk != metapb.Disk_HUNG && v.Blocked > 0 && !slices.ContainsFunc(remote, answers) {
 		reasons = append(reasons, reason{"it cannot reach any other replica", isolationTimeout})
 	}
-	faster := func(m core.MemberStatus) bool { return answers(m) && !m.Lags }
+	faster := func(m core.ReplicaStatus) bool { return answers(m) && !m.Lags }
 	if disk == metapb.Disk_SLOW && (blank || slices.ContainsFunc(remote, faster)) {
 		reasons = append(reasons, reason{"its disk is very slow", slowVerdictsTimeout})
 	}

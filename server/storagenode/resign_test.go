@@ -31,24 +31,24 @@ func (r resigned) Resign(_ context.Context, in *metapb.ResignRequest, _ ...grpc.
 // resigns if there is no other replica.
 func TestH41PrimaryIsTheSickOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		status := func(id byte, blocked int, elsewhere ...core.MemberState) core.VolumeStatus {
+		status := func(id byte, blocked int, elsewhere ...core.ReportedState) core.VolumeStatus {
 			s := core.VolumeStatus{ID: block.VolumeID{UUID: block.UUID{id}}, Blocked: blocked}
 			for _, state := range elsewhere {
-				s.Members = append(s.Members, core.MemberStatus{State: state})
+				s.Replicas = append(s.Replicas, core.ReplicaStatus{State: state})
 			}
 			return s
 		}
-		sick, passes := status(1, 3, core.MemberAway, core.MemberOut), status(2, 3, core.MemberAway)
-		hung, alone := status(7, 0, core.MemberIn), status(8, 0)
+		sick, passes := status(1, 3, core.StateUnreachable, core.StateOut), status(2, 3, core.StateUnreachable)
+		hung, alone := status(7, 0, core.StateIn), status(8, 0)
 		hung.Hung, alone.Hung = true, true
 		began, given := time.Now(), resigned{volumes: map[string]int{}}
 		a := &resigner{
 			impaired: func() map[block.VolumeID]metapb.Disk_Impairment { return nil },
 			node:     "n1", client: given, log: slog.New(slog.DiscardHandler),
-			remoteReplicas: func(v core.VolumeStatus) []core.MemberStatus { return v.Members },
+			remoteReplicas: func(v core.VolumeStatus) []core.ReplicaStatus { return v.Replicas },
 			volumes: func() []core.VolumeStatus {
 				all := []core.VolumeStatus{
-					sick, status(3, 3, core.MemberAway, core.MemberIn), status(4, 3, core.MemberAway, core.MemberJoining), status(5, 0, core.MemberAway), status(6, 3),
+					sick, status(3, 3, core.StateUnreachable, core.StateIn), status(4, 3, core.StateUnreachable, core.StateResyncing), status(5, 0, core.StateUnreachable), status(6, 3),
 					hung, alone,
 				}
 				if time.Since(began)%isolationTimeout < isolationTimeout/2 {
@@ -75,10 +75,10 @@ func TestSlowDiskThatSeemsHungAtTimes(t *testing.T) {
 			impaired: func() map[block.VolumeID]metapb.Disk_Impairment {
 				return map[block.VolumeID]metapb.Disk_Impairment{id: metapb.Disk_SLOW}
 			},
-			remoteReplicas: func(v core.VolumeStatus) []core.MemberStatus { return v.Members },
+			remoteReplicas: func(v core.VolumeStatus) []core.ReplicaStatus { return v.Replicas },
 			volumes: func() []core.VolumeStatus {
 				hung := time.Since(began)%(3500*time.Millisecond) > 2500*time.Millisecond
-				return []core.VolumeStatus{{ID: id, Hung: hung, Members: []core.MemberStatus{{State: core.MemberIn}}}}
+				return []core.VolumeStatus{{ID: id, Hung: hung, Replicas: []core.ReplicaStatus{{State: core.StateIn}}}}
 			},
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), slowVerdictsTimeout+time.Second)
@@ -91,21 +91,21 @@ func TestSlowDiskThatSeemsHungAtTimes(t *testing.T) {
 
 // A server resigns at once only if it has seen that another replica is faster than its hung disk.
 func TestResignationNeedsAFasterReplica(t *testing.T) {
-	a := &resigner{remoteReplicas: func(v core.VolumeStatus) []core.MemberStatus { return v.Members }}
+	a := &resigner{remoteReplicas: func(v core.VolumeStatus) []core.ReplicaStatus { return v.Replicas }}
 	for name, c := range map[string]struct {
-		status core.VolumeStatus
-		member core.MemberStatus
-		disk   metapb.Disk_Impairment
-		want   time.Duration // 0: it does not resign
+		status  core.VolumeStatus
+		replica core.ReplicaStatus
+		disk    metapb.Disk_Impairment
+		want    time.Duration // 0: it does not resign
 	}{
-		"others complete writes":   {core.VolumeStatus{Hung: true}, core.MemberStatus{State: core.MemberIn}, metapb.Disk_HUNG, resignCheckInterval},
-		"others may hang too":      {core.VolumeStatus{}, core.MemberStatus{State: core.MemberIn}, metapb.Disk_HUNG, hungVerdictsTimeout},
-		"all disks stall":          {core.VolumeStatus{Blocked: 1}, core.MemberStatus{State: core.MemberAway}, metapb.Disk_HUNG, hungVerdictsTimeout},
-		"only its disk is slow":    {core.VolumeStatus{}, core.MemberStatus{State: core.MemberIn}, metapb.Disk_SLOW, slowVerdictsTimeout},
-		"all disks are slow":       {core.VolumeStatus{}, core.MemberStatus{State: core.MemberIn, Lags: true}, metapb.Disk_SLOW, 0},
-		"a slow replica is sealed": {core.VolumeStatus{Blocked: 1}, core.MemberStatus{State: core.MemberAway, Returning: true}, 0, 0},
+		"others complete writes":   {core.VolumeStatus{Hung: true}, core.ReplicaStatus{State: core.StateIn}, metapb.Disk_HUNG, resignCheckInterval},
+		"others may hang too":      {core.VolumeStatus{}, core.ReplicaStatus{State: core.StateIn}, metapb.Disk_HUNG, hungVerdictsTimeout},
+		"all disks stall":          {core.VolumeStatus{Blocked: 1}, core.ReplicaStatus{State: core.StateUnreachable}, metapb.Disk_HUNG, hungVerdictsTimeout},
+		"only its disk is slow":    {core.VolumeStatus{}, core.ReplicaStatus{State: core.StateIn}, metapb.Disk_SLOW, slowVerdictsTimeout},
+		"all disks are slow":       {core.VolumeStatus{}, core.ReplicaStatus{State: core.StateIn, Lags: true}, metapb.Disk_SLOW, 0},
+		"a slow replica is sealed": {core.VolumeStatus{Blocked: 1}, core.ReplicaStatus{State: core.StateUnreachable, Returning: true}, 0, 0},
 	} {
-		c.status.Members = []core.MemberStatus{c.member}
+		c.status.Replicas = []core.ReplicaStatus{c.replica}
 		if reasons := a.diagnose(c.status, c.disk); len(reasons) > 1 || cmp.Or(reasons...).limit != c.want {
 			t.Errorf("%s: %v, want %v", name, reasons, c.want)
 		}

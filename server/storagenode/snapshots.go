@@ -59,8 +59,8 @@ func repairable(v *metapb.Volume) bool {
 }
 
 func inSyncOn(view *metadata.View, id block.VolumeID, disk block.DiskID) bool {
-	return slices.ContainsFunc(view.Copies(id), func(m *metapb.Member) bool {
-		return m.GetDiskId() == disk.String() && m.GetState() == metapb.Member_IN
+	return slices.ContainsFunc(view.Replicas(id), func(m *metapb.Replica) bool {
+		return m.GetDiskId() == disk.String() && m.GetState() == metapb.Replica_IN
 	})
 }
 

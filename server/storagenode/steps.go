@@ -137,9 +137,9 @@ func (s *Server) resigner() *resigner {
 }
 
 // remoteReplicas returns a volume's replicas on other nodes.
-func (s *Server) remoteReplicas(v core.VolumeStatus) []core.MemberStatus {
+func (s *Server) remoteReplicas(v core.VolumeStatus) []core.ReplicaStatus {
 	view := s.machine.View()
-	return slices.DeleteFunc(v.Members, func(m core.MemberStatus) bool { return view.Disk(m.Disk).GetNode() == s.Node })
+	return slices.DeleteFunc(v.Replicas, func(m core.ReplicaStatus) bool { return view.Disk(m.Disk).GetNode() == s.Node })
 }
 
 // trackedVolumes returns the volumes that are open here or still have traffic counters.

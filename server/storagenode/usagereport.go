@@ -129,8 +129,8 @@ func imageSpaceTo(s *replica.ImageSpace) *metapb.ImageUsage {
 		return nil
 	}
 	out := &metapb.ImageUsage{Exclusive: s.Exclusive, Charged: s.Charged, Logged: s.Logged, Pinned: s.Pinned, Unshared: s.Unshared}
-	for _, r := range s.Runs {
-		out.Runs, out.RunCharged = append(out.Runs, uint32(r.Run)), append(out.RunCharged, r.Charged)
+	for _, r := range s.ExtentGroups {
+		out.ExtentGroups, out.GroupCharged = append(out.ExtentGroups, uint32(r.ExtentGroup)), append(out.GroupCharged, r.Charged)
 	}
 	return out
 }

@@ -113,9 +113,9 @@ func TestUsageDetails(t *testing.T) {
 	l := &usageLeader{}
 	r, disks := registrarWith(l, 1, images)
 	largest := replica.ImageSpace{Charged: math.MaxInt64}
-	largest.Runs = slices.Grow(largest.Runs, 4096)[:4096]
-	for i := range largest.Runs {
-		largest.Runs[i].Run, largest.Runs[i].Charged = math.MaxUint32, math.MaxInt64
+	largest.ExtentGroups = slices.Grow(largest.ExtentGroups, 4096)[:4096]
+	for i := range largest.ExtentGroups {
+		largest.ExtentGroups[i].ExtentGroup, largest.ExtentGroups[i].Charged = math.MaxUint32, math.MaxInt64
 	}
 	measure := func() {
 		disks[0].Spaces = map[block.VolumeID]*replica.ImageSpace{}

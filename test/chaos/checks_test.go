@@ -49,7 +49,7 @@ func (r *run) watchCause(lasts time.Duration, object string, kinds []string) {
 		status, kind := query[statusView](r, "status"), ""
 		r.Note("leader: %s; causes: %v", status.Leader, status.Causes)
 		if leader != "" && status.Leader != leader {
-			dueFrom = min(max(dueFrom, time.Since(began)+relearnedWithin), patience)
+			dueFrom = min(max(dueFrom, time.Since(began)+relearnedWithin), timeout)
 		}
 		leader = status.Leader
 		for _, c := range status.Causes {

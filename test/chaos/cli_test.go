@@ -46,12 +46,12 @@ func (r *run) backupTarget() string { return filepath.Join(r.Dir, "backups") }
 // try runs a command with JSON output. Like a careful script, it repeats the command after the
 // errors that the manual calls temporary, and returns any other.
 func (r *run) try(args ...string) (out string, err error) {
-	ctx, cancel := context.WithTimeout(r.Ctx, 2*patience)
+	ctx, cancel := context.WithTimeout(r.Ctx, 2*timeout)
 	defer cancel()
 	args = append([]string{"-o", "json"}, args...)
 	for began := time.Now(); ; r.Pass(time.Second) {
 		out, err = r.Gabion(ctx, args...)
-		if !trial.Temporary(err) || time.Since(began) > patience {
+		if !trial.Temporary(err) || time.Since(began) > timeout {
 			return out, err
 		}
 	}

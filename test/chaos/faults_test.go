@@ -199,7 +199,7 @@ func (r *run) partition(random *rand.Rand) {
 	n := r.chooseServer(random)
 	r.Must(n.rack.Cut())
 	r.expectCause(n.object(), "NodeDown")
-	r.Must(n.rack.Mend())
+	r.Must(n.rack.Heal())
 }
 
 // dropReplies makes a server drop the packets that it sends from some of its ports to a network.

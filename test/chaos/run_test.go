@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/test/chaos/internal/trial"
 )
 
-const patience = trial.Patience
+const timeout = trial.Timeout
 
 // run is one execution of the test. Its methods return no errors, but fail the trial.
 type run struct {

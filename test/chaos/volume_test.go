@@ -88,7 +88,7 @@ func (v *volume) connect() {
 		targets = append(targets, client.Target{Network: "tcp", Address: address, Export: export, TLS: v.Credentials()})
 	}
 	v.Note("%s connects, first to %s", v.name, targets[0].Address)
-	conn, err := client.Follow(v.Ctx, targets, client.Config{Connections: 2, Timeout: 5 * time.Second, Patience: patience})
+	conn, err := client.Follow(v.Ctx, targets, client.Config{Connections: 2, Timeout: 5 * time.Second, RetryTimeout: timeout})
 	if err != nil {
 		v.Failf("opening %s: %w", v.name, err)
 	}

@@ -143,7 +143,7 @@ func (l *lineage) withoutServer(t *testing.T, away, other *cluster.Server, f fun
 	ready(t, away)
 	testkit.Eventually(t, time.Minute, "all replicas are in sync", func() bool {
 		for name := range l.members {
-			if slices.ContainsFunc(l.stateOf(t, name).Members, func(m *metapb.Member) bool { return m.State != metapb.Member_IN }) {
+			if slices.ContainsFunc(l.stateOf(t, name).Replicas, func(m *metapb.Replica) bool { return m.State != metapb.Replica_IN }) {
 				return false
 			}
 		}
@@ -154,14 +154,14 @@ func (l *lineage) withoutServer(t *testing.T, away, other *cluster.Server, f fun
 // moveAll drains the disks of a snapshot, and then returns them to service.
 func (l *lineage) moveAll(t *testing.T, name string) {
 	t.Helper()
-	for _, m := range l.stateOf(t, name).Members {
+	for _, m := range l.stateOf(t, name).Replicas {
 		cli(t, l.Servers[0], "disk", "drain", m.DiskId)
 		defer cli(t, l.Servers[0], "disk", "drain", "--undo", m.DiskId)
 	}
 	service := api(t, l.Servers[0])
 	testkit.Eventually(t, 2*time.Minute, "the drained disks are empty", func() bool {
 		disks, err := service.ListDisks(t.Context(), &metapb.ListDisksRequest{})
-		return err == nil && !slices.ContainsFunc(disks.Disks, func(d *metapb.Disk) bool { return d.Drained && d.Runs > 0 })
+		return err == nil && !slices.ContainsFunc(disks.Disks, func(d *metapb.Disk) bool { return d.Drained && d.ExtentGroups > 0 })
 	})
 }
 

@@ -59,7 +59,7 @@ func backUpAndDestroy(t *testing.T, v vault) {
 	var backups []savedBackup
 	for range 2 {
 		before := writes.Load()
-		testkit.Eventually(t, patience, "it writes", func() bool { return writes.Load() > before+100 })
+		testkit.Eventually(t, timeout, "it writes", func() bool { return writes.Load() > before+100 })
 		backups = append(backups, v.create(t, at, "v"))
 	}
 	stop.Store(true)

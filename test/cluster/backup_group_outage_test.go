@@ -56,7 +56,7 @@ func TestGroupOutlivesAnUnavailableVolume(t *testing.T) {
 	c.awaitListed(t, isPartial)
 	t.Logf("the first partial backup was listed %v after the kill", time.Since(killed))
 	c.awaitBackups(t, 3)
-	testkit.Succeeds(t, 3*patience, func() error { // any snapshot prevents it for a moment
+	testkit.Succeeds(t, 3*timeout, func() error { // any snapshot prevents it for a moment
 		_, err := c.at.CLI(t.Context(), "volume", "resize", "v", "--size", "8MiB")
 		return err
 	})
@@ -68,7 +68,7 @@ func TestGroupOutlivesAnUnavailableVolume(t *testing.T) {
 		t.Errorf("the last whole group has %d, want %d in both volumes", got, written.Load())
 	}
 	var partial string
-	testkit.Eventually(t, 3*patience, "the snapshots continue", func() bool {
+	testkit.Eventually(t, 3*timeout, "the snapshots continue", func() bool {
 		var groups []view.Group
 		testkit.Check(t, json.Unmarshal([]byte(cli(t, c.at, "snapshot", "group", "list", "-o", "json")), &groups))
 		return slices.ContainsFunc(groups, func(g view.Group) bool {

@@ -37,7 +37,7 @@ func countInOrder(t *testing.T, first, second *client.Client) (acknowledged *ato
 			acknowledged.Store(n)
 		}
 	})
-	testkit.Eventually(t, patience, "the client writes", func() bool { return acknowledged.Load() > 0 })
+	testkit.Eventually(t, timeout, "the client writes", func() bool { return acknowledged.Load() > 0 })
 	return acknowledged, func() { stopped.Store(true); writer.Wait() }
 }
 

@@ -95,7 +95,7 @@ func TestRestoreInPlaceOutlivesItsCommandAndItsServer(t *testing.T) {
 	killWhen(t, c.Server, []string{"backup", "restore", c.backupID, "db", "--in-place", "--target", "offsite"}, partlyLoaded(t, c.Server, "db"))
 	c.Kill()
 	ready(t, c.Server)
-	testkit.Eventually(t, 3*patience, "the cluster finishes the restore", func() bool { return !c.state(t).Loading() })
+	testkit.Eventually(t, 3*timeout, "the cluster finishes the restore", func() bool { return !c.state(t).Loading() })
 	sameBytes(t, "the volume", bytesOf(t, c.Server, "db"), c.backedUp)
 	sameBytes(t, "the snapshot", bytesOf(t, c.Server, c.state(t).GetOverwrite().GetSnapshotName(), "--read-only"), c.latest)
 

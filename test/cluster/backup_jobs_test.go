@@ -110,7 +110,7 @@ func (c *withTargets) outlastsHungTarget(t *testing.T) {
 	for i := range 5 {
 		cli(t, c.at, "volume", "create", fmt.Sprint("stuck", i), "--size", "4MiB", "--backup-schedule", "1s", "--backup-target", "mute")
 	}
-	testkit.Eventually(t, patience, "the status names the target", func() bool {
+	testkit.Eventually(t, timeout, "the status names the target", func() bool {
 		return strings.Count(cli(t, c.at, "status", "--all"), `target "mute"`) >= 5
 	})
 	mentions(t, cliRefuses(t, c.at, 1, "backup", "list", "--target", "mute", "--timeout", "1s"), "--timeout has passed")
@@ -132,7 +132,7 @@ func (c *withTargets) outlastsKilledWorker(t *testing.T) {
 	c.write(t, 8*mib, 16*mib)
 	jobs := strings.Count(c.worker.Log(), jobStarts)
 	ended := inBackground(t.Context(), c.at, offsite("create", "v"))
-	testkit.Eventually(t, patience, "the backup is under way", func() bool {
+	testkit.Eventually(t, timeout, "the backup is under way", func() bool {
 		return strings.Count(c.worker.Log(), jobStarts) > jobs && strings.Contains(cli(t, c.at, offsite("list")...), "unfinished")
 	})
 	c.worker.Kill()
@@ -145,7 +145,7 @@ func (c *withTargets) outlastsKilledWorker(t *testing.T) {
 	mentions(t, cli(t, c.at, offsite("restore", list[len(list)-1].ID, "restored")...), "is ready")
 	uris, err := c.at.Attach(t.Context(), "restored")
 	testkit.Check(t, err)
-	device, err := client.Follow(t.Context(), c.Targets(uris.Export()), client.Config{Patience: patience})
+	device, err := client.Follow(t.Context(), c.Targets(uris.Export()), client.Config{RetryTimeout: timeout})
 	testkit.Check(t, err)
 	defer device.Abort()
 	got := make([]byte, len(c.content))

@@ -224,7 +224,7 @@ func TestRepetitionOfAPendingSnapshot(t *testing.T) {
 		testkit.Check(t, d.WriteDurable(page('2'), 0))
 		arm(t, s, `{"point":"metadata.create","delay":"1ms"}`)
 		second := inBackground(t.Context(), s, command)
-		testkit.Eventually(t, patience, "the repetition joins", func() bool { return hits(t, s) > 1 })
+		testkit.Eventually(t, timeout, "the repetition joins", func() bool { return hits(t, s) > 1 })
 		disarm(t, s)
 		mentions(t, fmt.Sprint(<-second), "exists", "differs")
 	})

@@ -46,7 +46,7 @@ func (c *scheduled) volume(t *testing.T, name string) *metapb.Volume {
 func (c *scheduled) awaitBackups(t *testing.T, n int) string {
 	t.Helper()
 	seen := []string{"", c.volume(t, "v").GetSchedules().GetBackup().GetLast().GetBackupId()}
-	testkit.Eventually(t, 3*patience, "backups succeed", func() bool {
+	testkit.Eventually(t, 3*timeout, "backups succeed", func() bool {
 		if id := c.volume(t, "v").GetSchedules().GetBackup().GetLast().GetBackupId(); !slices.Contains(seen, id) {
 			seen = append(seen, id)
 		}
@@ -104,7 +104,7 @@ func TestScheduledBackups(t *testing.T) {
 	cli(t, c.at, "snapshot", "create", "v", "manual")
 	cli(t, c.at, "volume", "set", "v", "--snapshot-schedule", "1s", "--snapshot-keep", "2", "--backup-schedule", "1s", "--backup-keep", "2")
 	c.awaitBackups(t, 1)
-	testkit.Eventually(t, patience, "a backup is in progress", func() bool { return c.volume(t, "v").GetSchedules().GetBackup().GetRunning() != nil })
+	testkit.Eventually(t, timeout, "a backup is in progress", func() bool { return c.volume(t, "v").GetSchedules().GetBackup().GetRunning() != nil })
 	leader.Kill()
 	write(9 * mib)
 	c.awaitBackups(t, 2) // the first may be the resumed one
@@ -123,7 +123,7 @@ func TestScheduledBackups(t *testing.T) {
 func (c *scheduled) breakAndRepairTarget(t *testing.T) {
 	t.Helper()
 	c.writeTargets(t, "mislaid")
-	testkit.Eventually(t, patience, "the metrics show the failure", func() bool {
+	testkit.Eventually(t, timeout, "the metrics show the failure", func() bool {
 		return c.leaderMetric(t, "gabion_volume_backup_failing") == 1 && c.leaderMetric(t, "gabion_volume_backup_overdue") == 1 &&
 			c.leaderMetric(t, "gabion_volume_last_backup_timestamp_seconds") > 0
 	})
@@ -134,7 +134,7 @@ func (c *scheduled) breakAndRepairTarget(t *testing.T) {
 		t.Error("there is no event")
 	}
 	c.writeTargets(t, "key")
-	testkit.Eventually(t, 3*patience, "the failure ends", func() bool {
+	testkit.Eventually(t, 3*timeout, "the failure ends", func() bool {
 		v := c.volume(t, "v") // the metric alone is also 0 during an election
 		return v != nil && v.GetSchedules().GetBackup().GetFailure() == nil && c.leaderMetric(t, "gabion_volume_backup_failing") == 0
 	})
@@ -144,7 +144,7 @@ func (c *scheduled) breakAndRepairTarget(t *testing.T) {
 func (c *scheduled) stopSchedules(t *testing.T) (last string) {
 	t.Helper()
 	cli(t, c.at, "volume", "set", "v", "--snapshot-schedule", "7d", "--backup-schedule", "7d")
-	testkit.Eventually(t, patience, "only the snapshots and backups to keep, and the last backup's snapshot, remain", func() bool {
+	testkit.Eventually(t, timeout, "only the snapshots and backups to keep, and the last backup's snapshot, remain", func() bool {
 		s := c.volume(t, "v").GetSchedules()
 		last = s.GetBackup().GetLast().GetBackupId()
 		return s.GetBackup().GetTiming().GetSchedule() == "7d" && s.GetBackup().GetRunning() == nil && s.GetSnapshot().GetRunning() == nil &&
@@ -171,12 +171,12 @@ func (c *scheduled) restore(t *testing.T, id string, want []byte) {
 		_, err := c.service.CreateVolume(t.Context(), &metapb.CreateVolumeRequest{Name: name, Size: 16 * mib, Load: &metapb.Load{Target: "default", Backup: backup}})
 		testkit.Check(t, err)
 	}
-	testkit.Eventually(t, patience, "one restore finishes and one fails", func() bool {
+	testkit.Eventually(t, timeout, "one restore finishes and one fails", func() bool {
 		return c.volume(t, "restored").GetLoad().GetFinished() && c.volume(t, "mistyped").GetLoad().GetPermanent()
 	})
 	uris, err := c.at.Attach(t.Context(), "restored")
 	testkit.Check(t, err)
-	device, err := client.Follow(t.Context(), c.Targets(uris.Export()), client.Config{Patience: patience})
+	device, err := client.Follow(t.Context(), c.Targets(uris.Export()), client.Config{RetryTimeout: timeout})
 	testkit.Check(t, err)
 	defer device.Abort()
 	got := make([]byte, len(want))

@@ -48,7 +48,7 @@ func (c *crampedVolume) change(t *testing.T, seed uint64, length int, period int
 		testkit.Check(t, conn.Flush())
 	})
 	service := api(t, c.Server)
-	testkit.Eventually(t, patience, "the disk reports the volume", func() bool {
+	testkit.Eventually(t, timeout, "the disk reports the volume", func() bool {
 		r := testkit.Must(service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "db"}}))
 		return r.GetPlaces()[0].GetUsed() >= c.size
 	})
@@ -175,7 +175,7 @@ func TestDiscardNeedsAWholeBackupAndReplacesAStuckRestore(t *testing.T) {
 	testkit.Must(api(t, c.Server).OverwriteVolume(t.Context(), &metapb.OverwriteVolumeRequest{
 		VolumeId: c.state(t).GetId(), SnapshotId: "11111111-1111-4111-8111-111111111111", Load: &metapb.Load{Target: "gone", Backup: c.backupID},
 	}))
-	testkit.Eventually(t, patience, "the restore fails", func() bool { return c.state(t).GetLoad().GetFailure() != "" })
+	testkit.Eventually(t, timeout, "the restore fails", func() bool { return c.state(t).GetLoad().GetFailure() != "" })
 	cli(t, c.Server, advice.Find(cliRefuses(t, c.Server, 1, c.inPlace("offsite")...), "backup restore")...)
 	sameBytes(t, "the volume", bytesOf(t, c.Server, "db"), c.backedUp)
 }
@@ -214,7 +214,7 @@ func TestRevertThatDoesNotFitIsRefused(t *testing.T) {
 	c.change(t, 2, mib, mib)
 	cli(t, c.Server, "snapshot", "create", "db", "before-revert")
 	service := api(t, c.Server)
-	testkit.Eventually(t, patience, "the disk reports the snapshot", func() bool {
+	testkit.Eventually(t, timeout, "the disk reports the snapshot", func() bool {
 		r := testkit.Must(service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "monday"}}))
 		return r.GetPlaces()[0].GetExclusive() >= c.size
 	})

@@ -16,11 +16,11 @@ import (
 
 // shownStandby holds the fields of `volume show -o json` that the tests of standbys use.
 type shownStandby struct {
-	ID          string `json:"id"`
-	BornExtents int64  `json:"born_extents"`
-	Primary     struct{ Node string }
-	Members     []struct{ State string }
-	Standby     struct {
+	ID               string `json:"id"`
+	AllocatedExtents int64  `json:"born_extents"`
+	Primary          struct{ Node string }
+	Members          []struct{ State string }
+	Standby          struct {
 		State, Backup, Snapshot, Applying, Failure string
 	}
 }
@@ -28,7 +28,7 @@ type shownStandby struct {
 // awaitStandby waits until a standby is in some state, and returns that.
 func awaitStandby(t *testing.T, s *cluster.Server, name, what string, reached func(shownStandby) bool) (v shownStandby) {
 	t.Helper()
-	testkit.Eventually(t, 3*patience, "standby "+name+" "+what, func() bool {
+	testkit.Eventually(t, 3*timeout, "standby "+name+" "+what, func() bool {
 		v = shownStandby{}
 		testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "show", name, "-o", "json")), &v))
 		return reached(v)
@@ -153,11 +153,11 @@ func (c *twoSites) follows(t *testing.T) {
 }
 
 func (c *twoSites) promotesAfterKill(t *testing.T) {
-	before := c.awaitApplied(t).BornExtents
+	before := c.awaitApplied(t).AllocatedExtents
 	cli(t, c.source, "volume", "resize", "db", "--size", "128MiB")
 	changeSource(t, c.source, 4, [2]int64{60 * mib, 128 * mib}, [2]int64{4 * mib, 5 * mib})
 	next := c.create(t, c.source, "db")
-	awaitStandby(t, c.site, "copy", "writes", func(v shownStandby) bool { return v.Standby.Applying == next.ID && v.BornExtents > before })
+	awaitStandby(t, c.site, "copy", "writes", func(v shownStandby) bool { return v.Standby.Applying == next.ID && v.AllocatedExtents > before })
 	c.site.Kill()
 	c.source.Kill()
 	testkit.Check(t, os.RemoveAll(c.dir))
@@ -191,7 +191,7 @@ func TestStandbyPromotesWithoutItsPrimary(t *testing.T) {
 	cli(t, at, "volume", "resize", "db", "--size", "128MiB")
 	changeSource(t, at, 2, [2]int64{60 * mib, 128 * mib}, [2]int64{0, mib})
 	backups.create(t, at, "db")
-	v := awaitStandby(t, at, "copy", "writes", func(v shownStandby) bool { return v.BornExtents > before.BornExtents })
+	v := awaitStandby(t, at, "copy", "writes", func(v shownStandby) bool { return v.AllocatedExtents > before.AllocatedExtents })
 	i := slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return s.Node == v.Primary.Node })
 	victim, at := r.Servers[i], r.Servers[(i+1)%3]
 	victim.Kill()

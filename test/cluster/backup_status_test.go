@@ -57,7 +57,7 @@ func (s backupSite) hasBackup(t *testing.T, volume string) bool {
 func (s backupSite) awaitCause(t *testing.T, kind, says string) (nextStep string) {
 	t.Helper()
 	service := api(t, s.Server)
-	testkit.Succeeds(t, 3*patience, func() error {
+	testkit.Succeeds(t, 3*timeout, func() error {
 		var got string
 		for _, c := range testkit.Must(service.GetStatus(t.Context(), &metapb.GetStatusRequest{})).GetCauses() {
 			if strings.HasPrefix(c.GetKind(), "Not") || strings.Contains(c.GetProblem(), "backup") {
@@ -99,7 +99,7 @@ func TestStatusTellsWhatCouldNotBeRestored(t *testing.T) {
 // bind does what the CSI controller does when Kubernetes binds a volume to the claim shop/orders.
 func (s backupSite) bind(t *testing.T, volume string) {
 	service := api(t, s.Server)
-	testkit.Succeeds(t, patience, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		v := testkit.Must(service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: volume}})).GetVolume()
 		_, err := service.RecordClaim(t.Context(), &metapb.RecordClaimRequest{
 			VolumeId: v.GetId(), Version: v.GetVersion(), Claim: &metapb.Claim{Namespace: "shop", Name: "orders"}, Uid: block.NewUUID().String(),
@@ -159,10 +159,10 @@ func TestClaimThatDropsOutOfItsBackups(t *testing.T) {
 	s.createClaim(t, "db", "orders")
 	s.createClaim(t, "scratch", "scratch")
 	cli(t, s.Server, "backup", "policy", "set", "--schedule", "1s", "--keep", "2", "--expire-purged", "1s")
-	testkit.Eventually(t, 3*patience, "both are backed up", func() bool { return s.hasBackup(t, "db") && s.hasBackup(t, "scratch") })
-	testkit.Succeeds(t, patience, func() error { _, err := s.CLI(t.Context(), "volume", "delete", "scratch"); return err })
-	testkit.Succeeds(t, patience, func() error { return s.PurgeDeleted(t.Context()) })
-	testkit.Eventually(t, 3*patience, "the purged volume's backups expire", func() bool { return !s.hasBackup(t, "scratch") && s.hasBackup(t, "db") })
+	testkit.Eventually(t, 3*timeout, "both are backed up", func() bool { return s.hasBackup(t, "db") && s.hasBackup(t, "scratch") })
+	testkit.Succeeds(t, timeout, func() error { _, err := s.CLI(t.Context(), "volume", "delete", "scratch"); return err })
+	testkit.Succeeds(t, timeout, func() error { return s.PurgeDeleted(t.Context()) })
+	testkit.Eventually(t, 3*timeout, "the purged volume's backups expire", func() bool { return !s.hasBackup(t, "scratch") && s.hasBackup(t, "db") })
 
 	cli(t, s.Server, "backup", "policy", "delete", "--yes", "cluster")
 	optOut := s.awaitCause(t, "NotBackedUp", "no longer has a backup schedule")
@@ -191,7 +191,7 @@ func TestStatusAfterAQuorumRecovery(t *testing.T) {
 	s.bind(t, "new")
 	useVolume(t, s.Server, "new", func(c *nbd.Client) { testkit.Check(t, c.WriteDurable(noise(2, 0, mib), 0)) })
 	cli(t, s.Server, "backup", "policy", "set", "--schedule", "1s", "--keep", "2")
-	testkit.Eventually(t, 3*patience, "the policy has made a backup", func() bool { return s.hasBackup(t, "new") })
+	testkit.Eventually(t, 3*timeout, "the policy has made a backup", func() bool { return s.hasBackup(t, "new") })
 
 	wipeData(t, s.Server)
 	recoverMetadata(t, s.Server, "--from", saved, "--node", s.Node)

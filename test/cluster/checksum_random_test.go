@@ -207,7 +207,7 @@ func startSectorLoad(t *testing.T, random *rand.Rand, volumes []*specimen) *sect
 	l.workers, l.ctx = errgroup.WithContext(ctx)
 	t.Cleanup(func() { _ = l.workers.Wait() })
 	for _, v := range volumes {
-		conn, err := client.Follow(t.Context(), v.Targets(v.uris.Export()), client.Config{Connections: 2, Patience: time.Minute})
+		conn, err := client.Follow(t.Context(), v.Targets(v.uris.Export()), client.Config{Connections: 2, RetryTimeout: time.Minute})
 		testkit.Check(t, err)
 		t.Cleanup(conn.Abort)
 		for i := range workers {

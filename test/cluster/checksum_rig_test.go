@@ -68,7 +68,7 @@ func (v *specimen) await(t *testing.T, s *cluster.Server, what string, ok func(*
 func (v *specimen) inSync(t *testing.T) {
 	t.Helper()
 	v.await(t, v.Servers[0], "all replicas are in sync", func(state *metapb.GetVolumeResponse) bool {
-		return !slices.ContainsFunc(state.Members, func(m *metapb.Member) bool { return m.State != metapb.Member_IN })
+		return !slices.ContainsFunc(state.Replicas, func(m *metapb.Replica) bool { return m.State != metapb.Replica_IN })
 	})
 }
 

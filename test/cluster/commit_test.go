@@ -121,7 +121,7 @@ func (l *commitLoad) advance(t *testing.T) {
 		goals = append(goals, l.volumes[i].acked.Load()+commitBlocks)
 	}
 	for i, goal := range goals {
-		testkit.Eventually(t, patience, "a volume advances", func() bool { return l.volumes[i].acked.Load() >= goal })
+		testkit.Eventually(t, timeout, "a volume advances", func() bool { return l.volumes[i].acked.Load() >= goal })
 	}
 }
 
@@ -153,7 +153,7 @@ var (
 // has O_DSYNC. If one is expected it waits for that, because the first commits of a file have none.
 func postsDurableWrites(t *testing.T, s *cluster.Server, expected bool, work func()) (durable bool) {
 	t.Helper()
-	testkit.Eventually(t, patience, s.Node+" posts its commits", func() bool {
+	testkit.Eventually(t, timeout, s.Node+" posts its commits", func() bool {
 		found := false
 		for _, w := range postedWrite.FindAllStringSubmatch(traceCalls(t, s, "io_submit", work), -1) {
 			info, _ := os.ReadFile(fmt.Sprintf("/proc/%d/fdinfo/%s", s.PID(), w[1])) // it may be closed by now

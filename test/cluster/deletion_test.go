@@ -23,7 +23,7 @@ func TestLowerReplicaCountKeepsEveryBlock(t *testing.T) {
 		}
 		cli(t, n1, "volume", "set", name, "--replicas", "1")
 		v.await(t, n1, "one replica is left", func(state *metapb.GetVolumeResponse) bool {
-			return len(state.GetMembers()) == 1
+			return len(state.GetReplicas()) == 1
 		})
 		v.verify(t, n1)
 	}
@@ -70,10 +70,10 @@ func TestConflictKeepsASurplusReplica(t *testing.T) {
 	v.corrupt(t, n2, mib)
 	cli(t, n1, "volume", "set", "v", "--replicas", "1")
 	awaitStatus(t, n1, "majority")
-	if members := v.state(t, api(t, n1)).GetMembers(); len(members) != 2 {
-		t.Fatalf("the replicas are %v, want both", members)
+	if replicas := v.state(t, api(t, n1)).GetReplicas(); len(replicas) != 2 {
+		t.Fatalf("the replicas are %v, want both", replicas)
 	}
 	testkit.Check(t, connect(t, n1, v.uris).write(mib, v.model[mib:mib+checksumBlock]))
-	v.await(t, n1, "one replica is left", func(state *metapb.GetVolumeResponse) bool { return len(state.GetMembers()) == 1 })
+	v.await(t, n1, "one replica is left", func(state *metapb.GetVolumeResponse) bool { return len(state.GetReplicas()) == 1 })
 	v.verify(t, n1)
 }

@@ -159,7 +159,7 @@ func TestReplicaPortUnreachable(t *testing.T) {
 	if pause := w.Stop(t).LongestPause; pause > hangPause {
 		t.Errorf("a write paused for %v", pause)
 	}
-	testkit.Check(t, victim.In.MendPorts(victim.Ports.Replica))
+	testkit.Check(t, victim.In.HealPorts(victim.Ports.Replica))
 
 	// Now the same server reaches no other. That says nothing about their disks.
 	others := slices.DeleteFunc(c.ports(func(p cluster.Ports) []int { return []int{p.Replica} }), func(p int) bool { return p == victim.Ports.Replica })
@@ -170,6 +170,6 @@ func TestReplicaPortUnreachable(t *testing.T) {
 	if impaired := c.impaired(t); impaired != nil {
 		t.Errorf("healthy disks are impaired: %v", impaired)
 	}
-	testkit.Check(t, victim.In.MendPorts(others...))
+	testkit.Check(t, victim.In.HealPorts(others...))
 	c.awaitWell(t)
 }

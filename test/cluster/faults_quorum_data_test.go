@@ -61,7 +61,7 @@ func TestHungDataDirectory(t *testing.T) {
 			}
 			testkit.Eventually(t, time.Minute, "another server leads", func() bool {
 				s := namedBy(t, n1, "DataDirectory", "n1", "--data hangs")
-				return s.GetLeader() != "n1" && s.GetEndurance() != ""
+				return s.GetLeader() != "n1" && s.GetFaultTolerance() != ""
 			})
 			mentions(t, cliRefuses(t, n2, 1, "node", "ready", "n1"), "--data hangs")
 			heartbeatsContinue(t, n2, "n1")

@@ -59,7 +59,7 @@ func soundQuorum(t *testing.T, servers []*cluster.Server) {
 	service := api(t, servers[0])
 	testkit.Eventually(t, 2*time.Minute, "all voters count", func() bool {
 		s, _ := service.GetStatus(t.Context(), &metapb.GetStatusRequest{})
-		return strings.Contains(s.GetEndurance(), "3 voters in 3 racks; survives the loss of any one server")
+		return strings.Contains(s.GetFaultTolerance(), "3 voters in 3 racks; survives the loss of any one server")
 	})
 	for _, s := range servers {
 		testkit.Eventually(t, time.Minute, s.Node+" is ready", func() bool {

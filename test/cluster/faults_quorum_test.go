@@ -67,7 +67,7 @@ func TestVoterWithFullLog(t *testing.T) {
 			t.Fatal("the log of n3 does not run out of space")
 		}
 	}
-	mentions(t, namedBy(t, n1, "DataDirectory", "n3", "--data is full").GetEndurance(), "n3 unable to keep up", "cannot survive the loss of another server")
+	mentions(t, namedBy(t, n1, "DataDirectory", "n3", "--data is full").GetFaultTolerance(), "n3 unable to keep up", "cannot survive the loss of another server")
 	mentions(t, cliRefuses(t, n1, 1, "node", "ready", "n3"), "--data is full")
 
 	n3.Kill()

@@ -61,11 +61,11 @@ func TestH53RevertedDiskIsResynced(t *testing.T) {
 			}
 			ready(t, n3)
 			process := func(state *metapb.GetVolumeResponse) string {
-				i := slices.IndexFunc(state.GetMembers(), func(m *metapb.Member) bool { return m.DiskId == id && m.State == metapb.Member_IN })
+				i := slices.IndexFunc(state.GetReplicas(), func(m *metapb.Replica) bool { return m.DiskId == id && m.State == metapb.Replica_IN })
 				if i < 0 {
 					return ""
 				}
-				return state.Members[i].Incarnation.Process
+				return state.Replicas[i].Incarnation.Process
 			}
 			v.await(t, n1, "the reverted replica is marked in", func(state *metapb.GetVolumeResponse) bool {
 				return process(state) != "" && process(state) != process(before)

@@ -121,7 +121,7 @@ func TestTrunksSurvivePartitions(t *testing.T) {
 			c.AwaitVoters(t)
 			testkit.Check(t, s.In.Cut())
 			load.Advance(t)
-			testkit.Check(t, s.In.Mend())
+			testkit.Check(t, s.In.Heal())
 			load.AwaitInSync(t, 3)
 			load.MoveTo(t, n1)
 			load.AwaitTrunks(t, n2, n3)

@@ -29,7 +29,7 @@ func TestDeadPrimaryIsReplaced(t *testing.T) {
 	}{
 		{"killed", func(s *cluster.Server) error { s.Kill(); return nil }, func(s *cluster.Server) error { return s.Start(t.Context()) }, 600 * time.Millisecond},
 		{"frozen", func(s *cluster.Server) error { return s.Signal(syscall.SIGSTOP) }, func(s *cluster.Server) error { return s.Signal(syscall.SIGCONT) }, 1200 * time.Millisecond},
-		{"cut off", func(s *cluster.Server) error { return s.In.Cut() }, func(s *cluster.Server) error { return s.In.Mend() }, 1200 * time.Millisecond},
+		{"cut off", func(s *cluster.Server) error { return s.In.Cut() }, func(s *cluster.Server) error { return s.In.Heal() }, 1200 * time.Millisecond},
 	}
 	for _, leads := range []bool{false, true} {
 		for _, fate := range fates {

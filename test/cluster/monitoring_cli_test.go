@@ -32,7 +32,7 @@ func TestOperatorFindsAndReportsAnOutage(t *testing.T) {
 
 	t.Run("healthy", func(t *testing.T) {
 		cli(t, n1, "volume", "resize", "v", "--size", "+16mib")
-		testkit.Eventually(t, 3*patience, "the volume has grown", func() bool { return strings.Contains(c.ask(t, "volume", "list", "v"), "v 32MiB") })
+		testkit.Eventually(t, 3*timeout, "the volume has grown", func() bool { return strings.Contains(c.ask(t, "volume", "list", "v"), "v 32MiB") })
 		mentions(t, c.ask(t, "volume", "list", "--health", "healthy", "--primary", "n1", "--node", "n3"), " 3 healthy n1 ")
 		mentions(t, c.ask(t, "node", "show", "n1"), "state up", "primary of 1 volume: v", "replicas of 1 volume: v", "online", "% 1 ")
 		files := c.bundle(t)
@@ -47,10 +47,10 @@ func TestOperatorFindsAndReportsAnOutage(t *testing.T) {
 
 	n3.Kill()
 	t.Run("one server down", func(t *testing.T) {
-		testkit.Eventually(t, 3*patience, "the volume is degraded", func() bool {
+		testkit.Eventually(t, 3*timeout, "the volume is degraded", func() bool {
 			return strings.Contains(c.ask(t, "volume", "list", "--health", "unhealthy", "--disk", "n3:"+n3.Disks[0]), " 3 degraded n1 ")
 		})
-		testkit.Eventually(t, 3*patience, "the node's history has the outage", func() bool { return strings.Contains(c.ask(t, "node", "show", "n3"), "NodeDown") })
+		testkit.Eventually(t, 3*timeout, "the node's history has the outage", func() bool { return strings.Contains(c.ask(t, "node", "show", "n3"), "NodeDown") })
 		mentions(t, c.ask(t, "node", "show", "n3"), "state down", "unhealthy 1 volume: v", "ERROR: node n3")
 		files := c.bundle(t)
 		mentions(t, files["unhealthy-volumes.json"], `"name": "v"`, `"away": true`)
@@ -59,7 +59,7 @@ func TestOperatorFindsAndReportsAnOutage(t *testing.T) {
 
 	n2.Kill()
 	t.Run("no quorum", func(t *testing.T) {
-		testkit.Eventually(t, 3*patience, "the quorum is lost", func() bool {
+		testkit.Eventually(t, 3*timeout, "the quorum is lost", func() bool {
 			out, _ := n1.CLI(t.Context(), "status", "-o", "json")
 			return strings.Contains(out, "No leader")
 		})
@@ -104,7 +104,7 @@ func startOperated(t *testing.T) *operated {
 	cli(t, n1, "credentials", "create", "read-only:support", "--file", c.readOnly)
 	c.secrets["the backup key"], c.secrets["the volume's data"] = []byte(scheduledKey), []byte(markerData)
 	c.secrets["the S3 key"], c.secrets["the S3 session token"] = []byte(accessKey), []byte(sessionToken)
-	testkit.Eventually(t, 3*patience, "a backup fails", func() bool { return strings.Contains(c.ask(t, "volume", "show", "v"), "AccessDenied") })
+	testkit.Eventually(t, 3*timeout, "a backup fails", func() bool { return strings.Contains(c.ask(t, "volume", "show", "v"), "AccessDenied") })
 	r.AwaitVoters(t)
 	return c
 }

@@ -13,12 +13,12 @@ import (
 )
 
 // latencies returns the replicas of the volume v by node, as `volume show` has them.
-func latencies(t *testing.T, s *cluster.Server) map[string]view.Member {
+func latencies(t *testing.T, s *cluster.Server) map[string]view.Replica {
 	t.Helper()
 	var shown view.Details
 	testkit.Check(t, json.Unmarshal([]byte(cli(t, s, "volume", "show", "v", "-o", "json")), &shown))
-	byNode := map[string]view.Member{}
-	for _, m := range shown.Members {
+	byNode := map[string]view.Replica{}
+	for _, m := range shown.ReplicaList {
 		byNode[m.Node] = m
 	}
 	return byNode

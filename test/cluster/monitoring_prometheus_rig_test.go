@@ -58,7 +58,7 @@ func serveHTTP(t *testing.T, flag, path string, line ...string) (address string)
 			t.Logf("log of %s:\n%s", line[0], &log)
 		}
 	})
-	testkit.Eventually(t, 3*patience, line[0]+" is ready", func() bool {
+	testkit.Eventually(t, 3*timeout, line[0]+" is ready", func() bool {
 		_, err := fetchPage(address + path)
 		return err == nil
 	})
@@ -144,7 +144,7 @@ func (p promServer) awaitAlerts(t *testing.T, want ...string) {
 	var got []string
 	began := time.Now()
 	defer func() { t.Logf("alerts: %q", got) }()
-	testkit.Eventually(t, 3*patience, fmt.Sprintf("the alerts are %q", want), func() bool {
+	testkit.Eventually(t, 3*timeout, fmt.Sprintf("the alerts are %q", want), func() bool {
 		got = nil
 		groups := promData[struct{ Groups []struct{ Rules []rule } }](t, p, "rules", nil).Groups
 		for _, g := range groups {

@@ -66,7 +66,7 @@ func startScraped(t *testing.T) *scraped {
 	testkit.Check(t, err)
 	cli(t, c.at, "volume", "scrub", "v")
 	cli(t, c.at, "volume", "set", "v", "--iops", "10000", "--throughput", "1GiB/s", "--snapshot-schedule", "1s", "--backup-schedule", "1s")
-	testkit.Eventually(t, 3*patience, "a snapshot and a backup succeed", func() bool {
+	testkit.Eventually(t, 3*timeout, "a snapshot and a backup succeed", func() bool {
 		s := c.volume(t, "v").GetSchedules()
 		return s.GetSnapshot().GetLast() != nil && s.GetBackup().GetLast() != nil
 	})
@@ -87,7 +87,7 @@ func (c *scraped) work(t *testing.T) {
 }
 
 func (c *scraped) raisesNothing(t *testing.T) {
-	testkit.Eventually(t, 3*patience, "Prometheus has scraped every target five times", func() bool {
+	testkit.Eventually(t, 3*timeout, "Prometheus has scraped every target five times", func() bool {
 		return c.prometheus.returnsData(t, "count(sum_over_time(up[10m]) >= 5) == 4")
 	})
 	if !c.prometheus.returnsData(t, "gabion_tls_certificate_lifetime_seconds == 90 * 86400") {
@@ -99,7 +99,7 @@ func (c *scraped) raisesNothing(t *testing.T) {
 func (c *scraped) killServer(t *testing.T) {
 	c.victim.Kill()
 	c.work(t)
-	testkit.Eventually(t, 3*patience, "the volume counts as degraded", func() bool {
+	testkit.Eventually(t, 3*timeout, "the volume counts as degraded", func() bool {
 		return c.prometheus.returnsData(t, `gabion_volumes{kind="volume", health="degraded"} == 1`)
 	})
 	c.prometheus.awaitAlerts(t, "GabionServerDown: The leader hears nothing from server n3 in rack r3.")
@@ -112,7 +112,7 @@ func (c *scraped) revert(t *testing.T) {
 	v := c.specimen(t, c.at, "reverted", mib)
 	awaitEpoch := func(epoch int) {
 		connect(t, c.at, v.uris)
-		testkit.Eventually(t, 3*patience, fmt.Sprint("Prometheus has seen cache epoch ", epoch), func() bool {
+		testkit.Eventually(t, 3*timeout, fmt.Sprint("Prometheus has seen cache epoch ", epoch), func() bool {
 			return c.prometheus.returnsData(t, fmt.Sprintf("gabion_volume_cache_epoch{volume_id=%q} == %d", v.uris.VolumeID(), epoch))
 		})
 	}
@@ -168,7 +168,7 @@ func (c *scraped) queryDashboard(t *testing.T) {
 		}
 		for _, target := range panel.Targets {
 			expr := strings.NewReplacer(variables...).Replace(target.Expr)
-			testkit.Eventually(t, 3*patience, panel.Title+" has data: "+expr, func() bool {
+			testkit.Eventually(t, 3*timeout, panel.Title+" has data: "+expr, func() bool {
 				c.work(t)
 				return c.prometheus.returnsData(t, expr)
 			})

@@ -108,18 +108,18 @@ func TestB146HandOverBrokenOff(t *testing.T) {
 				stop := make(chan struct{})
 				written := running(func() error { return writeUntil(stop, c) })
 				if held.point == "primary.write" {
-					testkit.Eventually(t, patience, "a write is held", func() bool { return hits(t, at) > 0 })
+					testkit.Eventually(t, timeout, "a write is held", func() bool { return hits(t, at) > 0 })
 				}
 				moved := running(func() error {
 					_, err := third.CLI(t.Context(), "volume", "move", "v", "--to", next.Node, "--timeout", "5s")
 					return err
 				})
-				testkit.Eventually(t, patience, "the step", func() bool { return hits(t, at) > 0 })
+				testkit.Eventually(t, timeout, "the step", func() bool { return hits(t, at) > 0 })
 				dies.Kill()
 				if at != dies {
 					disarm(t, at)
 				}
-				testkit.Eventually(t, patience, "the move ends, well or not", func() bool { _, over := moved(); return over })
+				testkit.Eventually(t, timeout, "the move ends, well or not", func() bool { _, over := moved(); return over })
 				ready(t, dies)
 				r.whole(t)
 				close(stop)

@@ -47,7 +47,7 @@ func (o outage) strike(t *testing.T) {
 		if s.Machine == nil {
 			loseUnsynced(t, s.Disks[0], logDisk(t, s))
 		}
-		testkit.Check(t, s.In.Mend())
+		testkit.Check(t, s.In.Heal())
 	}
 	for _, s := range o.killed {
 		s.Kill()
@@ -80,13 +80,13 @@ func (o outage) pass(t *testing.T, random *rand.Rand) {
 // tenant is a volume whose client survives any server failure, as a kernel device does.
 type tenant struct {
 	*racks
-	load   *load
-	copies []*cluster.Server // the servers with a replica
-	safe   bool              // acknowledged writes are durable
-	idle   bool              // all is flushed, and nothing more is written
-	export string            // with cache epoch and session
-	client *client.Client
-	marked time.Time // when anything was last known to be marked as not flushed
+	load     *load
+	replicas []*cluster.Server // the servers with a replica
+	safe     bool              // acknowledged writes are durable
+	idle     bool              // all is flushed, and nothing more is written
+	export   string            // with cache epoch and session
+	client   *client.Client
+	marked   time.Time // when anything was last known to be marked as not flushed
 }
 
 // unmarked is how long a volume must be idle before all its dirty bits are certain to be clear.
@@ -96,17 +96,17 @@ const unmarked = 40 * time.Second
 func (r *racks) tenants(t *testing.T) (all []*tenant) {
 	t.Helper()
 	for i, kind := range []struct {
-		copies     int
+		replicas   int
 		safe, idle bool
 	}{{1, false, false}, {1, false, true}, {1, true, false}, {3, false, false}, {3, false, true}, {3, true, false}} {
 		first, name, durability := r.Servers[i%len(r.Servers)], fmt.Sprint("tenant", i), "flush"
 		if kind.safe {
 			durability = "write-through"
 		}
-		u := volume(t, first, name, "24MiB", "--replicas", fmt.Sprint(kind.copies), "--durability", durability, "--rack", first.Rack)
-		v := &tenant{racks: &racks{r.Cluster, u}, load: newLoad(t, name, u, kind.safe), copies: r.Servers, safe: kind.safe, idle: kind.idle}
-		if kind.copies == 1 {
-			v.copies = []*cluster.Server{first}
+		u := volume(t, first, name, "24MiB", "--replicas", fmt.Sprint(kind.replicas), "--durability", durability, "--rack", first.Rack)
+		v := &tenant{racks: &racks{r.Cluster, u}, load: newLoad(t, name, u, kind.safe), replicas: r.Servers, safe: kind.safe, idle: kind.idle}
+		if kind.replicas == 1 {
+			v.replicas = []*cluster.Server{first}
 		}
 		v.open(t)
 		v.write(t)
@@ -117,7 +117,7 @@ func (r *racks) tenants(t *testing.T) (all []*tenant) {
 }
 
 func (v *tenant) String() string {
-	return fmt.Sprintf("%s (copies: %d, write-through: %v, idle: %v)", v.load.name, len(v.copies), v.safe, v.idle)
+	return fmt.Sprintf("%s (copies: %d, write-through: %v, idle: %v)", v.load.name, len(v.replicas), v.safe, v.idle)
 }
 
 // open begins a session of the newest cache epoch.
@@ -129,7 +129,7 @@ func (v *tenant) open(t *testing.T) {
 }
 
 func (v *tenant) connect(t *testing.T) (err error) {
-	v.client, err = client.Follow(t.Context(), v.Targets(v.export), client.Config{Patience: 3 * time.Minute})
+	v.client, err = client.Follow(t.Context(), v.Targets(v.export), client.Config{RetryTimeout: 3 * time.Minute})
 	return err
 }
 
@@ -172,7 +172,7 @@ func (v *tenant) use(t *testing.T, random *rand.Rand, pause time.Duration) (stop
 // undetermined while flushed regions are still dirty.
 func (v *tenant) judge(t *testing.T, o outage) {
 	t.Helper()
-	kept := v.safe || slices.ContainsFunc(v.copies, func(s *cluster.Server) bool { return !slices.Contains(o.unplugged, s) })
+	kept := v.safe || slices.ContainsFunc(v.replicas, func(s *cluster.Server) bool { return !slices.Contains(o.unplugged, s) })
 	marked := !v.idle || o.at.Sub(v.marked) < unmarked
 	err := v.flush()
 	lost := errors.Is(err, block.ErrCacheLost)
@@ -225,7 +225,7 @@ func survive(t *testing.T, tenants []*tenant, random *rand.Rand, pause time.Dura
 		v.judge(t, o)
 	}
 	for _, v := range tenants {
-		if len(v.copies) > 1 {
+		if len(v.replicas) > 1 {
 			v.whole(t)
 		}
 		testkit.Check(t, v.flush())
@@ -236,7 +236,7 @@ func survive(t *testing.T, tenants []*tenant, random *rand.Rand, pause time.Dura
 func identical(t *testing.T, tenants []*tenant) {
 	t.Helper()
 	for _, v := range tenants {
-		if len(v.copies) > 1 {
+		if len(v.replicas) > 1 {
 			v.racks.identical(t)
 		}
 	}

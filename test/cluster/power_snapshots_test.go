@@ -42,7 +42,7 @@ type knownSnapshot struct {
 func (p *snapshotCuts) addVolume(t *testing.T, name string, on ...*cluster.Server) {
 	t.Helper()
 	u := volume(t, on[0], name, "24MiB", "--replicas", fmt.Sprint(len(on)), "--durability", "flush", "--rack", on[0].Rack)
-	v := &tenant{racks: &racks{p.Cluster, u}, load: newLoad(t, name, u, false), copies: on}
+	v := &tenant{racks: &racks{p.Cluster, u}, load: newLoad(t, name, u, false), replicas: on}
 	v.open(t)
 	data := make([]byte, mib)
 	for off := int64(0); off < loadSize; off += mib {
@@ -178,7 +178,7 @@ func (p *snapshotCuts) cutPower(t *testing.T, stop func()) {
 	for _, v := range p.volumes {
 		v.marked = o.at
 		v.judge(t, o)
-		p.AwaitInSync(t, v.load.name, len(v.copies))
+		p.AwaitInSync(t, v.load.name, len(v.replicas))
 	}
 }
 
@@ -195,7 +195,7 @@ func (p *snapshotCuts) verify(t *testing.T, when string) {
 		}
 		c := p.Follow(t, s.uris)
 		s.compare(t, readLoadVolume(t, c), "for a client")
-		p.AwaitInSync(t, s.name, len(s.source.copies))
+		p.AwaitInSync(t, s.name, len(s.source.replicas))
 		c.Abort()
 	}
 }
@@ -204,7 +204,7 @@ func (p *snapshotCuts) verify(t *testing.T, when string) {
 func (p *snapshotCuts) verifyDisks(t *testing.T) {
 	t.Helper()
 	for _, s := range slices.Concat(p.sets...) {
-		for _, server := range s.source.copies {
+		for _, server := range s.source.replicas {
 			got := make([]byte, loadSize)
 			testkit.Check(t, rig.ReadReplica(server.Disks[0], s.uris.VolumeID(), got, 0))
 			s.compare(t, got, "on the disk of "+server.Node)

@@ -80,7 +80,7 @@ func powerCut() trouble {
 	return trouble{
 		name:  "without power",
 		begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Cut()); s.Kill() },
-		end:   func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Mend()); ready(t, s) },
+		end:   func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Heal()); ready(t, s) },
 	}
 }
 

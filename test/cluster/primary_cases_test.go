@@ -197,7 +197,7 @@ func (c *moved) manyVolumes(t *testing.T) {
 	for i := range volumes {
 		u, err := other.Attach(t.Context(), fmt.Sprintf("v%04d", i))
 		testkit.Check(t, err)
-		f, err := client.Follow(t.Context(), c.Targets(u.Export()), client.Config{Patience: time.Minute})
+		f, err := client.Follow(t.Context(), c.Targets(u.Export()), client.Config{RetryTimeout: time.Minute})
 		testkit.Check(t, err)
 		t.Cleanup(f.Abort)
 		testkit.Check(t, f.Zero(0, 4096, true))

@@ -19,7 +19,7 @@ import (
 func (r *racks) primary(t *testing.T) (primary, witness *cluster.Server) {
 	t.Helper()
 	i, granted := 0, r.granted(t, r.Servers[0])
-	testkit.Eventually(t, patience, "it is known who serves", func() bool { // not while the metadata service elects a leader
+	testkit.Eventually(t, timeout, "it is known who serves", func() bool { // not while the metadata service elects a leader
 		name := granted()
 		i = slices.IndexFunc(r.Servers, func(s *cluster.Server) bool { return s.Node == name })
 		return i >= 0
@@ -73,9 +73,9 @@ func (r *racks) blows() []blow {
 		{trouble{name: "handed over", begin: func(t *testing.T, s *cluster.Server) { cli(t, s, "volume", "move", "v") }, end: passes, lasts: brief, rounds: rounds}, 500 * time.Millisecond},
 		{trouble{name: "frozen", begin: signal(syscall.SIGSTOP), end: signal(syscall.SIGCONT), lasts: time.Duration(scaled(1, 60)) * time.Second, rounds: scaled(1, 10)}, 4 * time.Second},
 		{trouble{name: "its disk hangs", begin: freeze, end: thaw, lasts: brief, rounds: rounds}, 7 * time.Second},
-		{trouble{name: "cut off", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Cut()) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Mend()) }, lasts: brief, rounds: rounds}, 4 * time.Second},
-		{trouble{name: "cut off from the other copies", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.CutPorts(replica...)) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.MendPorts(replica...)) }, lasts: brief, rounds: rounds}, 4 * time.Second},
-		{trouble{name: "cut off from the metadata", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.CutPorts(metadata...)) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.MendPorts(metadata...)) }, stays: true, lasts: 3 * time.Second, rounds: rounds}, time.Second},
+		{trouble{name: "cut off", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Cut()) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Heal()) }, lasts: brief, rounds: rounds}, 4 * time.Second},
+		{trouble{name: "cut off from the other copies", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.CutPorts(replica...)) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.HealPorts(replica...)) }, lasts: brief, rounds: rounds}, 4 * time.Second},
+		{trouble{name: "cut off from the metadata", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.CutPorts(metadata...)) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.HealPorts(metadata...)) }, stays: true, lasts: 3 * time.Second, rounds: rounds}, time.Second},
 	}
 }
 
@@ -212,7 +212,7 @@ func (r *racks) withoutMetadata(t *testing.T, l *load, c *client.Client, random 
 		<-time.After(50 * time.Millisecond)
 	}
 	for _, s := range r.Servers {
-		testkit.Check(t, s.In.MendPorts(metadata...))
+		testkit.Check(t, s.In.HealPorts(metadata...))
 	}
 	_, longest := stop().between(time.Time{}, time.Now())
 	t.Logf("longest answer %v; %d sessions were opened meanwhile", longest, sessions)

@@ -75,7 +75,7 @@ func (r *Rack) Namespace() int { return r.holder.Process.Pid }
 func (r *Rack) Cut() error { return ip(0, "link set "+r.port+" master "+nobody) }
 
 // Heal undoes Cut.
-func (r *Rack) Mend() error { return ip(0, "link set "+r.port+" master "+bridge) }
+func (r *Rack) Heal() error { return ip(0, "link set "+r.port+" master "+bridge) }
 
 // Limit lets the link carry so many bytes per second in each direction, headers included. Each end
 // buffers 20 ms, and drops the rest. A rate of 0 ends the limit.
@@ -98,7 +98,7 @@ func (r *Rack) SetPortMTU(mtu int) error {
 func (r *Rack) CutPorts(ports ...int) error { return r.rules("add", ports) }
 
 // HealPorts undoes CutPorts.
-func (r *Rack) MendPorts(ports ...int) error { return r.rules("del", ports) }
+func (r *Rack) HealPorts(ports ...int) error { return r.rules("del", ports) }
 
 func (r *Rack) rules(do string, ports []int) error {
 	var commands []string

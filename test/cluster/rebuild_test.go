@@ -46,7 +46,7 @@ func TestRebuildElsewhere(t *testing.T) {
 	service := api(t, witness)
 	testkit.Eventually(t, time.Minute, primary.Node+" has forgotten what it had", func() bool {
 		v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: r.uris.VolumeID()}})
-		return err == nil && !slices.ContainsFunc(v.Members, func(m *metapb.Member) bool { return m.MovedGeneration > 0 })
+		return err == nil && !slices.ContainsFunc(v.Replicas, func(m *metapb.Replica) bool { return m.MovedGeneration > 0 })
 	})
 	r.Servers = slices.DeleteFunc(r.Servers, func(s *cluster.Server) bool { return s == primary })
 	r.identical(t)
@@ -73,7 +73,7 @@ func (r *racks) held(t *testing.T, service metapb.MetadataClient) map[string]int
 	held := map[string]int64{}
 	if v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: r.uris.VolumeID()}}); err == nil {
 		for _, p := range v.Places {
-			held[p.Node] += p.Runs
+			held[p.Node] += p.ExtentGroups
 		}
 	}
 	return held

@@ -98,7 +98,7 @@ func (w *wreck) build(t, whole *testing.T) {
 	ready(t, n3)
 	scatter(11) // two more groups are allocated meanwhile, and the last never is
 	w.await(t, n1, "exactly one replica is out", func(state *metapb.GetVolumeResponse) bool {
-		return len(slices.DeleteFunc(state.Members, func(m *metapb.Member) bool { return m.State == metapb.Member_IN })) == 1
+		return len(slices.DeleteFunc(state.Replicas, func(m *metapb.Replica) bool { return m.State == metapb.Replica_IN })) == 1
 	})
 	scatter(11)
 	for _, s := range r.Servers {

@@ -67,7 +67,7 @@ func (a abandonment) run(t *testing.T, r *racks, base byte) {
 		testkit.Check(t, own.In.CutPorts(primary.Ports.NBD))
 		send()
 		testkit.Eventually(t, time.Minute, "the relay gives the primary up", func() bool { return failovers(own) > before })
-		testkit.Check(t, errors.Join(own.In.Cut(), own.In.MendPorts(primary.Ports.NBD)))
+		testkit.Check(t, errors.Join(own.In.Cut(), own.In.HealPorts(primary.Ports.NBD)))
 	}
 	silence("add")
 	if !a.received {
@@ -83,7 +83,7 @@ func (a abandonment) run(t *testing.T, r *racks, base byte) {
 		testkit.Check(t, primary.Launch())
 	}
 	if a.received { // the relay is back before the client's kernel retransmits its FIN
-		testkit.Check(t, own.In.Mend())
+		testkit.Check(t, own.In.Heal())
 		testkit.Eventually(t, time.Minute, "the relay turns to its client", func() bool { return sendQueue(t, own, port) != "0" })
 	}
 	silence("del")

@@ -66,7 +66,7 @@ func TestPlainClientOutlivesThePrimary(t *testing.T) {
 			before := failovers(other)
 			testkit.Check(t, primary.In.CutPorts(primary.Ports.NBD))
 			testkit.Eventually(t, time.Minute, "the relay gives its connection up", func() bool { return failovers(other) > before })
-			testkit.Check(t, primary.In.MendPorts(primary.Ports.NBD))
+			testkit.Check(t, primary.In.HealPorts(primary.Ports.NBD))
 		})
 	})
 	run("that cut lasts, and the volume is moved", func(t *testing.T, primary, other *cluster.Server) {
@@ -74,7 +74,7 @@ func TestPlainClientOutlivesThePrimary(t *testing.T) {
 			testkit.Check(t, primary.In.CutPorts(primary.Ports.NBD))
 			cli(t, other, "volume", "move", "v")
 		})
-		testkit.Check(t, primary.In.MendPorts(primary.Ports.NBD))
+		testkit.Check(t, primary.In.HealPorts(primary.Ports.NBD))
 	})
 	run("the cache epoch rises", r.losesUnflushedData)
 	run("detached during the outage", r.detachedDuringOutage)
@@ -123,7 +123,7 @@ func (r *racks) detachedDuringOutage(t *testing.T, primary, other *cluster.Serve
 	if (<-done).Err == nil {
 		t.Error("a write succeeded after the detach")
 	}
-	testkit.Check(t, other.In.MendPorts(primary.Ports.NBD))
+	testkit.Check(t, other.In.HealPorts(primary.Ports.NBD))
 	r.uris, err = other.Attach(t.Context(), "v")
 	testkit.Check(t, err)
 	r.holds(t, other, 1)

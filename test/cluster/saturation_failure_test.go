@@ -55,8 +55,8 @@ func findsFailure(t *testing.T, slowDown func(*saturated, *testing.T), fail func
 		testkit.Eventually(t, longestWait, "every volume gives up n3", func() bool {
 			waiting = slices.DeleteFunc(waiting, func(v *loadedVolume) bool {
 				state, err := show(v)
-				found := !slices.ContainsFunc(state.GetMembers(), func(m *metapb.Member) bool {
-					return m.GetDiskId() == lost[0].GetId() && m.GetState() == metapb.Member_IN
+				found := !slices.ContainsFunc(state.GetReplicas(), func(m *metapb.Replica) bool {
+					return m.GetDiskId() == lost[0].GetId() && m.GetState() == metapb.Replica_IN
 				})
 				if v.primary == n3 {
 					found = state.GetGrant().GetNode() != n3.Node

@@ -98,7 +98,7 @@ func (d *movedDatabase) recoversFromASlowMover(t *testing.T, newScan int64) {
 		}
 		t.Logf("a scan beside a clone takes %d device reads", d.scanReads(t))
 	})
-	testkit.Eventually(t, d.patience(), "the image is contiguous", func() bool {
+	testkit.Eventually(t, d.timeout(), "the image is contiguous", func() bool {
 		perMiB := make([]int, d.size/mib)
 		for _, f := range d.fragments(t) {
 			perMiB[f.Offset/mib]++
@@ -140,8 +140,8 @@ func (d *movedDatabase) state(t *testing.T) *metapb.GetVolumeResponse {
 // disk returns the id and the path of the disk that has the volume.
 func (d *movedDatabase) disk(t *testing.T) (id, path string) {
 	v := d.state(t)
-	n := slices.IndexFunc(v.Places, func(p *metapb.Place) bool { return p.Runs > 0 })
-	return v.Members[n].DiskId, v.Places[n].Path
+	n := slices.IndexFunc(v.Places, func(p *metapb.Place) bool { return p.ExtentGroups > 0 })
+	return v.Replicas[n].DiskId, v.Places[n].Path
 }
 
 // fragments lists those of the volume's data file.

@@ -75,8 +75,8 @@ func newDatabase(t *testing.T, size int64) *database {
 	return d
 }
 
-// patience limits a wait for work on the whole family.
-func (d *database) patience() time.Duration {
+// timeout limits a wait for work on the whole family.
+func (d *database) timeout() time.Duration {
 	return 3*time.Minute + time.Duration(d.size/mib)*time.Second/2
 }
 
@@ -123,7 +123,7 @@ func (d *database) age(t *testing.T, rounds int) (costs []rig.IO) {
 func (d *database) awaitAll(t *testing.T, what string, reached func(*metapb.GetVolumeResponse) bool) {
 	t.Helper()
 	for _, member := range slices.Backward(d.family()) { // the order of copies
-		testkit.Succeeds(t, d.patience(), func() error {
+		testkit.Succeeds(t, d.timeout(), func() error {
 			v, err := d.api.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: member.ref()})
 			if err == nil && !reached(v) {
 				return fmt.Errorf("%s is not %s: %v", member.name, what, v)
@@ -137,7 +137,7 @@ func (d *database) awaitAll(t *testing.T, what string, reached func(*metapb.GetV
 func (d *database) awaitOn(t *testing.T, s *cluster.Server) {
 	t.Helper()
 	d.awaitAll(t, "complete on "+s.Node, func(v *metapb.GetVolumeResponse) bool {
-		holders := slices.DeleteFunc(slices.Clone(v.Places), func(p *metapb.Place) bool { return p.Runs == 0 })
+		holders := slices.DeleteFunc(slices.Clone(v.Places), func(p *metapb.Place) bool { return p.ExtentGroups == 0 })
 		return isInSyncOn(v, s.Node) && len(holders) == 3
 	})
 }

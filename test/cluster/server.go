@@ -21,7 +21,7 @@ import (
 )
 
 // timeout limits every wait on a server. It is generous because the machine may be busy.
-const patience = 60 * time.Second
+const timeout = 60 * time.Second
 
 // acceptTemporaryStorage keeps the status healthy wherever the temporary directory is.
 const acceptTemporaryStorage = "GABION_ACCEPT_RISK=volatile,barriers"
@@ -218,9 +218,9 @@ func (s *Server) Launch() error {
 // WaitReady returns when the server reports that it is ready, or with the end of its log when it
 // has exited or takes too long.
 func (s *Server) WaitReady(ctx context.Context) error {
-	limit, every := patience, 2*time.Millisecond
+	limit, every := timeout, 2*time.Millisecond
 	if s.Machine != nil { // an emulated one boots for long, and for longer if it is asked often
-		limit, every = 3*patience, 200*time.Millisecond
+		limit, every = 3*timeout, 200*time.Millisecond
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -320,7 +320,7 @@ func (s *Server) Stop() error {
 	}
 	select {
 	case <-s.Exited():
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		s.Kill()
 		return fmt.Errorf("the server did not end on SIGTERM: %s", s.logTail())
 	}

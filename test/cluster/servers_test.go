@@ -19,9 +19,9 @@ import (
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
-// cell is a four-server cluster: n1 and n2 have a disk each and serve a volume each, v1 and v2; n3
+// testCluster is a four-server cluster: n1 and n2 have a disk each and serve a volume each, v1 and v2; n3
 // and n4 have none. Each is in a rack of its own.
-type cell struct {
+type testCluster struct {
 	servers map[string]*cluster.Server
 	open    map[*cluster.Server]*raw // each to the volume that the server serves
 }
@@ -33,7 +33,7 @@ const survivesAny = "3 voters in 3 racks; survives the loss of any one server or
 // left.
 func TestCellOfSeveralServers(t *testing.T) {
 	t.Parallel() // it mostly waits for what takes ten seconds: to be trusted with a vote, and to count as dead
-	c := &cell{servers: map[string]*cluster.Server{}, open: map[*cluster.Server]*raw{}}
+	c := &testCluster{servers: map[string]*cluster.Server{}, open: map[*cluster.Server]*raw{}}
 	prepared := rig.New(rig.Spec{Flags: []string{"--default-replicas", "1"}})
 	for _, disks := range [][]string{nil, nil, {}, {}} {
 		s := prepared.Prepare(t, cluster.Options{Disks: disks})
@@ -52,7 +52,7 @@ func TestCellOfSeveralServers(t *testing.T) {
 	})
 }
 
-func (c *cell) form(t *testing.T) {
+func (c *testCluster) form(t *testing.T) {
 	// The start order does not matter: a joining server waits for one that knows the cluster.
 	for _, name := range []string{"n3", "n2", "n1"} {
 		testkit.Check(t, c.servers[name].Launch())
@@ -66,7 +66,7 @@ func (c *cell) form(t *testing.T) {
 }
 
 // serve opens connections that last for the whole test.
-func (c *cell) serve(t, whole *testing.T) {
+func (c *testCluster) serve(t, whole *testing.T) {
 	n1, n2, n3 := c.servers["n1"], c.servers["n2"], c.servers["n3"]
 	mentions(t, cliRefuses(t, n3, 1, "volume", "create", "three", "--size", "1GiB", "--replicas", "3"), "--replicas 2")
 	for s, other := range map[*cluster.Server]*cluster.Server{n1: n2, n2: n1} {
@@ -93,7 +93,7 @@ func (c *cell) serve(t, whole *testing.T) {
 }
 
 // copied duplicates a server, as cloning a virtual machine would.
-func (c *cell) copied(t *testing.T) {
+func (c *testCluster) copied(t *testing.T) {
 	n1, n2 := c.servers["n1"], c.servers["n2"]
 	dir := tempDir(t)
 	c.undisturbed(t, n2, func() {
@@ -107,7 +107,7 @@ func (c *cell) copied(t *testing.T) {
 }
 
 // handOver checks that no server has to detect the leader's departure by a timeout.
-func (c *cell) handOver(t *testing.T) {
+func (c *testCluster) handOver(t *testing.T) {
 	leader, bystander := c.leader(t)
 	before := map[string]int{}
 	for name, s := range c.servers {
@@ -125,7 +125,7 @@ func (c *cell) handOver(t *testing.T) {
 	ready(t, leader)
 }
 
-func (c *cell) hang(t *testing.T) {
+func (c *testCluster) hang(t *testing.T) {
 	leader, bystander := c.leader(t)
 	c.undisturbed(t, bystander, func() {
 		testkit.Check(t, leader.Signal(syscall.SIGSTOP))
@@ -135,7 +135,7 @@ func (c *cell) hang(t *testing.T) {
 	cli(t, leader, "volume", "delete", "meanwhile") // it follows, and forwards
 }
 
-func (c *cell) lead(t *testing.T) {
+func (c *testCluster) lead(t *testing.T) {
 	leader, bystander := c.leader(t)
 	c.undisturbed(t, bystander, leader.Kill)
 	cli(t, bystander, "volume", "create", "meanwhile", "--size", "1GiB")
@@ -143,7 +143,7 @@ func (c *cell) lead(t *testing.T) {
 	ready(t, leader)
 }
 
-func (c *cell) loseMajority(t *testing.T) {
+func (c *testCluster) loseMajority(t *testing.T) {
 	_, bystander := c.leader(t)
 	voters := statusOf(t, bystander).Voters
 	c.undisturbed(t, bystander, func() {
@@ -178,7 +178,7 @@ func (c *cell) loseMajority(t *testing.T) {
 	}
 }
 
-func (c *cell) forget(t *testing.T) {
+func (c *testCluster) forget(t *testing.T) {
 	n3 := c.servers["n3"]
 	testkit.Check(t, n3.Stop())
 	data := filepath.Join(n3.Dir, "data")
@@ -188,7 +188,7 @@ func (c *cell) forget(t *testing.T) {
 	mentions(t, cliRefuses(t, c.servers["n1"], 1, "node", "remove", "n5"), "gabion node list")
 }
 
-func (c *cell) replace(t *testing.T) {
+func (c *testCluster) replace(t *testing.T) {
 	n1 := c.servers["n1"]
 	testkit.Eventually(t, 2*time.Minute, "n3 counts as down", func() bool {
 		_, err := n1.CLI(t.Context(), "node", "remove", "n3")
@@ -220,32 +220,32 @@ func (c *cell) replace(t *testing.T) {
 	mentions(t, cli(t, n1, "status"), "All is well", "4 of 4 up")
 }
 
-// cellStatus holds the fields of `status -o json` that tests use.
-type cellStatus struct {
-	Leader    string   `json:"leader"`
-	Voters    []string `json:"voters"`
-	Endurance string   `json:"endurance"`
+// clusterStatus holds the fields of `status -o json` that tests use.
+type clusterStatus struct {
+	Leader         string   `json:"leader"`
+	Voters         []string `json:"voters"`
+	FaultTolerance string   `json:"endurance"`
 }
 
-func statusOf(t *testing.T, at *cluster.Server) (s cellStatus) {
+func statusOf(t *testing.T, at *cluster.Server) (s clusterStatus) {
 	t.Helper()
 	testkit.Check(t, json.Unmarshal([]byte(cli(t, at, "status", "-o", "json")), &s))
 	return s
 }
 
 // becomes waits for the expected status.
-func (c *cell) becomes(t *testing.T, at, endurance string) {
+func (c *testCluster) becomes(t *testing.T, at, faultTolerance string) {
 	t.Helper()
-	var s cellStatus
+	var s clusterStatus
 	defer func() { t.Logf("status: %+v", s) }()
-	testkit.Eventually(t, 2*time.Minute, endurance, func() bool {
+	testkit.Eventually(t, 2*time.Minute, faultTolerance, func() bool {
 		s = statusOf(t, c.servers[at])
-		return strings.Contains(s.Endurance, endurance)
+		return strings.Contains(s.FaultTolerance, faultTolerance)
 	})
 }
 
 // leader waits for a leader. It also returns a volume's primary that is not the leader.
-func (c *cell) leader(t *testing.T) (leader, bystander *cluster.Server) {
+func (c *testCluster) leader(t *testing.T) (leader, bystander *cluster.Server) {
 	t.Helper()
 	testkit.Eventually(t, 30*time.Second, "a server leads", func() bool {
 		leader = c.servers[statusOf(t, c.servers["n4"]).Leader]
@@ -258,7 +258,7 @@ func (c *cell) leader(t *testing.T) (leader, bystander *cluster.Server) {
 }
 
 // undisturbed checks that actions on other servers do not affect a server's volume.
-func (c *cell) undisturbed(t *testing.T, s *cluster.Server, elsewhere func()) {
+func (c *testCluster) undisturbed(t *testing.T, s *cluster.Server, elsewhere func()) {
 	t.Helper()
 	use(t, c.open[s]) // if the server was started a moment ago nothing is open yet
 	generation := metric(t, s, "gabion_volume_generation")

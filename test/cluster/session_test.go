@@ -65,12 +65,12 @@ func connectDevice(t *testing.T, s *cluster.Server, u cluster.URIs, number uint6
 
 // ended reports whether the server has closed a connection. It discards earlier replies.
 func ended(r *raw) bool {
-	_ = r.SetReadDeadline(time.Now().Add(patience))
+	_ = r.SetReadDeadline(time.Now().Add(timeout))
 	_, err := io.Copy(io.Discard, r)
 	return !errors.Is(err, os.ErrDeadlineExceeded)
 }
 
-const patience = 20 * time.Second
+const timeout = 20 * time.Second
 
 func page(b byte) []byte { return bytes.Repeat([]byte{b}, 4096) }
 
@@ -91,7 +91,7 @@ func sent(t *testing.T, s *cluster.Server, r *raw, off int64, p []byte) {
 	if _, err := r.send(cmdWrite, 0, off, len(p), p); err != nil {
 		t.Fatal(err)
 	}
-	testkit.Eventually(t, patience, "the write to be in hand", func() bool { return hits(t, s) > before })
+	testkit.Eventually(t, timeout, "the write to be in hand", func() bool { return hits(t, s) > before })
 }
 
 // running is a call whose answer is waited for later.
@@ -110,7 +110,7 @@ func running(call func() error) (done func() (error, bool)) {
 
 func finish(t *testing.T, what string, done func() (error, bool)) {
 	t.Helper()
-	for began := time.Now(); time.Since(began) < patience; {
+	for began := time.Now(); time.Since(began) < timeout; {
 		if err, over := done(); over {
 			if err != nil {
 				t.Fatalf("%s: %v", what, err)
@@ -278,7 +278,7 @@ func TestB114ForcedDetachUnderLoad(t *testing.T) {
 				}
 			})
 		}
-		testkit.Eventually(t, patience, "n1 to write", func() bool {
+		testkit.Eventually(t, timeout, "n1 to write", func() bool {
 			mu.Lock()
 			defer mu.Unlock()
 			return session > 4
@@ -332,7 +332,7 @@ func TestH72DetachWithTheServerDead(t *testing.T) {
 	if err := d.session(2, 1); !errors.Is(err, errRefused) {
 		t.Errorf("what is being detached came back: %v", err)
 	}
-	testkit.Check(t, detach(patience))
+	testkit.Check(t, detach(timeout))
 	w, err := s.Attach(t.Context(), "v", "--node", "n2")
 	testkit.Check(t, err)
 	p := make([]byte, 4096)

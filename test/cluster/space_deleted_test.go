@@ -59,8 +59,8 @@ func TestDeletedVolumeAndItsSnapshotsYieldToWrites(t *testing.T) {
 	write := func(name string) { createFilled(t, s, name, 180, "--on-full", "error") }
 	write("old")
 	cli(t, s, "volume", "set", "old", "--snapshot-schedule", "2s")
-	testkit.Eventually(t, patience, "a scheduled snapshot", func() bool { return len(snapshotNames(t, s, "old")) > 0 })
-	testkit.Succeeds(t, patience, func() error { // refused while a snapshot is pending
+	testkit.Eventually(t, timeout, "a scheduled snapshot", func() bool { return len(snapshotNames(t, s, "old")) > 0 })
+	testkit.Succeeds(t, timeout, func() error { // refused while a snapshot is pending
 		_, err := s.CLI(t.Context(), "volume", "delete", "old")
 		return err
 	})
@@ -77,7 +77,7 @@ func TestDeleteRetentionFlagOverridesTheDay(t *testing.T) {
 		if out := cli(t, s, "volume", "delete", "db"); strings.Contains(out, "undelete") != retained {
 			t.Errorf("with a period of %s: %s", period, out)
 		}
-		testkit.Eventually(t, patience, "the volume is purged", func() bool { return strings.Contains(cli(t, s, "events"), "VolumeDeleted") })
+		testkit.Eventually(t, timeout, "the volume is purged", func() bool { return strings.Contains(cli(t, s, "events"), "VolumeDeleted") })
 	}
 }
 

@@ -28,8 +28,8 @@ func (c *site) nodesInSync(t *testing.T) string {
 	v, err := api(t, c.Servers[0]).GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "v"}})
 	testkit.Check(t, err)
 	var nodes []string
-	for i, m := range v.Members {
-		if m.State == metapb.Member_IN {
+	for i, m := range v.Replicas {
+		if m.State == metapb.Replica_IN {
 			nodes = append(nodes, v.Places[i].Node)
 		}
 	}

@@ -49,7 +49,7 @@ func primaryCounts(t *testing.T, service metapb.MetadataClient, all []*volumeUse
 	counts := map[string]int{}
 	for _, u := range all {
 		v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: u.name}})
-		if err == nil && v.Grant.GetOpened() && !slices.ContainsFunc(v.Members, func(m *metapb.Member) bool { return m.State != metapb.Member_IN }) {
+		if err == nil && v.Grant.GetOpened() && !slices.ContainsFunc(v.Replicas, func(m *metapb.Replica) bool { return m.State != metapb.Replica_IN }) {
 			counts[v.Grant.Node]++
 		}
 	}

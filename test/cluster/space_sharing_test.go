@@ -145,8 +145,8 @@ func (l *lineage) awaitOn(t *testing.T, s *cluster.Server) (peak int64) {
 }
 
 func isInSyncOn(v *metapb.GetVolumeResponse, node string) bool {
-	i := slices.IndexFunc(v.Places, func(p *metapb.Place) bool { return p.Node == node && p.Runs > 0 })
-	return i >= 0 && v.Members[i].State == metapb.Member_IN
+	i := slices.IndexFunc(v.Places, func(p *metapb.Place) bool { return p.Node == node && p.ExtentGroups > 0 })
+	return i >= 0 && v.Replicas[i].State == metapb.Replica_IN
 }
 
 // checksumSpace checks the size of the family's checksum files on a server, and returns the space

@@ -25,11 +25,11 @@ func TestOutageIsToldByClaim(t *testing.T) {
 	c.AwaitVoters(t)
 	c.Servers[2].Kill()
 	testkit.Check(t, session.WriteDurable([]byte(data), 0))
-	testkit.Eventually(t, 3*patience, "n3 is down", func() bool { return strings.Contains(cli(t, n1, "status"), "The node is down") })
+	testkit.Eventually(t, 3*timeout, "n3 is down", func() bool { return strings.Contains(cli(t, n1, "status"), "The node is down") })
 
 	mentions(t, cli(t, n1, "status", "--all"), "none blocked: shop/orders (pvc-1)", "volume shop/orders (pvc-1): It is degraded")
 	mentions(t, cli(t, n1, "events", "--volume", "shop/orders"), "VolumeCreated")
-	testkit.Succeeds(t, patience, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		if shown := cli(t, n1, "volume", "show", "shop/orders"); strings.Count(shown, "\nwarning")+strings.Count(shown, "\nerror") != 1 {
 			return fmt.Errorf("want one problem:\n%s", shown)
 		}

@@ -20,14 +20,14 @@ import (
 // replicatedSteps has the fault points that TestKillAtEveryStep cannot reach on one server, each
 // with an operation that does.
 var replicatedSteps = map[string]func(interrupted, *testing.T, string){
-	faultpoint.DiskOpen:         interrupted.addDisk,
-	faultpoint.LinkRequest:      interrupted.write,
-	faultpoint.PrimaryArrive:    interrupted.drain,
-	faultpoint.PrimaryMoved:     interrupted.drain,
-	faultpoint.PrimarySettle:    interrupted.drain,
-	faultpoint.PrimaryCut:       interrupted.snapshot,
-	faultpoint.PrimaryCutTaken:  interrupted.snapshot,
-	faultpoint.PrimaryFinishCut: interrupted.snapshot,
+	faultpoint.DiskOpen:           interrupted.addDisk,
+	faultpoint.LinkRequest:        interrupted.write,
+	faultpoint.PrimaryArrive:      interrupted.drain,
+	faultpoint.PrimaryMoved:       interrupted.drain,
+	faultpoint.PrimarySettle:      interrupted.drain,
+	faultpoint.PrimaryClone:       interrupted.snapshot,
+	faultpoint.PrimaryCloneTaken:  interrupted.snapshot,
+	faultpoint.PrimaryFinishClone: interrupted.snapshot,
 }
 
 // interrupted is a cluster whose volume "v" has constant data below staticEnd, and a writer above.
@@ -81,7 +81,7 @@ func (i interrupted) killDuring(t *testing.T, point string, command ...string) {
 		return nil
 	})
 	var victim int
-	testkit.Eventually(t, patience, point+" is reached", func() bool {
+	testkit.Eventually(t, timeout, point+" is reached", func() bool {
 		victim = slices.IndexFunc(i.Servers, func(s *cluster.Server) bool { return hits(t, s) > 0 })
 		return victim >= 0
 	})
@@ -94,7 +94,7 @@ func (i interrupted) killDuring(t *testing.T, point string, command ...string) {
 	cancel()
 	finish(t, "the first command", first)
 	ready(t, i.Servers[victim])
-	testkit.Succeeds(t, patience, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		_, err := i.Servers[0].CLI(t.Context(), command...)
 		if err != nil && strings.Contains(err.Error(), "now differs") { // the snapshot is finished, and the writer has gone on
 			return nil
@@ -127,7 +127,7 @@ func (i interrupted) drain(t *testing.T, point string) {
 	}
 	disk := s.Disks[n]
 	i.killDuring(t, point, "disk", "drain", s.Node+":"+disk, "--wait")
-	testkit.Eventually(t, patience, "the old replica is deleted", func() bool { return !holdsData(disk) })
+	testkit.Eventually(t, timeout, "the old replica is deleted", func() bool { return !holdsData(disk) })
 	cli(t, s, "disk", "drain", s.Node+":"+disk, "--undo")
 }
 

@@ -31,12 +31,12 @@ func TestFaultInjectionKeepsAsynchronousIO(t *testing.T) {
 		for _, point := range faultpoint.Server {
 			arm(t, s, fmt.Sprintf(rule, point, "another volume"))
 		}
-		testkit.Eventually(t, patience, s.Node+" calls io_submit with rules for another volume", submits)
+		testkit.Eventually(t, timeout, s.Node+" calls io_submit with rules for another volume", submits)
 		arm(t, s, fmt.Sprintf(rule, faultpoint.DiskWrite, u.VolumeID()))
 		write()
-		testkit.Eventually(t, patience, s.Node+" sends writes through the fault point", func() bool { return hits(t, s) >= 1000 })
+		testkit.Eventually(t, timeout, s.Node+" sends writes through the fault point", func() bool { return hits(t, s) >= 1000 })
 		disarm(t, s)
-		testkit.Eventually(t, patience, s.Node+" calls io_submit without rules", submits)
+		testkit.Eventually(t, timeout, s.Node+" calls io_submit without rules", submits)
 	}
 	w.Stop(t)
 }

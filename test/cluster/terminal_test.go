@@ -21,7 +21,7 @@ import (
 // typeAt runs a command on a terminal, types keys once it has shown a text, and returns its exit code.
 func typeAt(t *testing.T, s *cluster.Server, shown, keys string, args ...string) int {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
 	screen, program := testkit.Terminal(t, 100, 24)
 	mode := func() unix.Termios { return *testkit.Must(unix.IoctlGetTermios(int(screen.Fd()), unix.TCGETS)) }

@@ -90,7 +90,7 @@ func TestNamesAndProfilesNeedCredentials(t *testing.T) {
 	open := pageClient(t, reader)
 	s.checkPages(t, open, true)
 	cli(t, s.Server, "credentials", "revoke", "read-only:reader")
-	testkit.Eventually(t, patience, "the revocation applies to the open connection", func() bool {
+	testkit.Eventually(t, timeout, "the revocation applies to the open connection", func() bool {
 		status, _ := open(s.Server, "/debug/pprof/cmdline")
 		return status == http.StatusForbidden
 	})
@@ -106,7 +106,7 @@ func TestPlainClusterOnLoopbackKeepsWorking(t *testing.T) {
 	s.Flags = []string{"--insecure=false", "--default-replicas=1"}
 	ready(t, s)
 	connect(t, s, uris)
-	testkit.Eventually(t, patience, "the status has no warning", func() bool {
+	testkit.Eventually(t, timeout, "the status has no warning", func() bool {
 		out, err := s.CLI(t.Context(), "status", "--check", "-o", "json")
 		return err == nil && strings.Contains(out, `"tls": "off"`)
 	})
@@ -124,7 +124,7 @@ func TestPrometheusGetsNamesWithCredentials(t *testing.T) {
 	}
 	job := strings.ReplaceAll(example[1], "gabion.pem", createCredentialsFile(t, s.Server, "read-only:prometheus"))
 	p := startPrometheus(t, []string{fmt.Sprint("127.0.0.1:", s.Ports.HTTP)}, job)
-	testkit.Eventually(t, 3*patience, "Prometheus has the names", func() bool {
+	testkit.Eventually(t, 3*timeout, "Prometheus has the names", func() bool {
 		return p.returnsData(t, `gabion_volume_info{volume="payroll"} * on (volume_id) gabion_volume_claim_info{claim="payroll-db"}`)
 	})
 }
@@ -134,7 +134,7 @@ type pageReader func(s *cluster.Server, path string) (int, string)
 
 // pageClient keeps its connection open. Without a configuration it uses plain HTTP.
 func pageClient(t *testing.T, config *tls.Config) pageReader {
-	c, scheme := &http.Client{Transport: &http.Transport{TLSClientConfig: config}, Timeout: patience}, "https"
+	c, scheme := &http.Client{Transport: &http.Transport{TLSClientConfig: config}, Timeout: timeout}, "https"
 	if config == nil {
 		scheme = "http"
 	}

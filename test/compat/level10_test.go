@@ -40,7 +40,7 @@ func (p *populated) populateLevel10(t *testing.T) *level10 {
 	l.shareFileSystem(t)
 	l.shareDevice(t)
 	testkit.Eventually(t, timeout, "the replica of single has a stamp", func() bool {
-		l.stamp = p.single.state(t).GetMembers()[0].GetStamp()
+		l.stamp = p.single.state(t).GetReplicas()[0].GetStamp()
 		return l.stamp > 0
 	})
 	l.finishSchedules(t)
@@ -189,7 +189,7 @@ func (l *level10) checkStamp(t *testing.T) {
 	if l == nil {
 		return
 	}
-	if m := l.single.state(t).GetMembers()[0]; m.GetStamp() < l.stamp || m.GetRolledBack() {
+	if m := l.single.state(t).GetReplicas()[0]; m.GetStamp() < l.stamp || m.GetRolledBack() {
 		t.Errorf("the replica of single is %v, want a stamp of at least %d", m, l.stamp)
 	}
 }

@@ -90,7 +90,7 @@ func (p *populated) populateFromLevel10(t *testing.T) {
 
 func (p *populated) requireOut(t *testing.T, v *volume) {
 	t.Helper()
-	if !slices.Contains(v.replicas(t, metapb.Member_OUT), p.servers[2]) {
+	if !slices.Contains(v.replicas(t, metapb.Replica_OUT), p.servers[2]) {
 		t.Fatalf("the replica of %s on n3 is not out", v.name)
 	}
 }

@@ -99,10 +99,10 @@ func (c *testCluster) state(t *testing.T, ref *metapb.VolumeRef) (state *metapb.
 }
 
 // replicas returns the servers whose replica is in the given state.
-func (v *volume) replicas(t *testing.T, want metapb.Member_State) (servers []*cluster.Server) {
+func (v *volume) replicas(t *testing.T, want metapb.Replica_State) (servers []*cluster.Server) {
 	state := v.state(t)
 	for _, s := range v.cluster.servers {
-		for i, m := range state.GetMembers() {
+		for i, m := range state.GetReplicas() {
 			if m.GetState() == want && state.GetPlaces()[i].GetNode() == s.Node {
 				servers = append(servers, s)
 			}
@@ -116,7 +116,7 @@ func (v *volume) waitInSync(t *testing.T) (servers []*cluster.Server) {
 	t.Helper()
 	want := int(v.state(t).GetVolume().GetPolicy().GetReplicas())
 	testkit.Succeeds(t, timeout, func() error {
-		if servers = v.replicas(t, metapb.Member_IN); len(servers) != want {
+		if servers = v.replicas(t, metapb.Replica_IN); len(servers) != want {
 			return fmt.Errorf("%s has %d of %d replicas in sync", v.name, len(servers), want)
 		}
 		return nil
@@ -158,7 +158,7 @@ func (v *volume) follow(t *testing.T, servers ...*cluster.Server) *client.Client
 	for _, s := range servers {
 		targets = append(targets, target(s, export))
 	}
-	conn, err := client.Follow(t.Context(), targets, client.Config{Connections: 2, Patience: timeout})
+	conn, err := client.Follow(t.Context(), targets, client.Config{Connections: 2, RetryTimeout: timeout})
 	if err != nil {
 		t.Fatalf("opening %s: %v", v.name, err)
 	}

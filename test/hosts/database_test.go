@@ -55,7 +55,7 @@ func startCounter(g *guest, script string) *counter {
 func (c *counter) progress(t *testing.T) {
 	t.Helper()
 	before := c.acknowledged.Load()
-	testkit.Eventually(t, patience, "the writer makes progress", func() bool {
+	testkit.Eventually(t, timeout, "the writer makes progress", func() bool {
 		select {
 		case <-c.ended:
 			t.Fatal("the writer has ended")

@@ -20,10 +20,10 @@ import (
 )
 
 const (
-	// patience only ends a test that hangs. Three emulated guests may share two processors.
-	patience = 4 * time.Minute
-	memory   = 1536 // MiB
-	shell    = "exec /gabion/bin/shell"
+	// timeout only ends a test that hangs. Three emulated guests may share two processors.
+	timeout = 4 * time.Minute
+	memory  = 1536 // MiB
+	shell   = "exec /gabion/bin/shell"
 )
 
 // guest is a machine that runs scripts for a test.
@@ -120,7 +120,7 @@ func (g *guest) stream(ctx context.Context, script string, to io.Writer) error {
 }
 
 func (g *guest) try(ctx context.Context, script string) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	var out strings.Builder
 	err := g.stream(ctx, script, &out)
@@ -140,7 +140,7 @@ func (g *guest) run(script string) string {
 
 // until repeats a script until it succeeds.
 func (g *guest) until(ctx context.Context, script string) (err error) {
-	wait.Within(ctx, patience, time.Second, func() bool {
+	wait.Within(ctx, timeout, time.Second, func() bool {
 		_, err = g.try(ctx, script)
 		return err == nil || !g.running()
 	})

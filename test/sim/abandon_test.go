@@ -15,7 +15,7 @@ import (
 // most of them the client gives its connection up. In half of the runs, other connections write too.
 func TestRandomAbandoned(t *testing.T) {
 	eachSeed(t, 8, func(t *testing.T, seed uint64) {
-		c := randomSetup(seed, *copiesFlag)
+		c := randomSetup(seed, *replicasFlag)
 		c.relayed = true
 		randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
 			for at := o.now; at < end; at += o.between(0, 4*time.Second) {
@@ -76,7 +76,7 @@ func TestH98AbandonedWriteNeverLandsLater(t *testing.T) {
 	for name, outage := range outages {
 		for event, happen := range meanwhile {
 			t.Run(name+"/"+event, func(t *testing.T) {
-				s := start(t, 1, setup{copies: 3, relayed: true})
+				s := start(t, 1, setup{replicas: 3, relayed: true})
 				old := s.device("n1")
 				s.do(old, write(0, blockSize))
 				outage(s, old)

@@ -6,8 +6,8 @@ import (
 )
 
 const (
-	// zigzagRuns is the size of a volume in which zigzag leaves gaps.
-	zigzagRuns = 20
+	// zigzagGroups is the size of a volume in which zigzag leaves gaps.
+	zigzagGroups = 20
 	// zigzagWrites make enough jumps for the next batch to allocate ahead.
 	zigzagWrites = 12
 )
@@ -16,24 +16,24 @@ const (
 // approach its middle.
 func zigzag(i int64) *call {
 	if i%2 == 0 {
-		return write((zigzagRuns-1-i/2)*runSize, blockSize)
+		return write((zigzagGroups-1-i/2)*groupSize, blockSize)
 	}
-	return write(i/2*runSize, blockSize)
+	return write(i/2*groupSize, blockSize)
 }
 
 // TestRandomScattered is a random run on a larger volume, whose first writes are scattered.
 func TestRandomScattered(t *testing.T) {
-	var ahead, runs int
+	var ahead, groups int
 	eachSeed(t, 5, func(t *testing.T, seed uint64) {
-		runs++
-		c := randomSetup(seed, *copiesFlag)
-		c.size = zigzagRuns * runSize
+		groups++
+		c := randomSetup(seed, *replicasFlag)
+		c.size = zigzagGroups * groupSize
 		randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
 			o.hot = o.hot[:3] // in the first extent group, which leaves the others to the burst
 			o.after(o.between(0, (end-o.now)/4), func() { o.scatter(0, &ahead) })
 		})
 	})
-	if t.Logf("%d of %d runs allocated ahead", ahead, runs); runs >= 5 && ahead == 0 {
+	if t.Logf("%d of %d runs allocated ahead", ahead, groups); groups >= 5 && ahead == 0 {
 		t.Error("the runs do not exercise it")
 	}
 }
@@ -41,15 +41,15 @@ func TestRandomScattered(t *testing.T) {
 // scatter makes the zigzag writes from the i-th on, one at a time. It directs the other requests
 // and the ghost's reads at one gap, and counts whether another is allocated before its write.
 func (o *owner) scatter(i int64, ahead *int) {
-	const middle = zigzagRuns / 2
+	const middle = zigzagGroups / 2
 	switch {
 	case i == zigzagWrites:
-		o.hot = append(o.hot, middle*runSize)
-	case i == zigzagRuns-1 && o.view().Run(o.id, middle-1) != nil:
+		o.hot = append(o.hot, middle*groupSize)
+	case i == zigzagGroups-1 && o.view().ExtentGroup(o.id, middle-1) != nil:
 		*ahead++
 	}
 	k := zigzag(i)
-	if i == zigzagRuns || o.now >= o.until || o.dev.broken != nil || o.moving {
+	if i == zigzagGroups || o.now >= o.until || o.dev.broken != nil || o.moving {
 		return
 	}
 	k.off += geometry.ExtentSize * 2 // away from the hot blocks
@@ -63,12 +63,12 @@ func (o *owner) scatter(i int64, ahead *int) {
 
 // beforeAllocatingAhead returns a volume whose next allocation includes the gap at the offset.
 func beforeAllocatingAhead(t *testing.T) (s *sim, d *device, gap int64) {
-	s = start(t, 1, setup{copies: 3, size: zigzagRuns * runSize})
+	s = start(t, 1, setup{replicas: 3, size: zigzagGroups * groupSize})
 	d = s.device("n1")
 	for i := range int64(zigzagWrites) {
 		s.do(d, zigzag(i))
 	}
-	return s, d, zigzagRuns / 2 * runSize
+	return s, d, zigzagGroups / 2 * groupSize
 }
 
 // TestAheadNeedsNoMetadata: the quorum is lost during a commit with extent groups ahead, which may
@@ -77,17 +77,17 @@ func TestAheadNeedsNoMetadata(t *testing.T) {
 	for _, fate := range []fate{lost, unanswered, late} {
 		t.Run(fate.String(), func(t *testing.T) {
 			s, d, gap := beforeAllocatingAhead(t)
-			s.cell.next("commit", fate)
+			s.control.next("commit", fate)
 			w := d.submit(zigzag(zigzagWrites))
-			s.until("the commit is under way", func() bool { return len(s.cell.fates["commit"]) == 0 })
-			s.cell.down = true
+			s.until("the commit is under way", func() bool { return len(s.control.fates["commit"]) == 0 })
+			s.control.down = true
 			s.waits(10*time.Second, w)
 			s.do(d, read(gap, blockSize), trim(gap, blockSize), write(0, blockSize), flush())
-			s.cell.down = false
+			s.control.down = false
 			s.done(w)
-			s.cell.down = true
+			s.control.down = true
 			s.do(d, write(gap, blockSize), flush())
-			s.cell.down = false
+			s.control.down = false
 			s.verify(d)
 			s.unbroken(d, 1)
 		})
@@ -100,7 +100,7 @@ func TestAheadSurvivesPowerCuts(t *testing.T) {
 	s.do(d, zigzag(zigzagWrites))
 	s.do(d, flush())
 	s.same()
-	if s.view().Run(s.id, geometry.Run(gap)) == nil {
+	if s.view().ExtentGroup(s.id, geometry.ExtentGroup(gap)) == nil {
 		t.Fatal("nothing was allocated ahead")
 	}
 	s.blackout()

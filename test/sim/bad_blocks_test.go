@@ -23,10 +23,10 @@ func (s *sim) scatterBadBlocks(off, length int64, disks ...*disk) {
 // A read succeeds if each of its blocks is readable on some replica, and repairs the others.
 func TestReadAcrossBadBlocks(t *testing.T) {
 	eachSeed(t, 12, func(t *testing.T, seed uint64) {
-		s := start(t, seed, setup{copies: 2 + int(seed%2), direct: seed%3 == 0})
+		s := start(t, seed, setup{replicas: 2 + int(seed%2), direct: seed%3 == 0})
 		dev := s.device("n1")
 		length := (8 + s.rand.Int64N(120)) * blockSize
-		off := runSize - s.rand.Int64N(length/blockSize)*blockSize // mostly across two extent groups
+		off := groupSize - s.rand.Int64N(length/blockSize)*blockSize // mostly across two extent groups
 		s.do(dev, write(off, length))
 		s.scatterBadBlocks(off, length, s.holders(1)...)
 
@@ -39,7 +39,7 @@ func TestReadAcrossBadBlocks(t *testing.T) {
 
 // A block that no replica can read fails the reads that touch it, and no others.
 func TestBlockThatIsBadEverywhere(t *testing.T) {
-	s := start(t, 1, setup{copies: 2})
+	s := start(t, 1, setup{replicas: 2})
 	dev := s.device("n1")
 	s.do(dev, write(0, 16*blockSize))
 	s.on(0).badBlocks = []int64{2 * blockSize, 9 * blockSize}
@@ -59,7 +59,7 @@ func TestBlockThatIsBadEverywhere(t *testing.T) {
 // A resync takes each block from a replica that can read it.
 func TestResyncAcrossBadBlocks(t *testing.T) {
 	eachSeed(t, 4, func(t *testing.T, seed uint64) {
-		s := start(t, seed, setup{copies: 3})
+		s := start(t, seed, setup{replicas: 3})
 		dev := s.device("n1")
 		s.do(dev, write(0, blockSize))
 		late := s.on(2)
@@ -88,7 +88,7 @@ func TestBadBlocksBesideAStrandedMember(t *testing.T) {
 // Whenever that happens, the write is either refused or readable.
 func TestWriteIntoABadBlockLosesItsOnlyReplica(t *testing.T) {
 	for delay := time.Duration(0); delay < 3*time.Millisecond; delay += 100 * time.Microsecond {
-		s := start(t, 1, setup{copies: 2, timeout: never, direct: true})
+		s := start(t, 1, setup{replicas: 2, timeout: never, direct: true})
 		dev := s.device("n1")
 		s.do(dev, write(0, 4*blockSize))
 		s.do(dev, flush())

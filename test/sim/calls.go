@@ -7,7 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -16,13 +16,13 @@ import (
 // call makes one call on a replica. It takes effect once after a delay, and is answered after
 // another. If the process ends in between, the effect stays but no answer comes. If the link
 // breaks, the answer is an error.
-func (v *volume) call(k kind, on member.Replica, effect func() error, answer func(error)) {
+func (v *volume) call(k kind, on replicaio.Replica, effect func() error, answer func(error)) {
 	begin := v.prepare(k, on, effect, answer)
 	handleOf(on).there(v.delay(k), begin)
 }
 
 // prepare returns the part of a call that runs on the replica's node.
-func (v *volume) prepare(k kind, on member.Replica, effect func() error, answer func(error)) (begin func()) {
+func (v *volume) prepare(k kind, on replicaio.Replica, effect func() error, answer func(error)) (begin func()) {
 	m := handleOf(on)
 	return v.blocking(k, m, effect, m.expect(answer))
 }
@@ -73,7 +73,7 @@ func (v *volume) transfer(k kind, m *handle, io *block.IO, commit bool, ended, a
 }
 
 // ask is a call that waits for no disk.
-func (v *volume) ask(on member.Replica, effect func() error, answer func(error)) {
+func (v *volume) ask(on replicaio.Replica, effect func() error, answer func(error)) {
 	m := handleOf(on)
 	owner := m.disk.host.server
 	life := owner.life
@@ -115,9 +115,9 @@ func (v *volume) run(op *core.Op) {
 			io.Data = op.Req.Data[io.Offset-op.Req.Offset:][:io.Length]
 			continue
 		}
-		if err := io.Member.Reserve(&io.IO); err != nil {
+		if err := io.Handle.Reserve(&io.IO); err != nil {
 			for j := range i {
-				op.IOs[j].Member.Release(&op.IOs[j].IO)
+				op.IOs[j].Handle.Release(&op.IOs[j].IO)
 			}
 			io.Err, op.Undone = err, true
 			for j := range op.IOs {
@@ -137,7 +137,7 @@ func (v *volume) runIO(io *core.IO) {
 		v.event(func(c *core.Core) { c.Finished(io) })
 	}
 	switch {
-	case io.Copy == nil: // unallocated: zeros
+	case io.Replica == nil: // unallocated: zeros
 		v.later(0, func() { done(nil) })
 	case io.Op == block.OpRead:
 		v.read(io, done)
@@ -153,7 +153,7 @@ func (v *volume) runIO(io *core.IO) {
 // read uses a private buffer, because data may arrive after the link broke and the request ended.
 func (v *volume) read(io *core.IO, done func(error)) {
 	v.noteStranded(io)
-	m, r, header := handleOf(io.Member), io.IO, 0
+	m, r, header := handleOf(io.Handle), io.IO, 0
 	if m.link == nil {
 		header = 16 // the data follows an NBD reply header, so it is not aligned
 	}
@@ -166,10 +166,10 @@ func (v *volume) read(io *core.IO, done func(error)) {
 
 // write sends a copy of the operation, since it may take effect after its request was answered.
 func (v *volume) write(io *core.IO, done func(error)) {
-	m, w, r := io.Member, io.IO, io.Request().Req
+	m, w, r := io.Handle, io.IO, io.Request().Req
 	var chained func()
 	if io.Chained = io.EarlySync && handleOf(m).chains(w.Sequence); io.Chained {
-		chained = v.prepareSync(io.Copy)
+		chained = v.prepareSync(io.Replica)
 	}
 	v.transfer(writes, handleOf(m), &w, io.Chained, func(err error) {
 		v.effects++
@@ -182,8 +182,8 @@ func (v *volume) write(io *core.IO, done func(error)) {
 	}, done)
 }
 
-func (v *volume) prepareSync(cp *core.Copy) (begin func()) {
-	m := cp.Member
+func (v *volume) prepareSync(rep *core.Replica) (begin func()) {
+	m := rep.Handle
 	return v.prepare(syncs, m, func() error {
 		handleOf(m).disk.posted.meet(v.id, "a sync")
 		var err error
@@ -193,5 +193,5 @@ func (v *volume) prepareSync(cp *core.Copy) (begin func()) {
 		v.noteSync(m, err)
 		v.tracef("disk %d: sync: %s", diskOf(m), outcome(err))
 		return err
-	}, func(err error) { v.event(func(c *core.Core) { c.Synced(cp, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.Synced(rep, err) }) })
 }

@@ -14,7 +14,7 @@ import (
 
 // darkness cuts the power of every node, and restarts only one replica.
 func (s *sim) darkness(node int) {
-	for i := range s.copies {
+	for i := range s.replicas {
 		s.on(i).missing = i != node
 	}
 	s.blackout()
@@ -23,7 +23,7 @@ func (s *sim) darkness(node int) {
 // daylight brings the others back.
 func (s *sim) daylight() {
 	s.t.Helper()
-	for i := range s.copies {
+	for i := range s.replicas {
 		s.on(i).missing = false
 	}
 	s.same()
@@ -33,7 +33,7 @@ func (s *sim) daylight() {
 // replica alone has all the data.
 func TestB021FlushCoversAllCopies(t *testing.T) {
 	for left := range 3 {
-		s := start(t, 1, setup{copies: 3, sockets: 5})
+		s := start(t, 1, setup{replicas: 3, sockets: 5})
 		n1 := s.device("n1")
 		var all []*call
 		for i := range 100 {
@@ -53,8 +53,8 @@ func TestB021FlushCoversAllCopies(t *testing.T) {
 // TestB104CatchUpDisturbed: any participant of a resync dies or hangs at any moment, under constant
 // load.
 func TestB104CatchUpDisturbed(t *testing.T) {
-	for seed := range uint64(fixedRuns / 8) {
-		s := start(t, 1+seed, setup{copies: 3})
+	for seed := range uint64(fixedGroups / 8) {
+		s := start(t, 1+seed, setup{replicas: 3})
 		o := newOwner(s)
 		o.work(time.Hour)
 		s.until("the volume is open", s.whole)
@@ -115,7 +115,7 @@ func TestB117DamagedCopyIsMadeAnew(t *testing.T) {
 	for _, files := range [][]string{{"head.img"}, {"head.idx"}, {"head.img", "head.idx", "volume.json"}} {
 		t.Run(fmt.Sprint(files), func(t *testing.T) {
 			s, n1 := onThree(t, 1)
-			s.do(n1, write(X, 32*blockSize), write(runSize, blockSize))
+			s.do(n1, write(X, 32*blockSize), write(groupSize, blockSize))
 			s.same()
 			c := s.on(2)
 			c.host.server.kill()
@@ -151,9 +151,9 @@ func TestB119PowerCutOfAllCopies(t *testing.T) {
 			s, n1 := onThree(t, 1+seed)
 			s.do(n1, write(X, 32*blockSize), flush())
 			s.do(n1, trim(X, 32*blockSize))
-			testkit.Check(t, s.resize(4*runSize))
-			s.until("the new size is served", func() bool { return s.status().Size == 4*runSize })
-			all := []*call{write(X+blockSize, blockSize), write(runSize+X, blockSize), write(3*runSize+X, blockSize)}
+			testkit.Check(t, s.resize(4*groupSize))
+			s.until("the new size is served", func() bool { return s.status().Size == 4*groupSize })
+			all := []*call{write(X+blockSize, blockSize), write(groupSize+X, blockSize), write(3*groupSize+X, blockSize)}
 			for _, w := range all {
 				w.fua = fua
 			}

@@ -28,20 +28,20 @@ func (v *volume) check(a core.Check) {
 	})
 }
 
-func disksOf(replicas []*core.Copy) (numbers []int) {
-	for _, cp := range replicas {
-		numbers = append(numbers, diskOf(cp.Member))
+func disksOf(replicas []*core.Replica) (numbers []int) {
+	for _, rep := range replicas {
+		numbers = append(numbers, diskOf(rep.Handle))
 	}
 	return numbers
 }
 
 func (v *volume) listStale(a core.ListStale) {
-	m, g := a.Copy.Member, v.core.Generation()
-	var regions []block.ExtentMarks
+	m, g := a.Replica.Handle, v.core.Generation()
+	var regions []block.DirtyExtent
 	v.call(looks, m, func() (err error) {
 		regions, err = handleOf(m).Stale(context.Background(), g)
 		return err
-	}, func(err error) { v.event(func(c *core.Core) { c.StaleListed(a.Copy, regions, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.StaleListed(a.Replica, regions, err) }) })
 }
 
 func (v *volume) reportScrub(a core.ReportScrub) {

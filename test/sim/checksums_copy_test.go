@@ -14,7 +14,7 @@ import (
 
 // A resync of data without checksums does not overwrite a good block on the word of one source.
 func TestResyncAsksAllSourcesOfOldData(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 3, unchecked: true})
+	s, dev := filled(t, 1, setup{replicas: 3, unchecked: true})
 	s.net.overwhelmed = true
 	late := s.on(2)
 	s.do(dev, write(victimAt, blockSize).withFUA()) // the resync compares this block
@@ -80,7 +80,7 @@ func TestDrainOutlastsAPassingReadError(t *testing.T) {
 
 // A write to part of a bad block on a resyncing replica repairs it, and the resync goes on.
 func TestPartialWriteDoesNotRestartAResync(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 2})
+	s, dev := filled(t, 1, setup{replicas: 2})
 	late := s.on(1)
 	late.host.server.kill()
 	s.do(dev, write(0, blockSize))
@@ -90,7 +90,7 @@ func TestPartialWriteDoesNotRestartAResync(t *testing.T) {
 	s.until("the resync has begun", func() bool { return len(late.held[looks]) > 0 })
 	w := dev.submit(write(victimAt, grain))
 	s.run(500 * time.Millisecond)
-	if m := s.server.find(s.id).core.Status().Members; !slices.ContainsFunc(m, func(m core.MemberStatus) bool { return m.State == core.MemberJoining }) {
+	if m := s.server.find(s.id).core.Status().Replicas; !slices.ContainsFunc(m, func(m core.ReplicaStatus) bool { return m.State == core.StateResyncing }) {
 		s.failf("the write ended the resync: %v", m)
 	}
 	late.release(looks)
@@ -103,7 +103,7 @@ func TestPartialWriteDoesNotRestartAResync(t *testing.T) {
 
 // A reconciliation that met a block which no device could read does not keep later scrubs partial.
 func TestScrubAfterAnAbandonedRepair(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 2})
+	s, dev := filled(t, 1, setup{replicas: 2})
 	s.do(dev, write(victimAt, blockSize).withFUA())
 	s.on(0).badBlocks, s.on(1).badBlocks = []int64{victimAt}, []int64{victimAt}
 	s.killedAll()

@@ -28,7 +28,7 @@ func filled(t *testing.T, seed uint64, c setup) (*sim, *device) {
 	s := start(t, seed, c)
 	dev := s.device("n1")
 	var disks []*disk
-	for n := range s.copies {
+	for n := range s.replicas {
 		disks = append(disks, s.on(n))
 	}
 	s.allocate(dev, 0, disks...)
@@ -81,7 +81,7 @@ func (s *sim) evacuate(disks ...*disk) {
 	s.setPaused(false)
 	s.mark(metapb.MarkDisks_DRAINED, disks...)
 	s.until("the disks are drained", func() bool {
-		return !slices.ContainsFunc(disks, func(d *disk) bool { return s.hasRuns(d.id.String()) })
+		return !slices.ContainsFunc(disks, func(d *disk) bool { return s.hasGroups(d.id.String()) })
 	})
 }
 
@@ -100,7 +100,7 @@ func (s *sim) afterBlackout(d *device) *device {
 func TestCorruptionDoesNotSpread(t *testing.T) {
 	for _, readFirst := range []bool{true, false} {
 		t.Run(fmt.Sprint("read=", readFirst), func(t *testing.T) {
-			s, dev := filled(t, 1, setup{copies: 3, nodes: 5})
+			s, dev := filled(t, 1, setup{replicas: 3, nodes: 5})
 			s.flip(dataFile, victimAt, s.on(0))
 			if readFirst {
 				s.do(dev, read(victimAt, blockSize))
@@ -116,7 +116,7 @@ func TestCorruptionDoesNotSpread(t *testing.T) {
 // A write to part of a corrupt block takes the rest from another replica.
 func TestWriteIntoACorruptBlock(t *testing.T) {
 	for n := range 2 {
-		s, dev := filled(t, 1, setup{copies: 2})
+		s, dev := filled(t, 1, setup{replicas: 2})
 		s.flip(dataFile, victimAt, s.on(n))
 		s.do(dev, write(victimAt+grain, grain))
 		s.same()
@@ -127,7 +127,7 @@ func TestWriteIntoACorruptBlock(t *testing.T) {
 // A lost block fails only its own reads, also after a crash, until it is overwritten whole.
 func TestLostBlock(t *testing.T) {
 	eachSeed(t, 3, func(t *testing.T, seed uint64) {
-		s, dev := filled(t, seed, setup{copies: 1 + int(seed%3)})
+		s, dev := filled(t, seed, setup{replicas: 1 + int(seed%3)})
 		s.net.overwhelmed = true
 		s.do(dev, write(victimAt, blockSize).withFUA()) // so a crash would put its checksum in doubt
 		s.flip(dataFile, victimAt, s.holders(0)...)
@@ -156,8 +156,8 @@ func (s *sim) afterBlackoutOfFlushed(d *device) *device {
 
 // A drain completes in spite of a lost block, which stays lost.
 func TestDrainOfALostBlock(t *testing.T) {
-	for copies := 1; copies <= 2; copies++ {
-		s, dev := filled(t, 1, setup{copies: copies, nodes: 2 * copies})
+	for replicas := 1; replicas <= 2; replicas++ {
+		s, dev := filled(t, 1, setup{replicas: replicas, nodes: 2 * replicas})
 		s.net.overwhelmed = true
 		s.flip(dataFile, victimAt, s.holders(0)...)
 		s.evacuate(s.holders(0)...)
@@ -169,7 +169,7 @@ func TestDrainOfALostBlock(t *testing.T) {
 
 // A resync completes in spite of a lost block, and does not bring back the target's old content.
 func TestResyncOfALostBlock(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 2})
+	s, dev := filled(t, 1, setup{replicas: 2})
 	s.net.overwhelmed = true
 	late := s.on(1)
 	late.host.server.kill()
@@ -198,7 +198,7 @@ func TestDestroyedChecksumsOfAnOnlyReplica(t *testing.T) {
 // A crash hides damage to a block that was just written, so the replica that did not crash wins.
 func TestReplicaThatDidNotCrashWins(t *testing.T) {
 	for n := range 2 {
-		s, dev := filled(t, 1, setup{copies: 2})
+		s, dev := filled(t, 1, setup{replicas: 2})
 		old := s.blockOf(s.on(n), dataFile, victimAt)
 		s.do(dev, write(victimAt, 2*blockSize).withFUA())
 		s.flip(dataFile, victimAt+blockSize, s.on(n))
@@ -216,7 +216,7 @@ func TestReplicaThatDidNotCrashWins(t *testing.T) {
 // When all replicas crash, flushed data is readable although its checksums were not durable.
 func TestAllReplicasCrashWithOutdatedChecksums(t *testing.T) {
 	eachSeed(t, 3, func(t *testing.T, seed uint64) {
-		s, dev := filled(t, seed, setup{copies: 1 + int(seed%3)})
+		s, dev := filled(t, seed, setup{replicas: 1 + int(seed%3)})
 		s.do(dev, write(grain, 4*blockSize), write(geometry.ExtentSize, blockSize), trim(8*blockSize, blockSize))
 		s.do(dev, flush())
 		s.do(dev, write(10*blockSize, 4*blockSize))
@@ -277,7 +277,7 @@ func (s *sim) nobodyLeft() {
 
 // Existing data gains checksums from the majority, and the minority is saved.
 func TestMajorityGainsChecksums(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 3, unchecked: true})
+	s, dev := filled(t, 1, setup{replicas: 3, unchecked: true})
 	s.net.overwhelmed = true
 	s.flip(dataFile, victimAt, s.on(0))
 	minority := s.blockOf(s.on(0), dataFile, victimAt)
@@ -296,7 +296,7 @@ func TestMajorityGainsChecksums(t *testing.T) {
 
 // Two replicas that differ without checksums both keep their content.
 func TestConflictOverwritesNothing(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 2, unchecked: true})
+	s, dev := filled(t, 1, setup{replicas: 2, unchecked: true})
 	s.net.overwhelmed = true
 	s.flip(dataFile, victimAt, s.on(0))
 	versions := [][]byte{s.blockOf(s.on(0), dataFile, victimAt), s.blockOf(s.on(1), dataFile, victimAt)}
@@ -314,7 +314,7 @@ func TestConflictOverwritesNothing(t *testing.T) {
 
 // A scrub that finds nothing leaves the dirty bits and the checksums alone.
 func TestCleanScrubWritesNothing(t *testing.T) {
-	s, _ := filled(t, 1, setup{copies: 2})
+	s, _ := filled(t, 1, setup{replicas: 2})
 	for _, d := range s.holders(0) {
 		d.arm("write head.idx #1 eio")
 		d.arm("write head.sum #1 eio")
@@ -332,11 +332,11 @@ func TestCleanScrubWritesNothing(t *testing.T) {
 
 // A new primary continues a scrub from its last report, and keeps its counts.
 func TestScrubResumes(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 2})
-	s.do(dev, write(runSize+victimAt, blockSize).withFUA())
+	s, dev := filled(t, 1, setup{replicas: 2})
+	s.do(dev, write(groupSize+victimAt, blockSize).withFUA())
 	s.run(40 * time.Second)
 	s.flip(dataFile, victimAt, s.on(1))
-	s.flip(dataFile, runSize+victimAt, s.on(1))
+	s.flip(dataFile, groupSize+victimAt, s.on(1))
 	s.on(0).hold(looks)
 	s.startScrub()
 	for s.scrubbing().Offset == 0 { // one inspection per second
@@ -371,8 +371,8 @@ func TestPatrol(t *testing.T) {
 
 // The scrub has ended in the last extent group, and the patrol's last step is in the first.
 func TestPatrolAfterAScrub(t *testing.T) {
-	s, dev := filled(t, 1, setup{size: 3 * runSize})
-	s.do(dev, write(2*runSize, blockSize))
+	s, dev := filled(t, 1, setup{size: 3 * groupSize})
+	s.do(dev, write(2*groupSize, blockSize))
 	s.scrubFinds(0, 0, 0)
 	s.on(0).compared = 0
 	for range 12*60 + 2 {
@@ -387,7 +387,7 @@ func TestPatrolAfterAScrub(t *testing.T) {
 // Checksums go on and off under load, without an error, a lost session or a replica marked out.
 func TestChecksumsSwitchUnderLoad(t *testing.T) {
 	eachSeed(t, 3, func(t *testing.T, seed uint64) {
-		s := start(t, seed, setup{copies: 1 + int(seed%3), restless: true})
+		s := start(t, seed, setup{replicas: 1 + int(seed%3), restless: true})
 		o := newOwner(s)
 		o.work(s.now + 5*time.Second)
 		for n := range 6 {
@@ -401,7 +401,7 @@ func TestChecksumsSwitchUnderLoad(t *testing.T) {
 		s.nobodyLeft()
 
 		s.flip(dataFile, 0, s.holders(0)[0]) // the last switch has taken effect
-		if s.net.overwhelmed = s.copies == 1; s.copies == 1 {
+		if s.net.overwhelmed = s.replicas == 1; s.replicas == 1 {
 			s.scrubFinds(0, 1, 0)
 		} else {
 			s.scrubFinds(1, 0, 0)
@@ -411,7 +411,7 @@ func TestChecksumsSwitchUnderLoad(t *testing.T) {
 
 // A full replica that crashed and lost a write does not undo that write on the others.
 func TestFullReplicaThatCrashedDoesNotWin(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 2, timeout: never})
+	s, dev := filled(t, 1, setup{replicas: 2, timeout: never})
 	full := s.on(0)
 	s.do(dev, write(filledSize, blockSize).withFUA())
 	s.server.kill()

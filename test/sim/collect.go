@@ -13,7 +13,7 @@ import (
 // an abandoned move left on its target. It also tidies the logs of snapshots.
 func (s *server) collect() {
 	for _, d := range s.host.disks {
-		if !d.isOpen() || s.blind || s.cell.down {
+		if !d.isOpen() || s.blind || s.control.down {
 			continue
 		}
 		d.posted.finish()
@@ -23,7 +23,7 @@ func (s *server) collect() {
 }
 
 // registry answers the garbage collector from the current metadata.
-type registry struct{ *cell }
+type registry struct{ *controlPlane }
 
 func (r registry) Fate(_ context.Context, _ block.ClusterID, id block.VolumeID) (replica.Fate, error) {
 	if _, deleted := r.state.View().Tombstone(id); deleted {
@@ -34,8 +34,8 @@ func (r registry) Fate(_ context.Context, _ block.ClusterID, id block.VolumeID) 
 
 func (r registry) Standing(_ context.Context, id block.VolumeID, disk block.DiskID) (block.Generation, bool, error) {
 	v := r.state.View()
-	member := slices.ContainsFunc(v.Members(id), func(m *metapb.Member) bool { return m.DiskId == disk.String() })
-	return block.Generation(v.Grant(id).GetGeneration()), member, nil
+	hasReplica := slices.ContainsFunc(v.ReplicaRecords(id), func(m *metapb.Replica) bool { return m.DiskId == disk.String() })
+	return block.Generation(v.Grant(id).GetGeneration()), hasReplica, nil
 }
 
 func (r registry) RevertedIn(_ context.Context, id block.VolumeID) (block.Generation, error) {

@@ -24,13 +24,13 @@ const (
 // converge waits until every volume meets its policy and the plan is empty.
 func (s *sim) converge() {
 	s.t.Helper()
-	for end, since := s.now+convergeWithin, s.now; s.now < max(since, s.cell.lastOrder)+planQuiet; s.run(planEvery) {
+	for end, since := s.now+convergeWithin, s.now; s.now < max(since, s.control.lastOrder)+planQuiet; s.run(planEvery) {
 		err := s.divergence()
 		if err != nil {
 			since = s.now
 		}
 		if s.now > end {
-			s.failf("no convergence within %v; the last order was at %v: %v", convergeWithin, s.cell.lastOrder, err)
+			s.failf("no convergence within %v; the last order was at %v: %v", convergeWithin, s.control.lastOrder, err)
 		}
 	}
 }
@@ -40,9 +40,9 @@ func (s *sim) divergence() error {
 	v := s.view()
 	for id, vol := range volumesOf(v) {
 		if m := v.Move(id); m != nil {
-			return fmt.Errorf("volume %q is moving %v from %s to %s", vol.Name, m.Runs, s.net.label(m.FromDisk), s.net.label(m.ToDisk))
+			return fmt.Errorf("volume %q is moving %v from %s to %s", vol.Name, m.ExtentGroups, s.net.label(m.FromDisk), s.net.label(m.ToDisk))
 		}
-		for r := range v.Runs(id) {
+		for r := range v.ExtentGroups(id) {
 			if err := s.violation(id, r); err != nil {
 				return fmt.Errorf("extent group %d of volume %q %w", r.Index, vol.Name, err)
 			}
@@ -55,7 +55,7 @@ func (s *sim) divergence() error {
 }
 
 // violation compares an extent group with its volume's policy, independently of the planner.
-func (s *sim) violation(id block.VolumeID, r *metapb.Run) error {
+func (s *sim) violation(id block.VolumeID, r *metapb.ExtentGroup) error {
 	p := s.view().Volume(id).Wanted()
 	if in := len(inSync(s.view(), id, r)); len(r.Disks) != int(p.Replicas) || in < len(r.Disks) {
 		return fmt.Errorf("has %d replicas, %d of them in sync, and wants %d", len(r.Disks), in, p.Replicas)
@@ -83,13 +83,13 @@ func (s *sim) violation(id block.VolumeID, r *metapb.Run) error {
 // describeLayout lists the disks, volumes and moves, for the report of a failure.
 func (s *sim) describeLayout() (text string) {
 	v := s.view()
-	for _, d := range s.cell.observed().Disks {
+	for _, d := range s.control.observed().Disks {
 		text += fmt.Sprintf("%s (%.8s): %s, %q, %s, %d of %d KiB free, drained %t, lost %t\n", s.net.label(d.Id), d.Id,
 			v.Node(d.Node).GetRack(), placement.DiskType(d), d.State, d.Available>>10, d.Capacity>>10, d.Drained, d.Lost)
 	}
 	for id, vol := range volumesOf(v) {
 		text += fmt.Sprintf("volume %q on %s: wants {%v}, move {%v}\n", vol.Name, v.Grant(id).GetNode(), vol.Wanted(), v.Move(id))
-		for r := range v.Runs(id) {
+		for r := range v.ExtentGroups(id) {
 			text += fmt.Sprintf("  extent group %d:", r.Index)
 			for _, d := range r.Disks {
 				if text += " " + s.net.label(d); !slices.Contains(inSync(v, id, r), d) {

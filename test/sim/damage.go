@@ -200,7 +200,7 @@ func (f *faults) orderScrub() {
 	case f.chance(25):
 		f.after(soon, func() { f.must("cancel", &metapb.Command{Kind: &metapb.Command_CancelScrub{CancelScrub: cancel}}) })
 	case f.chance(50) && f.now+soon < f.until:
-		f.after(soon, oneOf(f.rand, f.grantAnew, oneOf(f.rand, f.kinds...)))
+		f.after(soon, oneOf(f.rand, f.grantAgain, oneOf(f.rand, f.kinds...)))
 	}
 }
 
@@ -215,7 +215,7 @@ func (f *faults) target() (*disk, int64) {
 
 func (f *faults) victimAt(off int64) *disk {
 	victim := f.weak()
-	for _, d := range f.holders(geometry.Run(off)) {
+	for _, d := range f.holders(geometry.ExtentGroup(off)) {
 		if d.host.server == victim && off < f.volume().Size {
 			return d
 		}

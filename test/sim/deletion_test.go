@@ -15,12 +15,12 @@ import (
 // What stays is verified and repaired before a drop or a move deletes a replica.
 
 // orderDrop is dropTo for the given extent groups.
-func (s *sim) orderDrop(replicas uint32, d *disk, runs ...uint32) {
+func (s *sim) orderDrop(replicas uint32, d *disk, groups ...uint32) {
 	s.t.Helper()
 	s.setPaused(false)
-	s.cell.manualUntil = never
+	s.control.manualUntil = never
 	s.set(&metapb.Policy{Replicas: replicas})
-	s.order(&metapb.Move{FromDisk: d.id.String(), Runs: runs, Reason: metapb.Move_POLICY})
+	s.order(&metapb.Move{FromDisk: d.id.String(), ExtentGroups: groups, Reason: metapb.Move_POLICY})
 }
 
 // keeps lets time pass, and requires that a disk still holds an extent group, and the status says why.
@@ -46,11 +46,11 @@ func TestLowerReplicaCountRepairsFirst(t *testing.T) {
 	for _, unchecked := range []bool{false, true} {
 		for _, snapshot := range []bool{false, true} {
 			t.Run(fmt.Sprintf("unchecked %t, snapshot %t", unchecked, snapshot), func(t *testing.T) {
-				s, _ := filled(t, 1, setup{copies: 3, unchecked: unchecked})
+				s, _ := filled(t, 1, setup{replicas: 3, unchecked: unchecked})
 				s.net.overwhelmed = true
 				v := s
 				if snapshot {
-					v = s.cut("snap", true)
+					v = s.clone("snap", true)
 					v.until("the snapshot is complete", func() bool { return !v.pending() })
 					s.run(time.Minute)
 				}
@@ -69,7 +69,7 @@ func TestLowerReplicaCountRepairsFirst(t *testing.T) {
 // The only good block is on the leaving replica, and a fault interrupts the verification.
 func TestDropRepairsDespiteFaults(t *testing.T) {
 	eachSeed(t, 12, func(t *testing.T, seed uint64) {
-		s, dev := filled(t, seed, setup{copies: 2, moves: true})
+		s, dev := filled(t, seed, setup{replicas: 2, moves: true})
 		s.net.overwhelmed = true
 		kept, leaving := s.on(int(seed%2)), s.on(int(1-seed%2))
 		s.flip(dataFile, victimAt, kept)
@@ -93,7 +93,7 @@ func TestDropRepairsDespiteFaults(t *testing.T) {
 
 // A primary on another server repeats the verification that its predecessor had begun.
 func TestNewPrimaryVerifiesTheDrop(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 3})
+	s, dev := filled(t, 1, setup{replicas: 3})
 	s.net.overwhelmed = true
 	leaving := s.on(2)
 	s.flip(dataFile, victimAt, s.on(0), s.on(1))
@@ -110,7 +110,7 @@ func TestNewPrimaryVerifiesTheDrop(t *testing.T) {
 
 // A dead replica is dropped at once if the rest can repair each other.
 func TestDeadReplicaDoesNotDelayItsDrop(t *testing.T) {
-	s, _ := filled(t, 1, setup{copies: 3})
+	s, _ := filled(t, 1, setup{replicas: 3})
 	s.net.overwhelmed = true
 	s.flip(dataFile, victimAt, s.on(0))
 	s.flip(dataFile, victimAt+blockSize, s.on(1))
@@ -126,7 +126,7 @@ func TestDeadReplicaDoesNotDelayItsDrop(t *testing.T) {
 func TestDropWaitsForTheLastCopy(t *testing.T) {
 	for _, returns := range []bool{true, false} {
 		t.Run(fmt.Sprint("returns=", returns), func(t *testing.T) {
-			s, dev := filled(t, 1, setup{copies: 2})
+			s, dev := filled(t, 1, setup{replicas: 2})
 			s.net.overwhelmed = true
 			leaving := s.on(1)
 			s.flip(dataFile, victimAt, s.on(0))
@@ -149,7 +149,7 @@ func TestDropWaitsForTheLastCopy(t *testing.T) {
 
 // A block that no replica has does not keep a replica.
 func TestLostBlockDoesNotDelayADrop(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 2})
+	s, dev := filled(t, 1, setup{replicas: 2})
 	s.net.overwhelmed = true
 	s.flip(dataFile, victimAt, s.on(0), s.on(1))
 	s.orderDrop(1, s.on(1), 0)
@@ -160,7 +160,7 @@ func TestLostBlockDoesNotDelayADrop(t *testing.T) {
 
 // Without checksums, two replicas that differ are both kept. Other extent groups are not held up.
 func TestConflictKeepsTheReplica(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 2, unchecked: true})
+	s, dev := filled(t, 1, setup{replicas: 2, unchecked: true})
 	s.net.overwhelmed = true
 	s.allocate(dev, 1, s.on(0), s.on(1))
 	s.flip(dataFile, victimAt, s.on(0))
@@ -178,7 +178,7 @@ func TestConflictKeepsTheReplica(t *testing.T) {
 func TestDropWithAFullDisk(t *testing.T) {
 	for full := range 2 {
 		t.Run(fmt.Sprint("full=", full), func(t *testing.T) {
-			s, _ := filled(t, 1, setup{copies: 2})
+			s, _ := filled(t, 1, setup{replicas: 2})
 			s.net.overwhelmed = true
 			s.punch(victimAt, s.on(0))
 			s.punch(victimAt+blockSize, s.on(1))
@@ -198,7 +198,7 @@ func TestDropWithAFullDisk(t *testing.T) {
 func TestDrainRepairsWhatStays(t *testing.T) {
 	for _, unchecked := range []bool{false, true} {
 		t.Run(fmt.Sprint("unchecked=", unchecked), func(t *testing.T) {
-			s, _ := filled(t, 1, setup{copies: 3, nodes: 4, unchecked: unchecked})
+			s, _ := filled(t, 1, setup{replicas: 3, nodes: 4, unchecked: unchecked})
 			s.net.overwhelmed = true
 			s.flip(dataFile, victimAt+blockSize, s.on(1))
 			if unchecked {
@@ -215,7 +215,7 @@ func TestDrainRepairsWhatStays(t *testing.T) {
 
 // A drain keeps both versions of a block that has no majority.
 func TestDrainKeepsTheLeavingVersion(t *testing.T) {
-	s, _ := filled(t, 1, setup{copies: 2, nodes: 3, unchecked: true})
+	s, _ := filled(t, 1, setup{replicas: 2, nodes: 3, unchecked: true})
 	s.net.overwhelmed = true
 	right := s.blockOf(s.on(1), dataFile, victimAt)
 	s.flip(dataFile, victimAt, s.on(0))

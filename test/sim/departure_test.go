@@ -30,8 +30,8 @@ func TestRandomWithNarrowAllocations(t *testing.T) {
 	eachSeed(t, 4, func(t *testing.T, seed uint64) {
 		c := randomSetup(seed, 3)
 		randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
-			o.cell.narrow = true
-			o.after(end-o.now, func() { o.cell.narrow = false })
+			o.control.narrow = true
+			o.after(end-o.now, func() { o.control.narrow = false })
 		})
 	})
 }

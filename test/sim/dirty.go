@@ -6,16 +6,16 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
-func (v *volume) clearMarks(a core.ClearMarks) {
-	ctx, m, g := context.Background(), a.Copy.Member, v.core.Generation()
+func (v *volume) clearDirtyBits(a core.ClearDirtyBits) {
+	ctx, m, g := context.Background(), a.Replica.Handle, v.core.Generation()
 	v.call(clears, m, func() (err error) {
 		if a.Expire {
 			v.count("dirty bits: expired")
-			err = handleOf(m).ExpireMarks(ctx, g, a.Upto)
+			err = handleOf(m).ExpireDirtyBits(ctx, g, a.Upto)
 		} else {
-			err = m.ClearMarks(ctx, g, a.Upto, a.Equal)
+			err = m.ClearDirtyBits(ctx, g, a.Upto, a.Equal)
 		}
 		v.tracef("disk %d: clear marks up to %d, equal %t, expire %t: %s", diskOf(m), a.Upto, a.Equal, a.Expire, outcome(err))
 		return err
-	}, func(err error) { v.event(func(c *core.Core) { c.Cleared(a.Copy, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.Cleared(a.Replica, err) }) })
 }

@@ -15,7 +15,7 @@ import (
 func (s *sim) trickle(d *device, length time.Duration) {
 	s.t.Helper()
 	for end := s.now + length; s.now < end; s.run(time.Second) {
-		s.do(d, write(runSize/2, blockSize))
+		s.do(d, write(groupSize/2, blockSize))
 	}
 }
 
@@ -36,9 +36,9 @@ func (s *sim) compared(what string, regions int) {
 }
 
 func TestRecoveryFollowsRecentWrites(t *testing.T) {
-	for _, runs := range []int64{1, 10} {
-		t.Run(fmt.Sprint(runs, " groups"), func(t *testing.T) {
-			s := start(t, 1, setup{copies: 3, size: runs * runSize})
+	for _, groups := range []int64{1, 10} {
+		t.Run(fmt.Sprint(groups, " groups"), func(t *testing.T) {
+			s := start(t, 1, setup{replicas: 3, size: groups * groupSize})
 			n1 := s.device("n1")
 			s.fillAll(n1)
 			s.trickle(n1, 91*time.Second)
@@ -68,7 +68,7 @@ func TestSnapshotInheritsNoDirtyBits(t *testing.T) {
 				third.kill()
 			}
 			s.fillAll(n1)
-			snapshot := s.cut("snapshot", true)
+			snapshot := s.clone("snapshot", true)
 			s.until("the snapshot is complete", func() bool { return !snapshot.pending() })
 			s.dirty = -1
 			snapshot.do(snapshot.device("n2"), read(X, blockSize))
@@ -94,14 +94,14 @@ func TestExpiryWaitsForEveryReplica(t *testing.T) {
 func TestExpiryWaitsForAWitness(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	s.run(cleared)
-	s.cell.down = true
+	s.control.down = true
 	b := s.host.backUp(frozenImage, s.host.disks...)
 	w := write(X, blockSize)
 	s.do(n1, w)
 	s.trickle(n1, time.Minute)
 	s.server.kill()
 	b.restore()
-	s.cell.down = false
+	s.control.down = false
 	s.restart()
 	s.shows(n1, w)
 	s.same()
@@ -109,11 +109,11 @@ func TestExpiryWaitsForAWitness(t *testing.T) {
 
 // A pending move carries a stamp from before the writes since its copy.
 func TestExpiryWaitsForAPendingMove(t *testing.T) {
-	s := start(t, 1, setup{copies: 2, nodes: 3})
+	s := start(t, 1, setup{replicas: 2, nodes: 3})
 	n1, proposed := s.device("n1"), false
 	s.allocate(n1, 0, s.on(0), s.on(1))
-	s.cell.proposed = func(kind string) { proposed = proposed || kind == "move" }
-	s.cell.next("move", slices.Repeat([]fate{lost}, 100)...)
+	s.control.proposed = func(kind string) { proposed = proposed || kind == "move" }
+	s.control.next("move", slices.Repeat([]fate{lost}, 100)...)
 	s.setPaused(false)
 	s.mark(metapb.MarkDisks_DRAINED, s.on(1))
 	s.until("the move is proposed", func() bool { return proposed })

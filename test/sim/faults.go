@@ -36,7 +36,7 @@ func newFaults(o *owner) *faults {
 	f := &faults{owner: o, pause: o.between(300*time.Millisecond, 4*time.Second)}
 	kinds := []func(){
 		f.kill, f.powerCut, f.missing, f.strike, f.hang, f.badSync, f.badWrite, f.badRead, f.fill, f.metadataTrouble, f.metadataDown,
-		f.badConn, f.badConn, f.stopServer, f.newSession, f.grow, f.moveAway, f.grantAnew, f.drain, f.drain, f.copyVolume,
+		f.badConn, f.badConn, f.stopServer, f.newSession, f.grow, f.moveAway, f.grantAgain, f.drain, f.drain, f.copyVolume,
 		f.orderScrub, f.orderScrub, f.corruptSums, f.toggleChecksums, f.hangDevice, f.slowDisk, f.overload,
 	}
 	if o.rots {
@@ -56,10 +56,10 @@ func newFaults(o *owner) *faults {
 			f.kinds = append(f.kinds, k)
 		}
 	}
-	if o.copies > 1 && !o.rots && o.chance(8) {
+	if o.replicas > 1 && !o.rots && o.chance(8) {
 		f.kinds = append(f.kinds, f.blackout)
 	}
-	if o.copies > 1 && !o.rots && o.chance(50) {
+	if o.replicas > 1 && !o.rots && o.chance(50) {
 		f.kinds = append(f.kinds, f.backUp, f.rollBack, f.rollBack, f.rollBack)
 		o.after(o.between(0, time.Second), f.backUp)
 	}
@@ -74,7 +74,7 @@ func (f *faults) work(until time.Duration) {
 	}
 	f.after(f.between(0, 2*f.pause), f.next)
 	if f.chance(60) {
-		f.ambushes, f.cell.proposed = maxAmbushes, f.ambush
+		f.ambushes, f.control.proposed = maxAmbushes, f.ambush
 	}
 }
 
@@ -113,7 +113,7 @@ func (f *faults) anyServer() *server { return f.net.servers[f.rand.IntN(len(f.ne
 
 // weak returns a server that may lose data or become unreachable.
 func (f *faults) weak() *server {
-	if f.copies == 1 && !f.recoversFromRollback() {
+	if f.replicas == 1 && !f.recoversFromRollback() {
 		return f.anyDisk().host.server
 	}
 	if f.victim == nil || !f.rots && f.whole() {
@@ -137,7 +137,7 @@ func (f *faults) frail() *server {
 
 func (f *faults) weakDisk() *disk {
 	disks := f.weak().host.disks
-	if d := oneOf(f.rand, disks...); f.hasRuns(d.id.String()) {
+	if d := oneOf(f.rand, disks...); f.hasGroups(d.id.String()) {
 		return d
 	}
 	return oneOf(f.rand, disks...) // a second draw favours the disks in use
@@ -261,13 +261,13 @@ func (f *faults) spaceChanged() {
 }
 
 func (f *faults) metadataTrouble() {
-	f.cell.trouble = 5 + f.rand.IntN(40)
-	f.after(f.between(100*time.Millisecond, 10*time.Second), func() { f.cell.trouble = 0 })
+	f.control.trouble = 5 + f.rand.IntN(40)
+	f.after(f.between(100*time.Millisecond, 10*time.Second), func() { f.control.trouble = 0 })
 }
 
 func (f *faults) metadataDown() {
-	f.cell.down = true
-	f.after(f.between(100*time.Millisecond, 15*time.Second), func() { f.cell.down = false })
+	f.control.down = true
+	f.after(f.between(100*time.Millisecond, 15*time.Second), func() { f.control.down = false })
 }
 
 func (f *faults) badConn() {
@@ -324,10 +324,10 @@ func (f *faults) muteLinks() {
 
 func (f *faults) newSession() { f.dev.connect() }
 
-// grantAnew grants the volume to its primary again, as happens when a grant's response is lost.
-func (f *faults) grantAnew() {
+// grantAgain grants the volume to its primary again, as happens when a grant's response is lost.
+func (f *faults) grantAgain() {
 	if s := f.primary(); f.view().Grant(f.id) != nil {
-		f.cell.apply("grant", &metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{
+		f.control.apply("grant", &metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{
 			VolumeId: f.id.String(), Node: s.node, Process: s.process.String(),
 		}}})
 	}
@@ -371,8 +371,8 @@ func (f *faults) handOver() { f.primary().handOverTo(f.id, "") }
 
 func (f *faults) grow() {
 	size := f.volume().WantedSize
-	if size < 6*runSize {
-		if err := f.resize(size + (1+f.rand.Int64N(2*runSize/block.SizeQuantum))*block.SizeQuantum); err != nil && !errors.Is(err, block.ErrNoSpace) && len(f.volume().Cuts) == 0 {
+	if size < 6*groupSize {
+		if err := f.resize(size + (1+f.rand.Int64N(2*groupSize/block.SizeQuantum))*block.SizeQuantum); err != nil && !errors.Is(err, block.ErrNoSpace) && len(f.volume().PendingClones) == 0 {
 			f.failf("resize: %v", err)
 		}
 	}
@@ -389,7 +389,7 @@ func (f *faults) copyVolume() {
 	if name, p := fmt.Sprint("made-", len(f.made)), f.clonePolicy(); p != nil {
 		o = f.restore(name, p)
 	} else {
-		o = f.cut(name, f.chance(60))
+		o = f.clone(name, f.chance(60))
 	}
 	if o == nil { // not enough space or nodes
 		return
@@ -423,7 +423,7 @@ func (f *faults) drain() {
 
 // heal ends every fault that would last.
 func (f *faults) heal() {
-	f.cell.trouble, f.cell.down = 0, false
+	f.control.trouble, f.control.down = 0, false
 	for _, s := range f.net.servers {
 		s.host.calm()
 		s.seeAgain()

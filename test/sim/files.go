@@ -16,11 +16,11 @@ import (
 func (s *sim) ReadAt(p []byte, off int64) (int, error) {
 	for done := int64(0); done < int64(len(p)); {
 		at := off + done
-		part := p[done:min(int64(len(p)), done+runSize-at%runSize)]
+		part := p[done:min(int64(len(p)), done+groupSize-at%groupSize)]
 		clear(part)
-		if run := s.view().Run(s.id, geometry.Run(at)); run != nil {
-			i := slices.IndexFunc(run.Disks, func(id string) bool { return s.isIn(s.net.disk(diskID(id))) })
-			if err := s.readImage(mustUUID(run.Disks[i]), part, at); err != nil {
+		if group := s.view().ExtentGroup(s.id, geometry.ExtentGroup(at)); group != nil {
+			i := slices.IndexFunc(group.Disks, func(id string) bool { return s.isIn(s.net.disk(diskID(id))) })
+			if err := s.readImage(mustUUID(group.Disks[i]), part, at); err != nil {
 				return int(done), err
 			}
 		}

@@ -13,11 +13,11 @@ import (
 // snapshotOfNewData overwrites the first extent group, and takes a snapshot.
 func (s *sim) snapshotOfNewData(d *device, name string) *sim {
 	s.t.Helper()
-	for off := int64(0); off < runSize; off += runSize / 4 {
-		s.do(d, write(off, runSize/4))
+	for off := int64(0); off < groupSize; off += groupSize / 4 {
+		s.do(d, write(off, groupSize/4))
 	}
 	s.do(d, flush())
-	snapshot := s.cut(name, true)
+	snapshot := s.clone(name, true)
 	s.until("the snapshot is made", func() bool { return !snapshot.pending() })
 	return snapshot
 }
@@ -43,7 +43,7 @@ func (s *sim) revert(d *device, snapshot *sim) {
 func (s *sim) reverted() bool { return !s.volume().GetRevert().GetPending() }
 
 func TestH68TrimsAndTheirRevertOnThreeFullDisks(t *testing.T) {
-	s, n1 := withData(t, 1, setup{copies: 3, mixed: true, errorOnFull: true})
+	s, n1 := withData(t, 1, setup{replicas: 3, mixed: true, errorOnFull: true})
 	snapshot := s.snapshotOfNewData(n1, "snap")
 	for _, d := range s.holders(0) {
 		d.leave(-d.reserve() * 3 / 4)
@@ -51,22 +51,22 @@ func TestH68TrimsAndTheirRevertOnThreeFullDisks(t *testing.T) {
 	for n := range int64(300) {
 		s.do(n1, trim(3*n*blockSize, 2*blockSize))
 	}
-	s.do(n1, zero(0, runSize), flush())
+	s.do(n1, zero(0, groupSize), flush())
 	s.verify(n1)
 	s.markedOut(0)
 	s.revert(n1, snapshot)
 	s.within(5*time.Second, "the revert", s.reverted)
-	s.judgeCut()
+	s.judgeClone()
 }
 
 // TestH67RevertMarksOneFullReplicaOut: the volume waits only if fewer than two replicas have room.
 func TestH67RevertMarksOneFullReplicaOut(t *testing.T) {
 	for _, c := range []struct {
-		copies, full int
-		fate         fate
+		replicas, full int
+		fate           fate
 	}{{3, 1, unavailable}, {3, 1, lost}, {3, 1, unanswered}, {3, 1, late}, {3, 2, late}, {2, 1, late}} {
-		t.Run(fmt.Sprintf("%d of %d, %s", c.full, c.copies, c.fate), func(t *testing.T) {
-			s, n1 := withData(t, 1, setup{copies: c.copies, mixed: true})
+		t.Run(fmt.Sprintf("%d of %d, %s", c.full, c.replicas, c.fate), func(t *testing.T) {
+			s, n1 := withData(t, 1, setup{replicas: c.replicas, mixed: true})
 			old := s.snapshotOfNewData(n1, "old")
 			newer := s.snapshotOfNewData(n1, "newer")
 			var full []*disk
@@ -76,21 +76,21 @@ func TestH67RevertMarksOneFullReplicaOut(t *testing.T) {
 					full = append(full, d)
 				}
 			}
-			s.cell.next("finish-cut", c.fate)
+			s.control.next("finish-clone", c.fate)
 			s.revert(n1, old)
 			if s.run(time.Minute); s.reverted() {
 				s.failf("the leader had no time to reclaim space")
 			}
 			s.run(time.Minute)
-			if want := c.copies-c.full >= 2; s.reverted() != want || s.isIn(full[0]) == want {
+			if want := c.replicas-c.full >= 2; s.reverted() != want || s.isIn(full[0]) == want {
 				s.failf("reverted: %t; the full replica is in sync: %t", s.reverted(), s.isIn(full[0]))
 			}
 			for _, d := range full {
 				d.roomAgain()
 			}
 			s.until("the revert has finished", s.reverted)
-			s.judgeCut()
-			newer.judgeCut()
+			s.judgeClone()
+			newer.judgeClone()
 		})
 	}
 }

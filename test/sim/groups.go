@@ -12,17 +12,17 @@ import (
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
 )
 
-// cutGroup requests a group snapshot without waiting. It returns a sim for each member, or nil if
+// snapshotGroup requests a group snapshot without waiting. It returns a sim for each member, or nil if
 // the request was refused.
-func cutGroup(name string, sources ...*sim) (members []*sim) {
+func snapshotGroup(name string, sources ...*sim) (members []*sim) {
 	c := &metapb.CreateGroup{Id: block.NewUUID().String(), Name: name}
 	for _, s := range sources {
 		m := s.expectClone()
-		m.log = s.log.Cut(false) // a TakeCut replaces it
+		m.log = s.log.Cut(false) // a TakeClone replaces it
 		members = append(members, m)
 		c.Members = append(c.Members, &metapb.CreateGroup_Member{SourceId: s.id.String(), SnapshotId: m.id.String()})
 	}
-	if sources[0].cell.apply("group", &metapb.Command{Kind: &metapb.Command_CreateGroup{CreateGroup: c}}).Err != nil {
+	if sources[0].control.apply("group", &metapb.Command{Kind: &metapb.Command_CreateGroup{CreateGroup: c}}).Err != nil {
 		return nil
 	}
 	return members
@@ -31,7 +31,7 @@ func cutGroup(name string, sources ...*sim) (members []*sim) {
 // meetGroup makes a primary's call to the leader's barrier. The call and its answer can each be
 // lost or late.
 func (v *volume) meetGroup(step core.MeetGroup) {
-	life, c := v.life, v.cell
+	life, c := v.life, v.control
 	var api meetGroupAPI
 	convert := func() (core.GroupAttempt, error) {
 		return adapt.Metadata{API: &api}.MeetGroup(context.Background(), v.id, v.core.Generation(), step)

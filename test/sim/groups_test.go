@@ -19,8 +19,8 @@ type chain struct {
 }
 
 // newChain starts a cluster, and a chain on two or three of its volumes.
-func newChain(t *testing.T, seed uint64, copies int) *chain {
-	s := start(t, seed, setup{nodes: 3, copies: copies, moves: true, sockets: 1, size: runSize})
+func newChain(t *testing.T, seed uint64, replicas int) *chain {
+	s := start(t, seed, setup{nodes: 3, replicas: replicas, moves: true, sockets: 1, size: groupSize})
 	c := &chain{world: s.world}
 	for i := range 2 + s.rand.IntN(2) {
 		of := s
@@ -38,7 +38,7 @@ func newChain(t *testing.T, seed uint64, copies int) *chain {
 }
 
 func (c *chain) next() {
-	if c.stopped || len(c.steps) == runSize/grain {
+	if c.stopped || len(c.steps) == groupSize/grain {
 		return
 	}
 	usable := c.volumes
@@ -78,7 +78,7 @@ func (c *chain) send(o *owner, step int) {
 
 // think is short while a snapshot is pending, so that writes meet its pause.
 func (c *chain) think() time.Duration {
-	if slices.ContainsFunc(c.volumes, func(o *owner) bool { return len(o.volume().Cuts) > 0 }) {
+	if slices.ContainsFunc(c.volumes, func(o *owner) bool { return len(o.volume().PendingClones) > 0 }) {
 		return c.between(0, time.Millisecond)
 	}
 	return c.between(0, 100*time.Millisecond)
@@ -97,7 +97,7 @@ func (c *chain) snapshot(name string, of ...*owner) chainGroup {
 		sources = append(sources, o.sim)
 	}
 	g := chainGroup{members: map[*owner]*sim{}, least: c.acked}
-	for i, m := range cutGroup(name, sources...) {
+	for i, m := range snapshotGroup(name, sources...) {
 		g.members[of[i]], g.first = m, m
 	}
 	return g
@@ -135,10 +135,10 @@ func (c *chain) disturb() (heal func()) {
 	o := oneOf(c.rand, c.volumes...)
 	f := &faults{owner: o, bold: true}
 	kinds := []func(){
-		f.handOver, f.handOver, f.grantAnew, f.cell.elect, f.metadataTrouble, f.stopServer, f.hang, f.cutOff, f.kill, f.drain,
+		f.handOver, f.handOver, f.grantAgain, f.control.elect, f.metadataTrouble, f.stopServer, f.hang, f.cutOff, f.kill, f.drain,
 		func() { f.primary().kill(); f.startAgain(f.primary()) },
 		func() { f.primary().cutPower(); f.startAgain(f.primary()) },
-		func() { o.cut(fmt.Sprint("single-", c.now), true) },
+		func() { o.clone(fmt.Sprint("single-", c.now), true) },
 	}
 	if o.dev != nil {
 		kinds = append(kinds, f.succeed, f.succeed)
@@ -151,9 +151,9 @@ func (c *chain) disturb() (heal func()) {
 // becomes ready, and holds no write without those that it depends on. Groups overlap each other and
 // single snapshots.
 func TestGroupWriteOrder(t *testing.T) {
-	base, runs := seedRange(40, *runsFlag)
-	t.Logf("%d runs from seed %d", runs, base)
-	for seed := base; seed < base+uint64(runs) && (*allFlag || !t.Failed()); seed++ {
+	base, groups := seedRange(40, *runsFlag)
+	t.Logf("%d runs from seed %d", groups, base)
+	for seed := base; seed < base+uint64(groups) && (*allFlag || !t.Failed()); seed++ {
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { groupRun(t, seed) }) {
 			t.Logf("repeat with: go test -count=1 ./test/sim -run '^%s$' -seed %d", t.Name(), seed)
 		}
@@ -184,7 +184,7 @@ func groupRun(t *testing.T, seed uint64) {
 		c.judge(g)
 	}
 	if len(groups) > 0 && seed%20 == 0 { // it takes longer than the rest
-		groups[0].first.judgeCut()
+		groups[0].first.judgeClone()
 	}
 }
 
@@ -197,7 +197,7 @@ func TestGroupWaitsWithoutPausing(t *testing.T) {
 	s.do(d, write(0, blockSize))
 	other.do(other.device("n1"), write(0, blockSize))
 	other.server.kill()
-	members, single := cutGroup("both", s, other), s.cut("single", true)
+	members, single := snapshotGroup("both", s, other), s.clone("single", true)
 	s.within(6*time.Second, "the single snapshot is ready", func() bool { return !single.pending() })
 	for range 100 {
 		k := d.submit(write(0, blockSize))
@@ -209,6 +209,6 @@ func TestGroupWaitsWithoutPausing(t *testing.T) {
 	}
 	other.server.start()
 	for _, m := range members {
-		m.judgeCut()
+		m.judgeClone()
 	}
 }

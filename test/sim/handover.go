@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // handOverTime is how long a handover waits for running requests.
@@ -43,11 +43,11 @@ func (v *volume) stopWhenQuiet(until time.Duration) {
 			return
 		}
 		quiet := v.core.Running() == 0
-		var live []member.Replica
-		for _, m := range v.core.Status().Members {
-			if m.State == core.MemberIn {
-				i := slices.IndexFunc(v.copies, func(cp *core.Copy) bool { return cp.Disk == m.Disk })
-				live = append(live, v.copies[i].Member)
+		var live []replicaio.Replica
+		for _, m := range v.core.Status().Replicas {
+			if m.State == core.StateIn {
+				i := slices.IndexFunc(v.replicas, func(rep *core.Replica) bool { return rep.Disk == m.Disk })
+				live = append(live, v.replicas[i].Handle)
 			}
 		}
 		v.event((*core.Core).Stop)
@@ -59,7 +59,7 @@ func (v *volume) stopWhenQuiet(until time.Duration) {
 	})
 }
 
-func (v *volume) lastSyncs(live []member.Replica) {
+func (v *volume) lastSyncs(live []replicaio.Replica) {
 	ctx, g, left, durable := context.Background(), v.core.Generation(), len(live), true
 	if left == 0 {
 		v.givenBack(true, true)
@@ -69,7 +69,7 @@ func (v *volume) lastSyncs(live []member.Replica) {
 			err := m.Sync(ctx, g)
 			v.noteSync(m, err)
 			if err == nil {
-				err = m.ClearMarks(ctx, g, math.MaxUint64, false)
+				err = m.ClearDirtyBits(ctx, g, math.MaxUint64, false)
 			}
 			return err
 		}, func(err error) {
@@ -96,7 +96,7 @@ func (v *volume) givenBack(durable, inOrder bool) {
 	}
 	i := slices.IndexFunc(v.net.servers, func(s *server) bool {
 		return s != v.server && s.up && (v.successor == "" || v.successor == s.node) &&
-			slices.ContainsFunc(s.host.disks, func(d *disk) bool { return v.cell.isIn(v.id, d) })
+			slices.ContainsFunc(s.host.disks, func(d *disk) bool { return v.control.isIn(v.id, d) })
 	})
 	if i < 0 || !inOrder {
 		done()

@@ -85,8 +85,8 @@ func TestH74LateDuplicates(t *testing.T) {
 	n1 := s.device("n1")
 	s.do(n1, write(X, blockSize))
 	first := s.view().Attachment(s.id, "n1")
-	s.cell.delay = 30 * time.Second
-	s.cell.next("confirm-detach", late) // lands long after it was settled otherwise
+	s.control.delay = 30 * time.Second
+	s.control.next("confirm-detach", late) // lands long after it was settled otherwise
 	s.detach(first.Id)
 	s.until("the detach", func() bool { return !s.attached(first.Id) })
 	n1.end()
@@ -111,15 +111,15 @@ func TestH80RefusalIsNotSuccess(t *testing.T) {
 		for f := unavailable; f < fates; f++ {
 			t.Run(fmt.Sprintf("%s %s", kind, f), func(t *testing.T) {
 				s := start(t, 5, setup{disks: 2, scatter: true})
-				s.cell.next(kind, f, f, answered, f)
+				s.control.next(kind, f, f, answered, f)
 				n1 := s.device("n1")
 				w := write(X, blockSize)
 				s.do(n1, w)
-				s.do(n1, write(runSize, blockSize))
-				testkit.Check(t, s.resize(4*runSize))
-				s.until("the growth", func() bool { return s.volume().Size == 4*runSize })
+				s.do(n1, write(groupSize, blockSize))
+				testkit.Check(t, s.resize(4*groupSize))
+				s.until("the growth", func() bool { return s.volume().Size == 4*groupSize })
 				s.killed()
-				s.do(n1, write(3*runSize, blockSize))
+				s.do(n1, write(3*groupSize, blockSize))
 				s.shows(n1, w)
 				a := s.view().Attachment(s.id, "n1")
 				s.detach(a.Id)

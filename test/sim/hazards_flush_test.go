@@ -40,14 +40,14 @@ func TestH16FlushCoversAllConnections(t *testing.T) {
 	})
 	t.Run("two disks, one away", func(t *testing.T) {
 		s, n1, _, far := onTwoDisks(t)
-		w1, w2 := write(X, blockSize), write(2*runSize+X, blockSize)
+		w1, w2 := write(X, blockSize), write(2*groupSize+X, blockSize)
 		s.do(n1, w1, w2)
 		s.do(n1, flush())
 		s.powerCut()
 		n1 = s.afresh(n1)
 		s.shows(n1, w1)
 		s.shows(n1, w2)
-		w1, w2 = write(X, blockSize), write(2*runSize+X, blockSize)
+		w1, w2 = write(X, blockSize), write(2*groupSize+X, blockSize)
 		s.do(n1, w1, w2)
 		far.missing = true
 		s.killed()
@@ -190,7 +190,7 @@ func TestH27RecordBeforeData(t *testing.T) {
 		for n := 1; n < 500; n++ {
 			s := start(t, uint64(1000+n), setup{})
 			n1 := s.device("n1")
-			s.do(n1, write(runSize-blockSize, blockSize)) // allocates the extent group
+			s.do(n1, write(groupSize-blockSize, blockSize)) // allocates the extent group
 			if !first {
 				s.do(n1, write(0, blockSize))
 			}
@@ -273,10 +273,10 @@ func TestH92TakeoverInPieces(t *testing.T) {
 				s := start(t, 1, setup{})
 				n1 := s.device("n1")
 				s.do(n1, write(X, blockSize))
-				s.cell.next("takeover", f)
+				s.control.next("takeover", f)
 				s.powerCut()
 				n1.connect()
-				s.until("the takeover is under way", func() bool { return len(s.cell.fates["takeover"]) == 0 })
+				s.until("the takeover is under way", func() bool { return len(s.control.fates["takeover"]) == 0 })
 				s.run(20 * time.Millisecond)
 				switch end {
 				case "kill":

@@ -18,7 +18,7 @@ func withData(t *testing.T, seed uint64, c setup) (*sim, *device) {
 	t.Helper()
 	s := start(t, seed, c)
 	n1 := s.device("n1")
-	for off := int64(0); off < s.size; off += runSize {
+	for off := int64(0); off < s.size; off += groupSize {
 		s.do(n1, write(off, 4*blockSize))
 	}
 	s.do(n1, flush())
@@ -30,9 +30,9 @@ func withData(t *testing.T, seed uint64, c setup) (*sim, *device) {
 func eachFullReplica(t *testing.T, c setup, scenario func(s *sim, n1 *device, full *disk)) {
 	t.Helper()
 	c.timeout = never
-	for replica := range min(c.copies, 2) {
+	for replica := range min(c.replicas, 2) {
 		for _, c.errorOnFull = range []bool{false, true} {
-			t.Run(fmt.Sprintf("replica %d of %d, on-full error %t", replica, c.copies, c.errorOnFull), func(t *testing.T) {
+			t.Run(fmt.Sprintf("replica %d of %d, on-full error %t", replica, c.replicas, c.errorOnFull), func(t *testing.T) {
 				s, n1 := withData(t, 1, c)
 				scenario(s, n1, s.holders(0)[replica])
 			})
@@ -50,11 +50,11 @@ func (s *sim) markedOut(times int) {
 // TestH67FullDiskIsRelieved: if another disk has room, the write succeeds and every replica stays
 // in sync, even while rebalancing is paused.
 func TestH67FullDiskIsRelieved(t *testing.T) {
-	for copies := 1; copies <= 3; copies++ {
-		eachFullReplica(t, setup{copies: copies, nodes: copies + 1}, func(s *sim, n1 *device, full *disk) {
+	for replicas := 1; replicas <= 3; replicas++ {
+		eachFullReplica(t, setup{replicas: replicas, nodes: replicas + 1}, func(s *sim, n1 *device, full *disk) {
 			s.setPaused(true)
 			full.leave(overfull)
-			w := n1.submit(write(runSize+X, blockSize))
+			w := n1.submit(write(groupSize+X, blockSize))
 			s.within(10*time.Second, "the answer", func() bool { return w.done })
 			s.done(w)
 			s.markedOut(0)
@@ -74,7 +74,7 @@ func TestH67FullReplicaIsMarkedOut(t *testing.T) {
 		"a disk is added": func(d *disk) { d.host.server.addDisk(d.model) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			eachFullReplica(t, setup{copies: 3}, func(s *sim, n1 *device, full *disk) {
+			eachFullReplica(t, setup{replicas: 3}, func(s *sim, n1 *device, full *disk) {
 				full.leave(overfull)
 				for i := range int64(30) {
 					s.do(n1, write(X+i*blockSize, blockSize))
@@ -97,9 +97,9 @@ func TestH67FullReplicaIsMarkedOut(t *testing.T) {
 // their high-water mark.
 func TestH67FullReplicaIsNeeded(t *testing.T) {
 	for _, c := range []struct {
-		name   string
-		copies int
-		weaken func(s *sim, n1 *device)
+		name     string
+		replicas int
+		weaken   func(s *sim, n1 *device)
 	}{
 		{"two replicas", 2, func(*sim, *device) {}},
 		{"another is nearly full", 3, func(s *sim, _ *device) { s.holders(0)[2].crowd() }},
@@ -109,7 +109,7 @@ func TestH67FullReplicaIsNeeded(t *testing.T) {
 		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			eachFullReplica(t, setup{copies: c.copies}, func(s *sim, n1 *device, full *disk) {
+			eachFullReplica(t, setup{replicas: c.replicas}, func(s *sim, n1 *device, full *disk) {
 				c.weaken(s, n1)
 				s.run(2 * reportEvery)
 				full.leave(overfull)
@@ -133,9 +133,9 @@ func TestH67FullReplicaIsNeeded(t *testing.T) {
 func TestH67MarkOutOfUnknownOutcome(t *testing.T) {
 	for f := range fates {
 		t.Run(f.String(), func(t *testing.T) {
-			s, n1 := withData(t, 1, setup{copies: 3, timeout: never})
+			s, n1 := withData(t, 1, setup{replicas: 3, timeout: never})
 			full := s.holders(0)[1]
-			s.cell.next("leave", f, f)
+			s.control.next("mark-out", f, f)
 			full.leave(overfull)
 			s.do(n1, write(X, blockSize))
 			if s.isIn(full) {
@@ -152,15 +152,15 @@ func TestH67MarkOutOfUnknownOutcome(t *testing.T) {
 func TestLivenessWhileDisksFill(t *testing.T) {
 	eachSeed(t, 9, func(t *testing.T, seed uint64) {
 		s, n1 := withData(t, seed, setup{
-			copies: 1 + int(seed%3), disks: 4, size: 3 * runSize, timeout: never,
+			replicas: 1 + int(seed%3), disks: 4, size: 3 * groupSize, timeout: never,
 			scatter: seed%2 == 0, errorOnFull: seed%5 == 0, writeThrough: seed%7 == 0,
 		})
-		snapshot := s.cut("snapshot", true)
+		snapshot := s.clone("snapshot", true)
 		s.until("the snapshot is taken", func() bool { return !snapshot.pending() })
 		s.setPaused(s.chance(30))
 		for range 3 {
-			oneOf(s.rand, s.holders(block.RunIndex(s.rand.IntN(3)))...).leave(overfull)
-			s.cell.next("plan", fate(s.rand.IntN(int(fates))))
+			oneOf(s.rand, s.holders(block.GroupIndex(s.rand.IntN(3)))...).leave(overfull)
+			s.control.next("plan", fate(s.rand.IntN(int(fates))))
 			var all []*call
 			for range 10 {
 				all = append(all, n1.submit(write(s.rand.Int64N(s.size/blockSize)*blockSize, blockSize)))
@@ -172,7 +172,7 @@ func TestLivenessWhileDisksFill(t *testing.T) {
 		s.converge()
 		s.unbroken(n1, 1)
 		s.settled()
-		snapshot.judgeCut()
+		snapshot.judgeClone()
 	})
 }
 
@@ -180,14 +180,14 @@ func TestLivenessWhileDisksFill(t *testing.T) {
 // resume when the nodes get new disks.
 func TestLivenessAfterAddingDisks(t *testing.T) {
 	eachSeed(t, 3, func(t *testing.T, seed uint64) {
-		s := start(t, seed, setup{copies: 1 + int(seed%3), timeout: never})
+		s := start(t, seed, setup{replicas: 1 + int(seed%3), timeout: never})
 		n1 := s.device("n1")
 		s.do(n1, write(0, blockSize), flush())
 		for _, d := range s.holders(0) {
 			d.leave(overfull)
 		}
 		s.run(2 * reportEvery)
-		parked := []*call{n1.submit(write(X, blockSize)), n1.submit(write(runSize, blockSize))}
+		parked := []*call{n1.submit(write(X, blockSize)), n1.submit(write(groupSize, blockSize))}
 		s.waits(time.Minute, parked...)
 		for _, n := range s.net.servers {
 			n.addDisk(model{capacity: diskCapacity})
@@ -204,7 +204,7 @@ func TestLivenessAfterAddingDisks(t *testing.T) {
 
 // TestOnFullChangesWhileAWriteWaits: the waiting write fails as the new policy says.
 func TestOnFullChangesWhileAWriteWaits(t *testing.T) {
-	s, n1 := withData(t, 1, setup{copies: 2, timeout: never})
+	s, n1 := withData(t, 1, setup{replicas: 2, timeout: never})
 	s.holders(0)[1].leave(overfull)
 	w := n1.submit(write(X, blockSize))
 	s.waits(10*time.Second, w)

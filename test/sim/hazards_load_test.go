@@ -72,7 +72,7 @@ func TestDegradedVolumeClosesAfterItsResync(t *testing.T) {
 func TestWorkRacesWithClose(t *testing.T) {
 	evacuate := func(s *sim, d *disk, mark metapb.MarkDisks_Mark) {
 		s.mark(mark, d)
-		s.until("the disk is empty", func() bool { return !s.hasRuns(d.id.String()) })
+		s.until("the disk is empty", func() bool { return !s.hasGroups(d.id.String()) })
 	}
 	remote := func(s *sim) *disk {
 		for _, d := range s.holders(0) {
@@ -97,7 +97,7 @@ func TestWorkRacesWithClose(t *testing.T) {
 			s.until("it has grown", func() bool { return s.volume().Size == size })
 		},
 		"snapshot": func(s *sim) {
-			snapshot := s.cut("snapshot", true)
+			snapshot := s.clone("snapshot", true)
 			s.until("the snapshot is finished", func() bool { return !snapshot.pending() })
 		},
 		"drain": func(s *sim) {
@@ -115,7 +115,7 @@ func TestWorkRacesWithClose(t *testing.T) {
 	} {
 		for seed := range uint64(8) {
 			t.Run(fmt.Sprintf("%s/seed %d", name, seed), func(t *testing.T) {
-				s := start(t, seed, setup{copies: 3, nodes: 4})
+				s := start(t, seed, setup{replicas: 3, nodes: 4})
 				n1 := s.device("n1")
 				s.do(n1, write(0, blockSize))
 				s.release(n1)
@@ -145,9 +145,9 @@ func TestCongestedReplicaIsSlowNotFailed(t *testing.T) {
 				if w.done {
 					t.Fatal("acknowledged while a replica that lacks it is in")
 				}
-				for _, cp := range v.copies {
-					if cp.Disk == d.id && s.now-began < c.congested {
-						v.core.Congested(cp)
+				for _, rep := range v.replicas {
+					if rep.Disk == d.id && s.now-began < c.congested {
+						v.core.Congested(rep)
 					}
 				}
 			}

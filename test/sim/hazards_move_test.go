@@ -16,12 +16,12 @@ import (
 // onFour creates a volume of six extent groups, each with three replicas, on four nodes.
 func onFour(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	t.Helper()
-	s = start(t, seed, setup{nodes: 4, copies: 3, size: 6 * runSize})
+	s = start(t, seed, setup{nodes: 4, replicas: 3, size: 6 * groupSize})
 	n1 = s.device("n1")
-	for run := range 6 {
-		s.allocate(n1, block.RunIndex(run), s.on(0), s.on(1+run%3), s.on(1+(run+1)%3))
+	for group := range 6 {
+		s.allocate(n1, block.GroupIndex(group), s.on(0), s.on(1+group%3), s.on(1+(group+1)%3))
 	}
-	for off := int64(0); off < s.size; off += runSize / 4 {
+	for off := int64(0); off < s.size; off += groupSize / 4 {
 		s.do(n1, write(off, 4*blockSize))
 	}
 	s.do(n1, flush())
@@ -37,7 +37,7 @@ func (s *sim) drain(disks ...*disk) {
 // emptied waits until a disk holds no extent group.
 func (s *sim) emptied(d *disk) {
 	s.t.Helper()
-	s.until(fmt.Sprintf("disk %d is empty", d.n), func() bool { return !s.hasRuns(d.id.String()) })
+	s.until(fmt.Sprintf("disk %d is empty", d.n), func() bool { return !s.hasGroups(d.id.String()) })
 }
 
 // moving waits until an extent group is moving to a disk.
@@ -115,11 +115,11 @@ func TestH49RunMovesBack(t *testing.T) {
 	for range 3 {
 		s.drain(c)
 		s.emptied(c)
-		s.do(n1, trim(0, runSize), zero(runSize, runSize/2), write(2*runSize, blockSize))
+		s.do(n1, trim(0, groupSize), zero(groupSize, groupSize/2), write(2*groupSize, blockSize))
 		s.mark(metapb.MarkDisks_KEPT, c)
 		s.drain(d)
 		s.emptied(d)
-		s.do(n1, write(X, blockSize), trim(2*runSize, runSize))
+		s.do(n1, write(X, blockSize), trim(2*groupSize, groupSize))
 		s.mark(metapb.MarkDisks_KEPT, d)
 	}
 	s.unbroken(n1, 1)
@@ -144,7 +144,7 @@ func TestH52LostDiskReturns(t *testing.T) {
 			s.run(2 * downAfter)
 			s.mark(metapb.MarkDisks_LOST, lost)
 			s.emptied(lost)
-			s.do(n1, write(3*runSize, blockSize))
+			s.do(n1, write(3*groupSize, blockSize))
 			lost.host.server.start()
 			s.settled()
 			s.shows(n1, w)
@@ -153,7 +153,7 @@ func TestH52LostDiskReturns(t *testing.T) {
 	}
 }
 
-// TestH44MoveOfUnknownOutcome tries every outcome of a MoveRun command, and failures of the target
+// TestH44MoveOfUnknownOutcome tries every outcome of a MoveExtentGroup command, and failures of the target
 // disk meanwhile.
 func TestH44MoveOfUnknownOutcome(t *testing.T) {
 	for f := range fates {
@@ -162,9 +162,9 @@ func TestH44MoveOfUnknownOutcome(t *testing.T) {
 				s, n1 := onFour(t, uint64(seed))
 				s.run(40 * time.Second)
 				from := s.on(3)
-				s.cell.next("move", f, f)
+				s.control.next("move", f, f)
 				s.drain(from)
-				s.until("the command is under way", func() bool { return len(s.cell.fates["move"]) == 1 })
+				s.until("the command is under way", func() bool { return len(s.control.fates["move"]) == 1 })
 				w := write(X, blockSize)
 				k := n1.submit(w)
 				if dies {
@@ -190,13 +190,13 @@ func TestH55DrainUnderWrites(t *testing.T) {
 		var all []*call
 		for i, from := range []*disk{s.on(int(seed) % 4), s.on(int(seed+1) % 4)} {
 			s.drain(from)
-			for s.hasRuns(from.id.String()) {
+			for s.hasGroups(from.id.String()) {
 				off, length := s.rand.Int64N(s.size/blockSize-16)*blockSize, (1+s.rand.Int64N(16))*blockSize
 				all = append(all, n1.submit([]*call{write(off, length), write(off, length), trim(off, length), zero(off, length), flush()}[s.rand.IntN(5)]))
 				s.run(s.between(0, 20*time.Millisecond))
 			}
 			if i == 0 {
-				testkit.Check(t, s.resize(s.size+2*runSize))
+				testkit.Check(t, s.resize(s.size+2*groupSize))
 				s.mark(metapb.MarkDisks_KEPT, from)
 			}
 		}
@@ -210,22 +210,22 @@ func TestH55DrainUnderWrites(t *testing.T) {
 // TestMoveToANodeThatIsRemoved: the target of a move is removed while it is still empty. The volume
 // stays available, even without the drained disk.
 func TestMoveToANodeThatIsRemoved(t *testing.T) {
-	s := start(t, 1, setup{nodes: 3, copies: 2, size: 2 * runSize})
+	s := start(t, 1, setup{nodes: 3, replicas: 2, size: 2 * groupSize})
 	n1 := s.device("n1")
 	s.do(n1, write(0, blockSize), flush())
 	var from, to *disk
 	for n := range 3 {
 		d := s.on(n)
 		switch {
-		case !s.hasRuns(d.id.String()):
+		case !s.hasGroups(d.id.String()):
 			to = d
 		case d.host.server != s.primary():
 			from = d
 		}
 	}
 	s.drain(from)
-	s.cell.next("move", lost)
-	s.until("the command is under way", func() bool { return len(s.cell.fates["move"]) == 0 })
+	s.control.next("move", lost)
+	s.until("the command is under way", func() bool { return len(s.control.fates["move"]) == 0 })
 	s.must("remove", &metapb.Command{Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: to.host.server.node}}})
 	s.run(20 * time.Second)
 	from.host.server.kill()
@@ -240,33 +240,33 @@ func TestMoveToANodeThatIsRemoved(t *testing.T) {
 // that was made while a disk was drained. The rollback is detected, and with the newer backup
 // everything is there.
 func TestH70BackupMadeDuringADrain(t *testing.T) {
-	s := start(t, 1, setup{disks: 2, copies: 1, size: 12 * runSize, writeThrough: true})
+	s := start(t, 1, setup{disks: 2, replicas: 1, size: 12 * groupSize, writeThrough: true})
 	n1 := s.device("n1")
 	for r := range int64(6) {
-		s.do(n1, write(r*runSize, 4*blockSize))
+		s.do(n1, write(r*groupSize, 4*blockSize))
 	}
 	a := s.disk(0)
-	runsOn := func() (n int) {
-		for r := range s.view().Runs(s.id) {
+	groupsOn := func() (n int) {
+		for r := range s.view().ExtentGroups(s.id) {
 			if slices.Contains(r.Disks, a.id.String()) {
 				n++
 			}
 		}
 		return n
 	}
-	if runsOn() < 2 {
+	if groupsOn() < 2 {
 		a = s.disk(1)
 	}
 	s.drain(a)
 	s.until("one has moved", func() bool {
-		return slices.ContainsFunc(s.view().Members(s.id), func(m *metapb.Member) bool { return m.MovedGeneration > 0 })
+		return slices.ContainsFunc(s.view().ReplicaRecords(s.id), func(m *metapb.Replica) bool { return m.MovedGeneration > 0 })
 	})
 	backup := s.view()
 	s.mark(metapb.MarkDisks_KEPT, a)
 	s.forgotten()
 	var all []*call
 	for r := int64(6); r < 12; r++ {
-		w := write(r*runSize, 4*blockSize)
+		w := write(r*groupSize, 4*blockSize)
 		all = append(all, w)
 		s.do(n1, w)
 	}
@@ -276,11 +276,11 @@ func TestH70BackupMadeDuringADrain(t *testing.T) {
 	s.server.kill()
 	newest := s.view()
 	s.net.ledger(s.id).excused = true // the primary records the outdated map
-	s.cell.state.Restore(backup)
+	s.control.state.Restore(backup)
 	s.restart()
 	s.run(20 * time.Second) // it is refused, or not
 	s.server.kill()
-	s.cell.state.Restore(newest)
+	s.control.state.Restore(newest)
 	s.restart()
 	n1.connect()
 	s.back(n1)
@@ -294,14 +294,14 @@ func TestH70BackupMadeDuringADrain(t *testing.T) {
 func TestMoveToAnUnreachableDisk(t *testing.T) {
 	for cut := range 2 {
 		t.Run(fmt.Sprint(cut), func(t *testing.T) {
-			s := start(t, 1, setup{nodes: 5, copies: 3, size: runSize})
+			s := start(t, 1, setup{nodes: 5, replicas: 3, size: groupSize})
 			n1 := s.device("n1")
 			s.do(n1, write(0, 4*blockSize), flush())
 			var from *disk
 			var free []*disk
 			for i := range 5 {
 				switch d := s.on(i); {
-				case !s.hasRuns(d.id.String()):
+				case !s.hasGroups(d.id.String()):
 					free = append(free, d)
 				case d.host.server != s.primary():
 					from = d
@@ -317,7 +317,7 @@ func TestMoveToAnUnreachableDisk(t *testing.T) {
 // A replica misses a trim, and the only replica that recorded it moves to another disk. The new
 // disk reads as zeros already, but it must take over the dirty bit.
 func TestMoveKeepsTheDirtyBitsOfATrim(t *testing.T) {
-	s := start(t, 1, setup{nodes: 3, copies: 2, size: runSize})
+	s := start(t, 1, setup{nodes: 3, replicas: 2, size: groupSize})
 	n1 := s.device("n1")
 	s.do(n1, write(0, 16*blockSize))
 	s.same()
@@ -334,14 +334,14 @@ func TestMoveKeepsTheDirtyBitsOfATrim(t *testing.T) {
 // although that server loses power at a random moment.
 func TestFamilyStaysThin(t *testing.T) {
 	eachSeed(t, 4, func(t *testing.T, seed uint64) {
-		s := start(t, seed, setup{nodes: 3, copies: 2, size: runSize})
+		s := start(t, seed, setup{nodes: 3, replicas: 2, size: groupSize})
 		n1 := s.device("n1")
 		from, to := s.on(1), s.on(2)
 		s.allocate(n1, 0, s.on(0), from)
-		s.do(n1, write(0, runSize/2), flush())
+		s.do(n1, write(0, groupSize/2), flush())
 		var snapshots []*sim
 		for i := range int64(3) {
-			o := s.cut(fmt.Sprint("snapshot-", i), true)
+			o := s.clone(fmt.Sprint("snapshot-", i), true)
 			s.until("the snapshot is taken", func() bool { return !o.pending() })
 			s.do(n1, write(i*X, blockSize), flush())
 			snapshots = append(snapshots, o)
@@ -357,7 +357,7 @@ func TestFamilyStaysThin(t *testing.T) {
 		}
 		s.settled()
 		for _, o := range snapshots {
-			o.judgeCut()
+			o.judgeClone()
 		}
 	})
 }
@@ -367,12 +367,12 @@ func TestFamilyStaysThin(t *testing.T) {
 func TestCancelledMoveFreesItsTarget(t *testing.T) {
 	for _, down := range []bool{false, true} {
 		t.Run(fmt.Sprintf("down %t", down), func(t *testing.T) {
-			s := start(t, 1, setup{nodes: 2, size: runSize})
+			s := start(t, 1, setup{nodes: 2, size: groupSize})
 			n1 := s.device("n1")
-			s.do(n1, write(0, runSize/2), flush())
+			s.do(n1, write(0, groupSize/2), flush())
 			from, to := s.on(0), s.on(1)
-			s.cell.manualUntil = never
-			s.order(&metapb.Move{FromDisk: from.id.String(), ToDisk: to.id.String(), Runs: []uint32{0}, Reason: metapb.Move_BALANCE})
+			s.control.manualUntil = never
+			s.order(&metapb.Move{FromDisk: from.id.String(), ToDisk: to.id.String(), ExtentGroups: []uint32{0}, Reason: metapb.Move_BALANCE})
 			s.until("the copy has begun", func() bool { return to.allocated(s.id) > 0 })
 			if down {
 				to.host.server.kill()

@@ -21,9 +21,9 @@ func (s *sim) set(changes *metapb.Policy) {
 // dropTo lowers the replica count and, in place of the planner, chooses the replica to drop.
 func (s *sim) dropTo(replicas uint32, d *disk) {
 	s.t.Helper()
-	s.cell.manualUntil = never
+	s.control.manualUntil = never
 	s.set(&metapb.Policy{Replicas: replicas})
-	s.order(&metapb.Move{FromDisk: d.id.String(), Runs: []uint32{0, 1}, Reason: metapb.Move_POLICY})
+	s.order(&metapb.Move{FromDisk: d.id.String(), ExtentGroups: []uint32{0, 1}, Reason: metapb.Move_POLICY})
 }
 
 // unflushed makes enough writes that a power cut loses some.
@@ -51,7 +51,7 @@ func (s *sim) survive(d *device, writes []*call) {
 
 // TestDropWaitsForAFlush: writes that two caches protected are durable before one cache is left.
 func TestDropWaitsForAFlush(t *testing.T) {
-	s, n1 := withData(t, 1, setup{copies: 2})
+	s, n1 := withData(t, 1, setup{replicas: 2})
 	kept, dropped := s.on(0), s.on(1)
 	writes := s.unflushed(n1)
 	kept.hold(syncs)
@@ -69,7 +69,7 @@ func TestDropWaitsForAFlush(t *testing.T) {
 // TestDropDoesNotWaitForAWriteInFlight: a write that waits for a hung replica does not delay the
 // drop of that replica, and a later flush makes it durable on the one that stays.
 func TestDropDoesNotWaitForAWriteInFlight(t *testing.T) {
-	s, n1 := withData(t, 1, setup{copies: 2})
+	s, n1 := withData(t, 1, setup{replicas: 2})
 	kept, hung := s.on(0), s.on(1)
 	hung.hold(syncs)
 	hung.hold(writes)
@@ -91,7 +91,7 @@ func TestDropDoesNotWaitForAWriteInFlight(t *testing.T) {
 
 // TestDropWaitsForAResync: the replicas that stay must all be in sync.
 func TestDropWaitsForAResync(t *testing.T) {
-	s, n1 := withData(t, 1, setup{copies: 3})
+	s, n1 := withData(t, 1, setup{replicas: 3})
 	dropped, absent := s.on(1), s.on(2)
 	absent.host.server.kill()
 	s.unflushed(n1)
@@ -112,10 +112,10 @@ func TestDropOfUnknownOutcome(t *testing.T) {
 	for f := range fates {
 		for _, undone := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, undone %t", f, undone), func(t *testing.T) {
-				s, n1 := withData(t, 1, setup{copies: 3})
-				s.cell.next("drop-replica", f)
+				s, n1 := withData(t, 1, setup{replicas: 3})
+				s.control.next("drop-replica", f)
 				s.set(&metapb.Policy{Replicas: 2})
-				s.until("the command is under way", func() bool { return len(s.cell.fates["drop-replica"]) == 0 })
+				s.until("the command is under way", func() bool { return len(s.control.fates["drop-replica"]) == 0 })
 				s.do(n1, trim(0, 4*blockSize), write(X, blockSize), flush())
 				if undone {
 					s.set(&metapb.Policy{Replicas: 3})
@@ -131,7 +131,7 @@ func TestDropOfUnknownOutcome(t *testing.T) {
 // TestLivenessOfADropWithADeadServer: the planner drops the replica that will not return.
 func TestLivenessOfADropWithADeadServer(t *testing.T) {
 	eachSeed(t, 4, func(t *testing.T, seed uint64) {
-		s, n1 := withData(t, seed, setup{copies: 3, timeout: never})
+		s, n1 := withData(t, seed, setup{replicas: 3, timeout: never})
 		dead := s.on(1 + s.rand.IntN(2))
 		dead.host.server.cutPower()
 		s.run(s.between(0, 2*downAfter))
@@ -146,7 +146,7 @@ func TestLivenessOfADropWithADeadServer(t *testing.T) {
 // TestWriteThroughWaitsForEveryReplica: once it is in effect, a power cut loses no earlier write.
 func TestWriteThroughWaitsForEveryReplica(t *testing.T) {
 	for slow := range 3 {
-		s, n1 := withData(t, 1, setup{copies: 3})
+		s, n1 := withData(t, 1, setup{replicas: 3})
 		writes := s.unflushed(n1)
 		s.on(slow).hold(syncs)
 		s.set(&metapb.Policy{Durability: metapb.Policy_WRITE_THROUGH})
@@ -166,10 +166,10 @@ func TestWriteThroughWaitsForEveryReplica(t *testing.T) {
 func TestWriteThroughOfUnknownOutcome(t *testing.T) {
 	for f := range fates {
 		t.Run(f.String(), func(t *testing.T) {
-			s, n1 := withData(t, 1, setup{copies: 2})
-			s.cell.next("confirm-write-through", f)
+			s, n1 := withData(t, 1, setup{replicas: 2})
+			s.control.next("confirm-write-through", f)
 			s.set(&metapb.Policy{Durability: metapb.Policy_WRITE_THROUGH})
-			s.until("the command is under way", func() bool { return len(s.cell.fates["confirm-write-through"]) == 0 })
+			s.until("the command is under way", func() bool { return len(s.control.fates["confirm-write-through"]) == 0 })
 			writes := s.unflushed(n1)
 			s.until("write-through is in effect", func() bool { return isWriteThrough(s.volume()) })
 			s.survive(n1, writes)
@@ -180,7 +180,7 @@ func TestWriteThroughOfUnknownOutcome(t *testing.T) {
 
 // TestPowerCutBeforeWriteThrough: a wanted policy must not hide the loss of unflushed writes.
 func TestPowerCutBeforeWriteThrough(t *testing.T) {
-	s, n1 := withData(t, 1, setup{copies: 2})
+	s, n1 := withData(t, 1, setup{replicas: 2})
 	s.unflushed(n1)
 	s.set(&metapb.Policy{Durability: metapb.Policy_WRITE_THROUGH})
 	s.blackout()
@@ -193,7 +193,7 @@ func TestPowerCutBeforeWriteThrough(t *testing.T) {
 // at that very moment loses none of them.
 func TestLivenessOfWriteThroughUnderLoad(t *testing.T) {
 	eachSeed(t, 9, func(t *testing.T, seed uint64) {
-		s := start(t, seed, setup{copies: 1 + int(seed%3), disks: 2, scatter: true})
+		s := start(t, seed, setup{replicas: 1 + int(seed%3), disks: 2, scatter: true})
 		o := newOwner(s)
 		o.think = time.Millisecond
 		o.work(never)
@@ -210,7 +210,7 @@ func TestLivenessOfWriteThroughUnderLoad(t *testing.T) {
 
 // TestAllocationDuringARackOutage: the replicas spread out when the rack returns.
 func TestAllocationDuringARackOutage(t *testing.T) {
-	s := start(t, 1, setup{copies: 3, nodes: 4, racks: 3})
+	s := start(t, 1, setup{replicas: 3, nodes: 4, racks: 3})
 	third := s.net.servers[2]
 	third.kill()
 	s.run(2 * downAfter)
@@ -229,7 +229,7 @@ func TestAllocationDuringARackOutage(t *testing.T) {
 func TestDrainBesideAMissingDisk(t *testing.T) {
 	for _, spread := range []metapb.Policy_Spread{metapb.Policy_RACK, metapb.Policy_NODE} {
 		t.Run(spread.String(), func(t *testing.T) {
-			s, _ := withData(t, 1, setup{copies: 2, disks: 2})
+			s, _ := withData(t, 1, setup{replicas: 2, disks: 2})
 			drained, missing := s.holders(0)[0], s.holders(0)[1]
 			s.set(&metapb.Policy{Spread: spread})
 			missing.missing = true
@@ -248,7 +248,7 @@ func TestDrainBesideAMissingDisk(t *testing.T) {
 
 // TestDrainKeepsTheSecondOfTwoRacks: the replica waits for room in its rack.
 func TestDrainKeepsTheSecondOfTwoRacks(t *testing.T) {
-	s := start(t, 1, setup{copies: 3, nodes: 5, racks: 2})
+	s := start(t, 1, setup{replicas: 3, nodes: 5, racks: 2})
 	alone, neighbour := s.on(1), s.on(3)
 	s.allocate(s.device("n1"), 0, s.on(0), alone, s.on(2))
 	neighbour.leave(0)

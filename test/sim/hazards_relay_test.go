@@ -83,7 +83,7 @@ func TestH21RelayedClientLearnsOfLostData(t *testing.T) {
 }
 
 func TestH22RelayedClientOutlivesItsPrimary(t *testing.T) {
-	s, a, b := relayedPair(t, setup{copies: 3, moves: true})
+	s, a, b := relayedPair(t, setup{replicas: 3, moves: true})
 	s.on(1).hold(writes)
 	w1 := a.submit(write(X, blockSize))
 	s.until("w1 is in flight", func() bool { return s.status().InFlight == 1 })

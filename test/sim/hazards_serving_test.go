@@ -223,26 +223,26 @@ func TestH10RequestAcrossExtents(t *testing.T) {
 	s, n1, near, far := onTwoDisks(t)
 	far.missing = true
 	s.killed()
-	w0 := n1.submit(write(2*runSize, blockSize))
+	w0 := n1.submit(write(2*groupSize, blockSize))
 	s.until("run 2 is blocked", func() bool { return s.status().Blocked == 1 })
 	near.arm("write head.img #1 enospc") // the part on the near disk fails once
-	w := n1.submit(write(runSize-blockSize, runSize+2*blockSize).withFUA())
+	w := n1.submit(write(groupSize-blockSize, groupSize+2*blockSize).withFUA())
 	s.waits(time.Minute, w0, w)
 	far.missing = false
 	s.done(w0, w)
 	s.unbroken(n1, 1)
 	s.powerCut()
 	n1 = s.afresh(n1)
-	s.do(n1, read(runSize-blockSize, runSize+2*blockSize)) // FUA: all of it is there, whatever else was lost
+	s.do(n1, read(groupSize-blockSize, groupSize+2*blockSize)) // FUA: all of it is there, whatever else was lost
 }
 
 // onTwoDisks creates a volume with extent groups 0 and 2 on different disks.
 func onTwoDisks(t *testing.T) (s *sim, d *device, first, third *disk) {
-	s = start(t, 1, setup{disks: 2, size: 4 * runSize})
+	s = start(t, 1, setup{disks: 2, size: 4 * groupSize})
 	d = s.device("n1")
 	first, third = s.disk(0), s.disk(1)
 	s.allocate(d, 0, first)
-	s.do(d, write(runSize-blockSize, blockSize))
+	s.do(d, write(groupSize-blockSize, blockSize))
 	s.allocate(d, 2, third)
 	return s, d, first, third
 }

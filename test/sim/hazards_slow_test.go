@@ -67,8 +67,8 @@ func TestH82ARackVanishes(t *testing.T) {
 		v.do(d, write(0, blockSize), flush())
 		all, devices = append(all, v), append(devices, d)
 	}
-	before := s.cell.index
-	s.cell.proposed = func(kind string) {
+	before := s.control.index
+	s.control.proposed = func(kind string) {
 		if kind == "report-stamps" { // the real driver batches them
 			before++
 		}
@@ -84,7 +84,7 @@ func TestH82ARackVanishes(t *testing.T) {
 	for _, v := range all {
 		v.leaves(c)
 	}
-	if n := int(s.cell.index) - int(before); n > volumes+1 { // the initial volume has a replica there too
+	if n := int(s.control.index) - int(before); n > volumes+1 { // the initial volume has a replica there too
 		t.Errorf("%d commands for %d volumes", n, volumes)
 	}
 	c.host.server.start()

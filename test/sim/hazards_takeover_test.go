@@ -50,11 +50,11 @@ func TestDeposedPrimaryShowsNothingOld(t *testing.T) {
 		{"H12: stopped for a moment", func(s *sim, p *server) { p.loseSight(); s.net.isolate(p); p.stop(900 * time.Millisecond) }},
 		{"H13: cut off from copies that restart", func(s *sim, p *server) { p.loseSight(); s.net.isolate(p); restart(s) }},
 	} {
-		for _, born := range []bool{true, false} {
-			t.Run(c.name+map[bool]string{true: "", false: ", nothing is born"}[born], func(t *testing.T) {
-				s := start(t, 1, setup{copies: 3})
+		for _, allocated := range []bool{true, false} {
+			t.Run(c.name+map[bool]string{true: "", false: ", nothing is born"}[allocated], func(t *testing.T) {
+				s := start(t, 1, setup{replicas: 3})
 				n1 := s.device("n1")
-				if born {
+				if allocated {
 					s.do(n1, write(X, blockSize))
 				}
 				s.keepsReading(n1, s.server, X)
@@ -80,10 +80,10 @@ func TestDeposedPrimaryShowsNothingOld(t *testing.T) {
 // TestH93FlushOfADeposedPrimary: it acknowledges no FLUSH, even if it knows of no replica that
 // would have to sync.
 func TestH93FlushOfADeposedPrimary(t *testing.T) {
-	for _, born := range []bool{true, false} {
-		s := start(t, 1, setup{copies: 3})
+	for _, allocated := range []bool{true, false} {
+		s := start(t, 1, setup{replicas: 3})
 		n1 := s.device("n1")
-		if born {
+		if allocated {
 			s.do(n1, write(X, blockSize))
 		}
 		s.do(n1, flush())
@@ -97,7 +97,7 @@ func TestH93FlushOfADeposedPrimary(t *testing.T) {
 		f := n1.submit(flush())
 		s.run(20 * time.Second)
 		if f.done && f.err == nil {
-			t.Fatalf("born %t: a deposed primary said that all is durable", born)
+			t.Fatalf("born %t: a deposed primary said that all is durable", allocated)
 		}
 	}
 }
@@ -105,7 +105,7 @@ func TestH93FlushOfADeposedPrimary(t *testing.T) {
 // onOne creates a volume with its only replica on the first of two nodes, which is partitioned
 // together with n1.
 func onOne(t *testing.T) (s *sim, n1 *device) {
-	s = start(t, 1, setup{copies: 1, nodes: 2})
+	s = start(t, 1, setup{replicas: 1, nodes: 2})
 	n1 = s.device("n1")
 	s.do(n1, write(X, blockSize))
 	s.run(time.Second) // nothing that it asked the metadata service is under way
@@ -249,10 +249,10 @@ func TestH43LateCommandOfAnOldPrimary(t *testing.T) {
 	s, n1 := onThree(t, 43)
 	c := s.on(2)
 	s.away(n1, c, 20)
-	s.cell.delay = 20 * time.Second
-	s.cell.next("join", late)
+	s.control.delay = 20 * time.Second
+	s.control.next("mark-in", late)
 	c.host.server.start()
-	s.until("the command is under way", func() bool { return len(s.cell.fates["join"]) == 0 })
+	s.until("the command is under way", func() bool { return len(s.control.fates["mark-in"]) == 0 })
 	c.host.server.kill()
 	s.server.kill()
 	n2 := s.goesTo(s.net.servers[1], n1)
@@ -391,10 +391,10 @@ func TestH37KeptCopyDiesEarly(t *testing.T) {
 // A replica reboots while the metadata service is down. Just as that returns, the intact replica is
 // sealed again to switch its checksums. The takeover must wait for it.
 func TestTakeoverWaitsForAReplicaThatWasJustLive(t *testing.T) {
-	s := start(t, 1, setup{copies: 2, patient: true})
+	s := start(t, 1, setup{replicas: 2, patient: true})
 	n1 := s.device("n1")
 	s.do(n1, write(0, blockSize))
-	s.cell.down = true
+	s.control.down = true
 	other := s.on(1).host.server
 	other.cutPower()
 	w := n1.submit(write(blockSize, blockSize))
@@ -402,7 +402,7 @@ func TestTakeoverWaitsForAReplicaThatWasJustLive(t *testing.T) {
 	other.start()
 	s.run(10 * time.Second)
 	s.switchChecksums(false)
-	s.cell.down = false
+	s.control.down = false
 	s.done(w)
 	s.unbroken(n1, 1)
 }

@@ -11,23 +11,23 @@ import (
 // Scrubs, moves, full resyncs and drops skip holes, but no block that matters.
 
 const (
-	sparseRuns = 5
-	sparseAt   = 2<<20 + victimAt // the only block of a sparse extent group, besides its first
+	sparseGroups = 5
+	sparseAt     = 2<<20 + victimAt // the only block of a sparse extent group, besides its first
 )
 
 // sparse returns a volume with two blocks in each extent group.
 func sparse(t *testing.T, c setup) (*sim, *device) {
 	t.Helper()
-	c.size = sparseRuns * runSize
+	c.size = sparseGroups * groupSize
 	s := start(t, 1, c)
 	dev := s.device("n1")
 	var disks []*disk
-	for n := range s.copies {
+	for n := range s.replicas {
 		disks = append(disks, s.on(n))
 	}
-	for run := range int64(sparseRuns) {
-		s.allocate(dev, block.RunIndex(run), disks...)
-		s.do(dev, write(run*runSize+sparseAt, blockSize), flush())
+	for group := range int64(sparseGroups) {
+		s.allocate(dev, block.GroupIndex(group), disks...)
+		s.do(dev, write(group*groupSize+sparseAt, blockSize), flush())
 	}
 	s.run(70 * time.Second)
 	return s, dev
@@ -58,10 +58,10 @@ func TestWorkFollowsTheData(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s, _ := sparse(t, setup{copies: 3, nodes: 4})
+			s, _ := sparse(t, setup{replicas: 3, nodes: 4})
 			before := s.transitions["step"]
-			if work(s); s.transitions["step"]-before != 2*sparseRuns {
-				s.failf("%d steps for %d blocks", s.transitions["step"]-before, 2*sparseRuns)
+			if work(s); s.transitions["step"]-before != 2*sparseGroups {
+				s.failf("%d steps for %d blocks", s.transitions["step"]-before, 2*sparseGroups)
 			}
 			s.settled()
 		})
@@ -70,7 +70,7 @@ func TestWorkFollowsTheData(t *testing.T) {
 
 // A scrub visits a block that is a hole on some or all replicas, or that should be one.
 func TestScrubSkipsNoDamage(t *testing.T) {
-	const at = runSize + sparseAt
+	const at = groupSize + sparseAt
 	for name, c := range map[string]struct {
 		harm           func(*sim)
 		repaired, lost int64
@@ -80,7 +80,7 @@ func TestScrubSkipsNoDamage(t *testing.T) {
 		"data in a hole": {func(s *sim) { s.flip(dataFile, at+1<<20, s.on(1)) }, 1, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s, _ := sparse(t, setup{copies: 2})
+			s, _ := sparse(t, setup{replicas: 2})
 			s.net.overwhelmed = true
 			c.harm(s)
 			s.scrubFinds(c.repaired, c.lost, 0)
@@ -106,15 +106,15 @@ func TestMoveSkipsNoLostBlock(t *testing.T) {
 
 // A write into a hole reaches the target of a move, although the survey has not seen it.
 func TestWriteDuringASurvey(t *testing.T) {
-	s, dev := sparse(t, setup{copies: 2, nodes: 3})
+	s, dev := sparse(t, setup{replicas: 2, nodes: 3})
 	s.on(0).hold(looks)
 	s.drain(s.on(1))
 	s.until("the survey has begun", func() bool { return len(s.on(0).held[looks]) > 0 })
 	s.on(0).hold(writes)
 	s.on(1).hold(writes)
 	var all []*call
-	for run := range int64(sparseRuns) {
-		all = append(all, dev.submit(write(run*runSize+1<<20, blockSize)))
+	for group := range int64(sparseGroups) {
+		all = append(all, dev.submit(write(group*groupSize+1<<20, blockSize)))
 	}
 	s.run(50 * time.Millisecond)
 	s.on(0).release(looks)

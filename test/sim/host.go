@@ -81,7 +81,7 @@ const (
 	writes
 	syncs
 	seals
-	births // allocation, including restored extent groups
+	allocations // allocation, including restored extent groups
 	clears
 	grows
 	looks   // reads of dirty bits and digests
@@ -197,10 +197,10 @@ func (d *disk) open(cluster block.ClusterID, g block.Geometry, process block.UUI
 	d.posted = newPostedIO(d)
 	s, err := replica.Open(replica.Config{
 		FS: d.posted.queue.Inject(d.mem, d.hook), Paths: []string{diskPath}, StateDir: d.state, Cluster: cluster, Geometry: g,
-		Mode: d.host.mode, Boot: d.host.boot, Process: process, Registry: registry{d.host.server.cell}, Log: slog.New(slog.DiscardHandler),
-		Changed: func(block.DiskID) {}, Space: func() {}, Clock: promises{d.host.world}, ChecksumCache: d.host.server.switches.checksumCache,
-		Relatives: func(id block.VolumeID) []block.VolumeID { return d.host.server.cell.state.View().Relatives(id) },
-		Lineage:   adapt.LocalRegistry{View: d.host.server.cell.state.View}.Lineage,
+		Mode: d.host.mode, Boot: d.host.boot, Process: process, Registry: registry{d.host.server.control}, Log: slog.New(slog.DiscardHandler),
+		Changed: func(block.DiskID) {}, Space: func() {}, Clock: leases{d.host.world}, ChecksumCache: d.host.server.switches.checksumCache,
+		Relatives: func(id block.VolumeID) []block.VolumeID { return d.host.server.control.state.View().Relatives(id) },
+		Lineage:   adapt.LocalRegistry{View: d.host.server.control.state.View}.Lineage,
 		Go:        d.posted.spawn,
 	})
 	if err != nil {
@@ -227,15 +227,15 @@ func (d *disk) inBackground(delay time.Duration, task func()) {
 	})
 }
 
-// promises is a store's clock for read leases. The simulation cannot block, so a caller that must
+// leases is a store's clock for read leases. The simulation cannot block, so a caller that must
 // wait gets an error and retries.
-type promises struct{ *world }
+type leases struct{ *world }
 
 var errWaits = errors.New("sim: the call would wait")
 
-func (p promises) Now() time.Duration { return p.now }
+func (p leases) Now() time.Duration { return p.now }
 
-func (promises) Wait(context.Context, time.Duration, <-chan struct{}) error { return errWaits }
+func (leases) Wait(context.Context, time.Duration, <-chan struct{}) error { return errWaits }
 
 // reopenIfEnded makes the server open the disk again if its instance has ended.
 func (d *disk) reopenIfEnded() {

@@ -11,7 +11,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
@@ -20,10 +20,10 @@ import (
 
 // ledger is the truth about one volume's extent groups.
 type ledger struct {
-	written map[block.RunIndex]time.Duration // when the first write was acknowledged
-	flushed map[block.RunIndex]bool          // a FLUSH has covered a write
-	lacking map[holding]bool                 // the disk lacks an acknowledged write, or its sync
-	reached map[*block.Request][]*disk       // by writes that are not answered yet
+	written map[block.GroupIndex]time.Duration // when the first write was acknowledged
+	flushed map[block.GroupIndex]bool          // a FLUSH has covered a write
+	lacking map[holding]bool                   // the disk lacks an acknowledged write, or its sync
+	reached map[*block.Request][]*disk         // by writes that are not answered yet
 	records map[*disk]durableRecord
 	cut     block.Generation // of the attempt that created a clone; earlier ones have other content
 	stamps  map[*disk]uint64 // the highest that each replica may have stored
@@ -32,8 +32,8 @@ type ledger struct {
 }
 
 type holding struct {
-	disk *disk
-	run  block.RunIndex
+	disk  *disk
+	group block.GroupIndex
 }
 
 // durableRecord is what a power cut would leave of a replica's record.
@@ -46,7 +46,7 @@ type durableRecord struct {
 func (n *network) ledger(id block.VolumeID) *ledger {
 	if n.ledgers[id] == nil {
 		n.ledgers[id] = &ledger{
-			written: map[block.RunIndex]time.Duration{}, flushed: map[block.RunIndex]bool{}, lacking: map[holding]bool{},
+			written: map[block.GroupIndex]time.Duration{}, flushed: map[block.GroupIndex]bool{}, lacking: map[holding]bool{},
 			reached: map[*block.Request][]*disk{}, records: map[*disk]durableRecord{}, stamps: map[*disk]uint64{},
 		}
 	}
@@ -61,7 +61,7 @@ func (n *network) allDisks() (list []*disk) {
 }
 
 func (v *volume) storeLayout(a core.StoreLayout) {
-	m, g := a.Copy.Member, v.core.Generation()
+	m, g := a.Replica.Handle, v.core.Generation()
 	v.call(records, m, func() error {
 		err := handleOf(m).StoreLayout(context.Background(), g, a.Layout)
 		v.tracef("disk %d: layout %d.%d: %s", diskOf(m), g, a.Layout.Serial, outcome(err))
@@ -74,29 +74,29 @@ func (v *volume) storeLayout(a core.StoreLayout) {
 }
 
 // noteErased records that a disk has discarded its content of some extent groups.
-func (v *volume) noteErased(m member.Replica, err error, runs ...block.RunIndex) {
+func (v *volume) noteErased(m replicaio.Replica, err error, groups ...block.GroupIndex) {
 	if err != nil {
 		return
 	}
 	l := v.net.ledger(v.id)
 	delete(l.records, handleOf(m).disk)
-	for _, run := range runs {
-		if _, ok := l.written[run]; ok && !holdsInSync(v.cell.state.View(), v.id, run, handleOf(m).disk) {
-			l.lacking[holding{handleOf(m).disk, run}] = true
+	for _, group := range groups {
+		if _, ok := l.written[group]; ok && !holdsInSync(v.control.state.View(), v.id, group, handleOf(m).disk) {
+			l.lacking[holding{handleOf(m).disk, group}] = true
 		}
 	}
 	v.net.judgeLayouts(v.id)
 }
 
-func holdsInSync(view *metadata.View, id block.VolumeID, run block.RunIndex, d *disk) bool {
-	r := view.Run(id, run)
+func holdsInSync(view *metadata.View, id block.VolumeID, group block.GroupIndex, d *disk) bool {
+	r := view.ExtentGroup(id, group)
 	return r != nil && slices.Contains(inSync(view, id, r), d.id.String())
 }
 
 // noteAnswer updates the ledger for a request that the primary has answered. Other invariants see to
 // it that an in-sync replica lacks nothing.
 func (v *volume) noteAnswer(r *block.Request) {
-	l, view := v.net.ledger(v.id), v.cell.state.View()
+	l, view := v.net.ledger(v.id), v.control.state.View()
 	reached, arrived := l.reached[r], v.net.arrived[r]
 	delete(l.reached, r)
 	delete(v.net.arrived, r)
@@ -105,15 +105,15 @@ func (v *volume) noteAnswer(r *block.Request) {
 	}
 	before := len(l.lacking) + len(l.written) + len(l.flushed)
 	lacks := func(d *disk, w *block.Request) {
-		for run := geometry.Run(w.Offset); run <= geometry.Run(w.Offset+w.Length-1); run++ {
-			if _, ok := l.written[run]; ok && !holdsInSync(view, v.id, run, d) {
-				l.lacking[holding{d, run}] = true
+		for group := geometry.ExtentGroup(w.Offset); group <= geometry.ExtentGroup(w.Offset+w.Length-1); group++ {
+			if _, ok := l.written[group]; ok && !holdsInSync(view, v.id, group, d) {
+				l.lacking[holding{d, group}] = true
 			}
 		}
 	}
-	for run := geometry.Run(r.Offset); r.Op == block.OpWrite && run <= geometry.Run(r.Offset+r.Length-1); run++ {
-		if _, ok := l.written[run]; !ok {
-			l.written[run] = v.now
+	for group := geometry.ExtentGroup(r.Offset); r.Op == block.OpWrite && group <= geometry.ExtentGroup(r.Offset+r.Length-1); group++ {
+		if _, ok := l.written[group]; !ok {
+			l.written[group] = v.now
 		}
 	}
 	for _, d := range v.net.allDisks() {
@@ -126,9 +126,9 @@ func (v *volume) noteAnswer(r *block.Request) {
 			}
 		}
 	}
-	for run, at := range l.written {
+	for group, at := range l.written {
 		if r.Op == block.OpFlush && at < arrived {
-			l.flushed[run] = true
+			l.flushed[group] = true
 		}
 	}
 	if len(l.lacking)+len(l.written)+len(l.flushed) > before {
@@ -145,10 +145,10 @@ func (n *network) noteCommand(before, after *metadata.View) {
 	}
 	for id, vol := range volumesOf(after) {
 		l := n.ledger(id)
-		maps.DeleteFunc(l.lacking, func(h holding, _ bool) bool { return holdsInSync(after, id, h.run, h.disk) })
+		maps.DeleteFunc(l.lacking, func(h holding, _ bool) bool { return holdsInSync(after, id, h.group, h.disk) })
 		if source := before.Volume(id).GetSource(); source.GetPending() && !vol.GetSource().GetPending() {
-			for r := range after.Runs(id) {
-				l.written[block.RunIndex(r.Index)], l.flushed[block.RunIndex(r.Index)] = n.now, true
+			for r := range after.ExtentGroups(id) {
+				l.written[block.GroupIndex(r.Index)], l.flushed[block.GroupIndex(r.Index)] = n.now, true
 			}
 			l.excused = n.ledger(volumeID(source.VolumeId)).excused
 			l.cut = block.Generation(after.Grant(id).GetGeneration())
@@ -193,13 +193,13 @@ func (n *network) judgeLayouts(id block.VolumeID) {
 		return
 	}
 	l, found := n.ledger(id), n.evidence(id)
-	proven := map[block.RunIndex]bool{}
+	proven := map[block.GroupIndex]bool{}
 	for k := range found {
 		p := block.Prove(found[:k+1])
 		if clear(proven); p.Layout == nil || p.Layout.Generation < l.cut {
 			continue
 		}
-		for _, r := range p.Runs {
+		for _, r := range p.ExtentGroups {
 			proven[r.Index] = r.Standing == block.Proven
 			for _, d := range r.InSync {
 				if proven[r.Index] && l.lacking[holding{n.disk(d), r.Index}] {
@@ -207,15 +207,15 @@ func (n *network) judgeLayouts(id block.VolumeID) {
 				}
 			}
 		}
-		for run := range l.flushed {
-			if p.Complete && !proven[run] {
-				n.failf("layout %d.%d counts as complete without extent group %d, which has a flushed write", p.Layout.Generation, p.Layout.Serial, run)
+		for group := range l.flushed {
+			if p.Complete && !proven[group] {
+				n.failf("layout %d.%d counts as complete without extent group %d, which has a flushed write", p.Layout.Generation, p.Layout.Serial, group)
 			}
 		}
 	}
-	for run := range l.written {
-		if !proven[run] && !l.excused {
-			n.failf("all disks together do not prove extent group %d: %+v", run, block.Prove(found).Runs)
+	for group := range l.written {
+		if !proven[group] && !l.excused {
+			n.failf("all disks together do not prove extent group %d: %+v", group, block.Prove(found).ExtentGroups)
 		}
 	}
 }
@@ -226,10 +226,10 @@ func (s *sim) provenAtRest() {
 	s.t.Helper()
 	clear(s.net.ledger(s.id).records)
 	p := block.Prove(s.net.evidence(s.id))
-	if want := len(s.view().Map(s.id).Runs); !p.Complete || len(p.Runs) != want || p.Layout.Size != s.volume().Size {
+	if want := len(s.view().Map(s.id).ExtentGroups); !p.Complete || len(p.ExtentGroups) != want || p.Layout.Size != s.volume().Size {
 		s.failf("the records do not prove the %d extent groups of the idle volume: %+v", want, p)
 	}
-	for _, r := range p.Runs {
+	for _, r := range p.ExtentGroups {
 		holders := s.holders(r.Index)
 		if len(r.InSync) != len(holders) || slices.ContainsFunc(holders, func(d *disk) bool { return !slices.Contains(r.InSync, d.id) }) {
 			s.failf("the records vouch for %v in extent group %d", r.InSync, r.Index)

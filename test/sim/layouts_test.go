@@ -14,15 +14,15 @@ import (
 // that random runs pass quickly.
 
 // proves fails unless the records of some disks give an extent group this standing.
-func (s *sim) proves(run block.RunIndex, want block.Standing, disks ...*disk) {
+func (s *sim) proves(group block.GroupIndex, want block.Standing, disks ...*disk) {
 	s.t.Helper()
 	var found []block.Evidence
 	for _, d := range disks {
 		found = append(found, d.durableRecord(s.id).Evidence)
 	}
 	p := block.Prove(found)
-	if !slices.ContainsFunc(p.Runs, func(r block.RunProof) bool { return r.Index == run && r.Standing == want }) {
-		s.failf("extent group %d is not %s: %+v", run, want, p.Runs)
+	if !slices.ContainsFunc(p.ExtentGroups, func(r block.GroupProof) bool { return r.Index == group && r.Standing == want }) {
+		s.failf("extent group %d is not %s: %+v", group, want, p.ExtentGroups)
 	}
 }
 
@@ -57,17 +57,17 @@ func TestJoinIsAnnounced(t *testing.T) {
 	b.hold(records)
 	c.hold(records)
 	s.net.join(c.host.server)
-	resyncing := func(m core.MemberStatus) bool { return m.State == core.MemberJoining }
-	if s.run(4 * time.Second); slices.ContainsFunc(s.status().Members, resyncing) {
+	resyncing := func(m core.ReplicaStatus) bool { return m.State == core.StateResyncing }
+	if s.run(4 * time.Second); slices.ContainsFunc(s.status().Replicas, resyncing) {
 		s.failf("a replica was resynced while its own record had it in sync")
 	}
 	c.release(records)
 	if s.run(4 * time.Second); s.isIn(c) {
 		s.failf("a replica joined before any other had recorded that it may")
 	}
-	s.cell.next("join", lost)
+	s.control.next("mark-in", lost)
 	b.release(records)
-	s.until("the join is sent", func() bool { return len(s.cell.fates["join"]) == 0 })
+	s.until("the join is sent", func() bool { return len(s.control.fates["mark-in"]) == 0 })
 	s.proves(0, block.Unproven, a, b)
 	s.proves(0, block.Proven, a, b, c)
 	a.release(records)
@@ -100,7 +100,7 @@ func TestMoveIsAnnounced(t *testing.T) {
 
 // A replica of other groups learns of an allocation, but delays a write for 2 s at most.
 func TestAllocationIsRecordedEverywhere(t *testing.T) {
-	s := start(t, 1, setup{nodes: 3, size: 3 * runSize})
+	s := start(t, 1, setup{nodes: 3, size: 3 * groupSize})
 	n1 := s.device("n1")
 	n1.timeout = time.Minute
 	a, b, c := s.on(0), s.on(1), s.on(2)
@@ -109,10 +109,10 @@ func TestAllocationIsRecordedEverywhere(t *testing.T) {
 	s.proves(1, block.Missing, a)
 
 	a.hold(records)
-	s.cell.layout = func(block.RunIndex) []string { return idsOf([]*disk{c}) }
-	w := n1.submit(write(2*runSize, blockSize))
+	s.control.layout = func(block.GroupIndex) []string { return idsOf([]*disk{c}) }
+	w := n1.submit(write(2*groupSize, blockSize))
 	s.waits(time.Second, w)
-	old := n1.submit(write(runSize, blockSize))
+	old := n1.submit(write(groupSize, blockSize))
 	s.within(500*time.Millisecond, "a write to an old group", func() bool { return old.done })
 	s.within(2*time.Second, "the write to the new group", func() bool { return w.done })
 	s.done(w, old)
@@ -126,7 +126,7 @@ func TestAllocationIsRecordedEverywhere(t *testing.T) {
 func TestFailedRecordMarksOut(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	s.on(2).arm("datasync head.lay #1 eio")
-	w := n1.submit(write(runSize, blockSize))
+	w := n1.submit(write(groupSize, blockSize))
 	s.leaves(s.on(2))
 	s.done(w)
 	s.same()
@@ -139,7 +139,7 @@ func TestNoRoomForARecord(t *testing.T) {
 	n1 := s.device("n1")
 	s.do(n1, write(0, blockSize), flush())
 	s.on(0).arm("write head.lay #1 enospc")
-	s.do(n1, write(runSize, blockSize))
+	s.do(n1, write(groupSize, blockSize))
 	s.do(n1, flush())
 	s.proves(0, block.Unproven, s.on(0))
 	s.run(6 * time.Second)
@@ -150,7 +150,7 @@ func TestSlowRecords(t *testing.T) {
 	t.Run("one replica is marked out after 2 s", func(t *testing.T) {
 		s, n1 := onThree(t, 1)
 		s.on(2).hold(records)
-		w := n1.submit(write(runSize, blockSize))
+		w := n1.submit(write(groupSize, blockSize))
 		s.within(2900*time.Millisecond, "the write", func() bool { return w.done })
 		s.done(w)
 	})
@@ -160,7 +160,7 @@ func TestSlowRecords(t *testing.T) {
 		for i := range 3 {
 			s.on(i).hold(records)
 		}
-		w := n1.submit(write(runSize, blockSize))
+		w := n1.submit(write(groupSize, blockSize))
 		if s.waits(20*time.Second, w); s.complete() != 3 || s.status().Hung {
 			s.failf("a replica was blamed, although all are slow")
 		}

@@ -36,7 +36,7 @@ const (
 )
 
 // elect starts a term. A PlanMoves of the previous leader may still be applied.
-func (c *cell) elect() {
+func (c *controlPlane) elect() {
 	c.tracef("leader: a term begins")
 	l := &leader{reported: map[string]diskReport{}, attempts: map[transfer]int{}}
 	l.planner.Usage = func(volume, disk string) (int64, *metapb.ImageUsage) { return l.reported[disk].used[volume], nil }
@@ -45,7 +45,7 @@ func (c *cell) elect() {
 }
 
 // hear records a server's heartbeat.
-func (c *cell) hear(s *server) {
+func (c *controlPlane) hear(s *server) {
 	c.seen[s.node] = c.now
 	if s.blind || c.down {
 		return
@@ -67,7 +67,7 @@ func (c *cell) hear(s *server) {
 }
 
 // observed returns the nodes and disks as the leader last heard of them.
-func (c *cell) observed() (out placement.Cell) {
+func (c *controlPlane) observed() (out placement.Cluster) {
 	v := c.state.View()
 	for _, n := range v.Nodes() {
 		n = proto.CloneOf(n)
@@ -85,13 +85,13 @@ func (c *cell) observed() (out placement.Cell) {
 }
 
 // keepPlanning runs the planner periodically.
-func (c *cell) keepPlanning() {
+func (c *controlPlane) keepPlanning() {
 	c.plan()
 	c.after(planEvery, c.keepPlanning)
 }
 
 // plan runs one round of the production planner and proposes its changes.
-func (c *cell) plan() {
+func (c *controlPlane) plan() {
 	l := c.leader
 	if c.down || l.busy || c.now < c.manualUntil {
 		return
@@ -110,9 +110,9 @@ func (s *sim) keepLeading(until, scrubInterval time.Duration) {
 	if s.now >= until {
 		return
 	}
-	if loops := s.cell.leader.loops; !s.cell.down {
+	if loops := s.control.leader.loops; !s.control.down {
 		for _, cmd := range loops.Scrubs(scrubInterval) {
-			s.cell.apply("scheduled scrub", cmd)
+			s.control.apply("scheduled scrub", cmd)
 		}
 		for _, in := range loops.Handovers() {
 			s.tracef("leader: volume %.8s goes to %s: %s", in.VolumeId, in.To, in.Why)
@@ -124,14 +124,14 @@ func (s *sim) keepLeading(until, scrubInterval time.Duration) {
 }
 
 // order proposes moves. The command can be late or lost like any other.
-func (c *cell) order(p *metapb.PlanMoves, done func()) {
+func (c *controlPlane) order(p *metapb.PlanMoves, done func()) {
 	c.lastOrder = c.now
 	c.ordering(c.state.View(), p)
 	c.submit("plan", &metapb.Command{Kind: &metapb.Command_PlanMoves{PlanMoves: p}}, func(metadata.Result, error) { done() })
 }
 
 // answer runs a call that commits nothing, or fails it.
-func (c *cell) answer(kind string, id block.VolumeID, call func(*metadata.View), fail func(error)) {
+func (c *controlPlane) answer(kind string, id block.VolumeID, call func(*metadata.View), fail func(error)) {
 	if f := c.fate(kind); f != answered {
 		c.tracef("cell: %s is %s", kind, f)
 		c.after(c.between(time.Millisecond, time.Second), func() { fail(errNoLeader) })
@@ -147,26 +147,26 @@ func (c *cell) answer(kind string, id block.VolumeID, call func(*metadata.View),
 }
 
 // reportFull answers ReportFull.
-func (c *cell) reportFull(id block.VolumeID, a core.ReportFull, done func(core.Remedy, error)) {
+func (c *controlPlane) reportFull(id block.VolumeID, a core.ReportFull, done func(core.Remedy, error)) {
 	in := &metapb.ReportFullRequest{VolumeId: id.String()}
 	if !a.Disk.IsZero() {
 		in.DiskId = a.Disk.String()
 	}
-	for _, r := range a.Runs {
-		in.Runs = append(in.Runs, uint32(r))
+	for _, r := range a.ExtentGroups {
+		in.ExtentGroups = append(in.ExtentGroups, uint32(r))
 	}
 	c.answer("full", id, func(v *metadata.View) {
 		remedy := c.leader.planner.ReportFull(v, c.observed(), c.now, in)
-		c.tracef("leader: disk %.8s is full in %v of volume %q: %s", in.DiskId, in.Runs, v.Volume(id).Name, remedy)
+		c.tracef("leader: disk %.8s is full in %v of volume %q: %s", in.DiskId, in.ExtentGroups, v.Volume(id).Name, remedy)
 		c.count("remedy: %s", lower(remedy))
 		c.plan()
 		c.after(c.replyDelay(), func() { done(adapt.Remedy(remedy), nil) })
 	}, func(err error) { done(core.RemedyNone, err) })
 }
 
-// checkLeave is the leader's part of a MarkOut. It sets how many replicas must stay in sync, from the
+// checkMarkOut is the leader's part of a MarkOut. It sets how many replicas must stay in sync, from the
 // heartbeats that it receives, and asks the planner again about a replica that is only full.
-func (c *cell) checkLeave(v *metadata.View, id block.VolumeID, l *metapb.Leave) error {
+func (c *controlPlane) checkMarkOut(v *metadata.View, id block.VolumeID, l *metapb.MarkOut) error {
 	switch {
 	case l.Full && !c.leader.planner.MayMarkOut(v, c.observed(), c.now, id, l.DiskId):
 		return fmt.Errorf("%w: the full replica is needed", block.ErrPrecondition)
@@ -183,28 +183,28 @@ func (c *cell) checkLeave(v *metadata.View, id block.VolumeID, l *metapb.Leave) 
 func placing(v *metadata.View, id block.VolumeID) placement.Request {
 	return placement.Request{
 		Volume: id, Policy: v.Volume(id).Wanted(), ExtentSize: v.Geometry().ExtentSize,
-		Members: v.Members(id), Generation: v.Grant(id).GetGeneration(),
+		Replicas: v.ReplicaRecords(id), Generation: v.Grant(id).GetGeneration(),
 		Sets: v.ReplicaSets(id), Size: v.Volume(id).WantedSize, AllowFull: true,
 	}
 }
 
 // place answers PlaceRuns.
-func (c *cell) place(node string, id block.VolumeID, runs []block.RunIndex, done func([]core.Run, error)) {
+func (c *controlPlane) place(node string, id block.VolumeID, groups []block.GroupIndex, done func([]core.ExtentGroup, error)) {
 	c.answer("place", id, func(v *metadata.View) {
 		q := placing(v, id)
-		q.Runs, q.Near = runs, node
+		q.ExtentGroups, q.Near = groups, node
 		if placed, err := c.chooseDisks(q); err != nil {
 			done(nil, err)
 		} else {
-			done(adapt.Runs(placed))
+			done(adapt.ExtentGroups(placed))
 		}
 	}, func(err error) { done(nil, err) })
 }
 
-func (c *cell) chooseDisks(q placement.Request) (placed []*metapb.Run, err error) {
+func (c *controlPlane) chooseDisks(q placement.Request) (placed []*metapb.ExtentGroup, err error) {
 	if c.layout != nil {
-		for _, r := range q.Runs {
-			placed = append(placed, &metapb.Run{Index: uint32(r), Disks: c.layout(r)})
+		for _, r := range q.ExtentGroups {
+			placed = append(placed, &metapb.ExtentGroup{Index: uint32(r), Disks: c.layout(r)})
 		}
 		return placed, nil
 	}
@@ -223,20 +223,20 @@ func (c *cell) chooseDisks(q placement.Request) (placed []*metapb.Run, err error
 }
 
 // replace answers ReplaceDisk.
-func (c *cell) replace(id block.VolumeID, run block.RunIndex, done func(core.Run, error)) {
+func (c *controlPlane) replace(id block.VolumeID, group block.GroupIndex, done func(core.ExtentGroup, error)) {
 	c.answer("replace", id, func(v *metadata.View) {
-		runs, err := adapt.Runs([]*metapb.Run{c.nextPlacement(v, id, run)})
+		groups, err := adapt.ExtentGroups([]*metapb.ExtentGroup{c.nextPlacement(v, id, group)})
 		if err != nil {
 			c.failf("sim: %v", err)
 		}
-		c.after(c.replyDelay(), func() { done(runs[0], nil) })
-	}, func(err error) { done(core.Run{}, err) })
+		c.after(c.replyDelay(), func() { done(groups[0], nil) })
+	}, func(err error) { done(core.ExtentGroup{}, err) })
 }
 
-func (c *cell) nextPlacement(v *metadata.View, id block.VolumeID, run block.RunIndex) *metapb.Run {
-	next := v.NextPlacement(id, run)
+func (c *controlPlane) nextPlacement(v *metadata.View, id block.VolumeID, group block.GroupIndex) *metapb.ExtentGroup {
+	next := v.NextPlacement(id, group)
 	if next == nil {
-		return v.Run(id, run)
+		return v.ExtentGroup(id, group)
 	}
 	t := transfer{volume: id, to: v.Move(id).ToDisk}
 	if c.leader.attempts[t]++; c.leader.attempts[t] >= stallAttempts {
@@ -245,9 +245,9 @@ func (c *cell) nextPlacement(v *metadata.View, id block.VolumeID, run block.RunI
 	return next
 }
 
-// noteProgress forgets the attempts that led to a committed MoveRun.
+// noteProgress forgets the attempts that led to a committed MoveExtentGroup.
 func (l *leader) noteProgress(f *metapb.FencedCommand) {
-	for _, disk := range f.GetMoveRun().GetRun().GetDisks() {
+	for _, disk := range f.GetMoveExtentGroup().GetExtentGroup().GetDisks() {
 		delete(l.attempts, transfer{volume: volumeID(f.Fence.VolumeId), to: disk})
 	}
 }

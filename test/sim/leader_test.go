@@ -8,7 +8,7 @@ import (
 // The balancer moves a volume to its consumer's node, and off it again once that is cordoned. The
 // client notices neither handover.
 func TestBalancerFollowsConsumerAndCordon(t *testing.T) {
-	s := start(t, 1, setup{copies: 3})
+	s := start(t, 1, setup{replicas: 3})
 	consumer := s.net.servers[2]
 	dev, w := s.device(consumer.node), write(X, blockSize)
 	s.do(dev, w)
@@ -26,7 +26,7 @@ func TestBalancerFollowsConsumerAndCordon(t *testing.T) {
 }
 
 func TestScheduledScrubRepairsDamage(t *testing.T) {
-	s, dev := filled(t, 1, setup{copies: 3})
+	s, dev := filled(t, 1, setup{replicas: 3})
 	s.flip(dataFile, victimAt, s.on(1))
 	interval := s.now + 10*time.Second
 	s.keepLeading(s.now+time.Hour, interval)

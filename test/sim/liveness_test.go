@@ -64,7 +64,7 @@ func TestLivenessWithFullDisks(t *testing.T) {
 		s.verify(s.dev)
 		s.settled()
 		if s.snapshot != nil {
-			s.snapshot.judgeCut()
+			s.snapshot.judgeClone()
 		}
 	})
 }
@@ -77,10 +77,10 @@ const (
 
 func newStalled(t *testing.T, seed uint64) *stalled {
 	r := rand.New(rand.NewPCG(seed, 0x66756c6c))
-	copies := 1 + r.IntN(3)
-	full := 1 + r.IntN(copies)
+	replicas := 1 + r.IntN(3)
+	full := 1 + r.IntN(replicas)
 	s := &stalled{sim: start(t, seed, setup{
-		nodes: copies + full, copies: copies, size: runSize, timeout: never,
+		nodes: replicas + full, replicas: replicas, size: groupSize, timeout: never,
 		writeThrough: r.IntN(4) == 0, direct: r.IntN(4) < 3,
 	})}
 	s.dev = s.device("n1")
@@ -160,7 +160,7 @@ func (s *stalled) restartPrimary() {
 	if p.host.disks[0].badReads > 0 {
 		return // after an I/O error it would count as a reboot, and mark the replica out
 	}
-	if s.copies > 1 && s.full[0].host.server == p {
+	if s.replicas > 1 && s.full[0].host.server == p {
 		return // the takeover would mark the restarted replica out, and the writes could proceed
 	}
 	p.kill()
@@ -172,7 +172,7 @@ func (s *stalled) restartPrimary() {
 
 func (s *stalled) repairOnRead() {
 	d := s.primary().host.disks[0]
-	if s.copies == 1 {
+	if s.replicas == 1 {
 		return
 	}
 	d.badBlocks = []int64{stride}
@@ -188,7 +188,7 @@ func (s *stalled) scrubAll() {
 }
 
 func (s *stalled) takeSnapshot() {
-	if s.snapshot = s.cut("snapshot", true); s.snapshot == nil {
+	if s.snapshot = s.clone("snapshot", true); s.snapshot == nil {
 		s.failf("the snapshot was refused")
 	}
 	s.until("the snapshot is taken", func() bool { return !s.snapshot.pending() })
@@ -199,8 +199,8 @@ func (s *stalled) takeSnapshot() {
 func TestLivenessWithALostExtentGroup(t *testing.T) {
 	eachSeed(t, 8, func(t *testing.T, seed uint64) {
 		s, dev := scattered(t, seed)
-		dead := s.holders(block.RunIndex(s.rand.IntN(scatteredRuns)))
-		for off := int64(0); off < s.size; off += runSize {
+		dead := s.holders(block.GroupIndex(s.rand.IntN(scatteredGroups)))
+		for off := int64(0); off < s.size; off += groupSize {
 			dev.submit(write(off+blockSize, blockSize))
 		}
 		if s.chance(50) { // its steps must not keep readable ranges locked
@@ -215,9 +215,9 @@ func TestLivenessWithALostExtentGroup(t *testing.T) {
 		dev = s.replace(dev)
 
 		var lost []*call
-		for run := range block.RunIndex(scatteredRuns) {
-			k := dev.submit(read(int64(run)*runSize, 4*blockSize))
-			if slices.ContainsFunc(s.holders(run), func(d *disk) bool { return !slices.Contains(dead, d) }) {
+		for group := range block.GroupIndex(scatteredGroups) {
+			k := dev.submit(read(int64(group)*groupSize, 4*blockSize))
+			if slices.ContainsFunc(s.holders(group), func(d *disk) bool { return !slices.Contains(dead, d) }) {
 				s.done(k)
 			} else {
 				lost = append(lost, k)
@@ -237,23 +237,23 @@ func TestLivenessWithALostExtentGroup(t *testing.T) {
 	})
 }
 
-const scatteredRuns = 8
+const scatteredGroups = 8
 
 // scattered is a volume whose extent groups lie on different, overlapping sets of five servers.
 func scattered(t *testing.T, seed uint64) (*sim, *device) {
 	s := start(t, seed, setup{
-		nodes: 5, copies: 2 + int(seed%2), size: scatteredRuns * runSize,
+		nodes: 5, replicas: 2 + int(seed%2), size: scatteredGroups * groupSize,
 		moves: true, timeout: never, writeThrough: seed%3 == 0,
 	})
 	s.setPaused(true) // or the planner would gather them
-	s.cell.layout = func(run block.RunIndex) (disks []string) {
-		for i := range s.copies {
-			disks = append(disks, s.on((int(run)+i)%s.nodes).id.String())
+	s.control.layout = func(group block.GroupIndex) (disks []string) {
+		for i := range s.replicas {
+			disks = append(disks, s.on((int(group)+i)%s.nodes).id.String())
 		}
 		return disks
 	}
 	dev := s.device("n1")
-	for off := int64(0); off < s.size; off += runSize {
+	for off := int64(0); off < s.size; off += groupSize {
 		s.do(dev, write(off, 4*blockSize))
 	}
 	s.do(dev, flush())

@@ -55,13 +55,13 @@ func (n *network) named(node string) *server {
 
 // route is the network path between two nodes, in both directions.
 type route struct {
-	cut    bool
-	deaf   *server       // if set, the partition holds only the messages to this node
-	since  time.Duration // when the partition began or ended
-	before time.Duration // during a partition, when the previous one ended
-	given  time.Duration // end of the last partition that outlasted the primary's timeout
-	slow   time.Duration // maximum extra delay of a message
-	stuck  []func()      // messages sent during the partition, which TCP retains
+	cut     bool
+	stalled *server       // if set, the partition holds only the messages to this node
+	since   time.Duration // when the partition began or ended
+	before  time.Duration // during a partition, when the previous one ended
+	given   time.Duration // end of the last partition that outlasted the primary's timeout
+	slow    time.Duration // maximum extra delay of a message
+	stuck   []func()      // messages sent during the partition, which TCP retains
 }
 
 // tooLong reports whether a primary that started at the given time may have timed out on the other
@@ -93,7 +93,7 @@ func (n *network) route(a, b *server) *route {
 func (n *network) cut(a, b *server) {
 	n.tracef("network: %s and %s are cut off", a.node, b.node)
 	r := n.route(a, b)
-	if r.deaf = nil; !r.cut {
+	if r.stalled = nil; !r.cut {
 		r.cut, r.since, r.before = true, n.now, r.since
 	}
 }
@@ -103,12 +103,12 @@ func (n *network) cutOneWay(from, to *server) {
 	if r := n.route(from, to); !r.cut {
 		n.cut(from, to)
 		n.tracef("network: only the messages to %s are held", to.node)
-		r.deaf = to
+		r.stalled = to
 	}
 }
 
-// mend ends a partition or slowdown, and delivers the messages sent in the meantime.
-func (n *network) mend(a, b *server) {
+// heal ends a partition or slowdown, and delivers the messages sent in the meantime.
+func (n *network) heal(a, b *server) {
 	r := n.route(a, b)
 	if r.cut || r.slow > 0 {
 		n.tracef("network: %s and %s are in touch", a.node, b.node)
@@ -138,7 +138,7 @@ func (n *network) isolate(s *server) {
 func (n *network) join(s *server) {
 	for _, o := range n.servers {
 		if o != s {
-			n.mend(s, o)
+			n.heal(s, o)
 		}
 	}
 }
@@ -233,7 +233,7 @@ const linkExpiry = 10 * time.Second
 // expire makes the replica's server release the replica of a link that has ended.
 func (l *link) expire() {
 	l.after(linkExpiry, func() {
-		if l.handle != nil && l.handle.Copy != nil {
+		if l.handle != nil && l.handle.Replica != nil {
 			l.handle.abandon()
 		}
 	})
@@ -279,7 +279,7 @@ func (l *link) here(d time.Duration, f func()) {
 
 func (l *link) pass(to *server, d time.Duration, f func()) {
 	l.after(d+l.between(20*time.Microsecond, 300*time.Microsecond+l.route.slow), func() {
-		if r := l.route; !r.cut || r.deaf != nil && r.deaf != to {
+		if r := l.route; !r.cut || r.stalled != nil && r.stalled != to {
 			f()
 			return
 		}

@@ -4,6 +4,6 @@ package sim
 
 // These defaults keep `go test` to a few seconds.
 const (
-	fixedRuns = 40
-	birthStep = 1
+	fixedGroups    = 40
+	allocationStep = 1
 )

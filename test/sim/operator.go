@@ -16,7 +16,7 @@ import (
 func (f *faults) plannerKinds() []func() {
 	return []func(){
 		f.changeReplicas, f.changeReplicas, f.changeDurability, f.changeOnFull, f.changeSpread, f.changeType,
-		f.fill, f.exhaust, f.exhaust, f.crowd, f.addDisk, f.swapDisk, f.breakDisk, f.cordonNode, f.pauseMoves, f.cell.elect, f.meddle, f.meddle,
+		f.fill, f.exhaust, f.exhaust, f.crowd, f.addDisk, f.swapDisk, f.breakDisk, f.cordonNode, f.pauseMoves, f.control.elect, f.meddle, f.meddle,
 	}
 }
 
@@ -84,7 +84,7 @@ func (f *faults) clonePolicy() *metapb.Policy {
 
 // anyDisk returns a random disk, and prefers those that hold the volume.
 func (f *faults) anyDisk() *disk {
-	if used := f.view().Copies(f.id); len(used) > 0 && f.chance(60) {
+	if used := f.view().Replicas(f.id); len(used) > 0 && f.chance(60) {
 		return f.net.disk(diskID(oneOf(f.rand, used...).DiskId))
 	}
 	return oneOf(f.rand, f.anyServer().host.disks...)
@@ -104,7 +104,7 @@ func (f *faults) exhaust() {
 	victim, lasts := f.weak(), f.between(time.Second, 15*time.Second)
 	for _, s := range f.net.servers {
 		for _, d := range s.host.disks {
-			if s == victim || !f.hasRuns(d.id.String()) {
+			if s == victim || !f.hasGroups(d.id.String()) {
 				d.leave(overfull)
 				f.after(f.between(lasts/2, lasts), d.roomAgain)
 			}
@@ -156,7 +156,7 @@ func (f *faults) breakDisk() {
 func (f *faults) watchBroken(d *disk) {
 	v := f.view()
 	for id := range volumesOf(v) {
-		for r := range v.Runs(id) {
+		for r := range v.ExtentGroups(id) {
 			in := inSync(v, id, r)
 			if slices.Contains(in, d.id.String()) && !slices.ContainsFunc(in, func(o string) bool { return !f.net.disk(diskID(o)).broken }) {
 				f.tracef("disk %d: is repaired", d.n)
@@ -186,7 +186,7 @@ func (f *faults) pauseMoves() {
 // previous one. Safety must not depend on the plan.
 func (f *faults) meddle() {
 	lasts := f.between(0, min(5*time.Second, f.until-f.now))
-	f.cell.manualUntil = f.now + lasts
+	f.control.manualUntil = f.now + lasts
 	for range 1 + f.rand.IntN(4) {
 		f.after(f.between(0, lasts), func() {
 			of := f.sim
@@ -200,21 +200,21 @@ func (f *faults) meddle() {
 
 // arbitraryMove returns a move that is legal now, however useless, or nil.
 func (f *faults) arbitraryMove(id block.VolumeID) *metapb.Move {
-	runs := slices.Collect(f.view().Runs(id))
-	for try := 0; try < 5 && len(runs) > 0; try++ {
+	groups := slices.Collect(f.view().ExtentGroups(id))
+	for try := 0; try < 5 && len(groups) > 0; try++ {
 		m := &metapb.Move{Reason: oneOf(f.rand, metapb.Move_REBUILD, metapb.Move_POLICY, metapb.Move_BALANCE), Urgent: f.chance(20)}
 		if f.chance(75) {
-			m.FromDisk = oneOf(f.rand, oneOf(f.rand, runs...).Disks...)
+			m.FromDisk = oneOf(f.rand, oneOf(f.rand, groups...).Disks...)
 		}
 		if to := oneOf(f.rand, f.view().Disks()...); m.FromDisk == "" || f.chance(75) {
 			m.ToDisk = to.Id
 		}
-		for _, i := range f.rand.Perm(len(runs)) {
-			if f.legal(m, runs[i]) && f.chance(70) {
-				m.Runs = append(m.Runs, runs[i].Index)
+		for _, i := range f.rand.Perm(len(groups)) {
+			if f.legal(m, groups[i]) && f.chance(70) {
+				m.ExtentGroups = append(m.ExtentGroups, groups[i].Index)
 			}
 		}
-		if len(m.Runs) > 0 {
+		if len(m.ExtentGroups) > 0 {
 			return m
 		}
 	}
@@ -223,7 +223,7 @@ func (f *faults) arbitraryMove(id block.VolumeID) *metapb.Move {
 
 // legal reports whether a move leaves an extent group on one to three nodes, in as many racks as
 // before.
-func (f *faults) legal(m *metapb.Move, r *metapb.Run) bool {
+func (f *faults) legal(m *metapb.Move, r *metapb.ExtentGroup) bool {
 	if m.FromDisk != "" && !slices.Contains(r.Disks, m.FromDisk) || slices.Contains(r.Disks, m.ToDisk) {
 		return false
 	}

@@ -11,12 +11,12 @@ import (
 
 // The source is out on a disk, where its snapshots still count as in sync.
 func TestHowLongAResyncWaitsForTheSource(t *testing.T) {
-	s := start(t, 1, setup{nodes: 3, copies: 2})
+	s := start(t, 1, setup{nodes: 3, replicas: 2})
 	n1, target := s.device("n1"), s.on(1)
 	s.allocate(n1, 0, s.on(0), target)
 	var snapshots []*sim
 	for i := range 2 {
-		o := s.cut(fmt.Sprint("snapshot-", i), true)
+		o := s.clone(fmt.Sprint("snapshot-", i), true)
 		s.until("the snapshot is taken", func() bool { return !o.pending() })
 		snapshots = append(snapshots, o)
 	}
@@ -41,7 +41,7 @@ func TestResyncOfAMissedSnapshotWaitsForItsReference(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	out := s.on(2)
 	take := func(name string) *sim {
-		o := s.cut(name, true)
+		o := s.clone(name, true)
 		s.until("the snapshot is taken", func() bool { return !o.pending() })
 		return o
 	}

@@ -12,9 +12,9 @@ const bulk = 256 << 10
 
 // overloaded is a volume with three replicas whose device has no request timeout.
 func overloaded(t *testing.T) (s *sim, n1 *device) {
-	s = start(t, 1, setup{copies: 3, patient: true})
+	s = start(t, 1, setup{replicas: 3, patient: true})
 	n1 = s.device("n1")
-	s.do(n1, write(0, blockSize), write(runSize, blockSize), flush())
+	s.do(n1, write(0, blockSize), write(groupSize, blockSize), flush())
 	return s, n1
 }
 
@@ -64,7 +64,7 @@ func TestOverloadFailsNothing(t *testing.T) {
 			s.limit(limit)
 			session, end := n1.name.session, s.now+2*time.Minute
 			for s.flood(n1, end); s.now < end; s.run(3 * time.Second) {
-				r := n1.submit(read(runSize, blockSize)) // every lease arrives expired
+				r := n1.submit(read(groupSize, blockSize)) // every lease arrives expired
 				s.within(20*time.Second, "a read beside the writes", func() bool { return r.done })
 				s.done(n1.submit(flush()))
 			}
@@ -88,7 +88,7 @@ func TestReplicasWithABacklogLag(t *testing.T) {
 			}
 			s.flood(n1, s.now+20*time.Second)
 			check := func() {
-				for _, m := range s.status().Members {
+				for _, m := range s.status().Replicas {
 					if m.Lags != want[m.Disk] {
 						s.failf("the replica on disk %d lags: %t", s.net.disk(m.Disk).n, m.Lags)
 					}

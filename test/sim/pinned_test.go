@@ -27,7 +27,7 @@ var randomFamilies = map[string]func(*testing.T){
 // TestPinnedTraces shows that a refactoring has changed no behaviour. After an intended change, run it
 // with -update. To find an unintended one, compare its output with -tell before and after.
 func TestPinnedTraces(t *testing.T) {
-	if *seedFlag >= 0 || *baseFlag > 0 || *copiesFlag > 0 || *movesFlag || *relayedFlag {
+	if *seedFlag >= 0 || *baseFlag > 0 || *replicasFlag > 0 || *movesFlag || *relayedFlag {
 		return // the flags ask for other runs
 	}
 	defer func() { *seedFlag = -1 }()

@@ -26,7 +26,7 @@ func TestRandomPosted(t *testing.T) {
 
 func postedRun(t *testing.T, seed uint64) *sim {
 	t.Helper()
-	c := randomSetup(seed, *copiesFlag)
+	c := randomSetup(seed, *replicasFlag)
 	c.direct = true
 	return randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
 		f := o.faults
@@ -36,7 +36,7 @@ func postedRun(t *testing.T, seed uint64) *sim {
 			o.at(at, f.copyVolume)
 			for _, window := range []time.Duration{100 * time.Millisecond, 3500 * time.Millisecond} { // its start, its commit
 				o.at(at+o.between(0, window), func() {
-					o.burstAround(oneOf(o.rand, f.kill, f.powerCut, f.powerCut, f.strike, f.grantAnew, badWrite, f.badRead, f.badSync))
+					o.burstAround(oneOf(o.rand, f.kill, f.powerCut, f.powerCut, f.strike, f.grantAgain, badWrite, f.badRead, f.badSync))
 				})
 			}
 		}

@@ -11,8 +11,8 @@ import (
 // change no replicated state, and are tested in server/image.
 func TestRandomPreallocated(t *testing.T) {
 	eachSeed(t, 5, func(t *testing.T, seed uint64) {
-		c := randomSetup(seed, *copiesFlag)
-		c.size = zigzagRuns * runSize
+		c := randomSetup(seed, *replicasFlag)
+		c.size = zigzagGroups * groupSize
 		randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
 			for at := time.Duration(0); o.now+at < end; at += o.between(0, 8*time.Second) {
 				o.after(at, func() {
@@ -26,21 +26,21 @@ func TestRandomPreallocated(t *testing.T) {
 }
 
 func TestPreallocationStartsWithTheFirstWrite(t *testing.T) {
-	for _, runs := range []int{33, 321} {
-		s := start(t, 1, setup{copies: 3, size: int64(runs) * runSize})
+	for _, groups := range []int{33, 321} {
+		s := start(t, 1, setup{replicas: 3, size: int64(groups) * groupSize})
 		if err := s.trySet(&metapb.Policy{Preallocate: new(true)}); err != nil {
 			t.Fatal(err)
 		}
 		d := s.device("n1")
 		s.do(d, read(0, blockSize))
-		if s.run(10 * time.Second); s.view().RunCount(s.id) > 0 {
+		if s.run(10 * time.Second); s.view().ExtentGroupCount(s.id) > 0 {
 			t.Fatal("a blank volume has extent groups, so it cannot be formatted")
 		}
 		before := s.volume().Version
 		s.do(d, write(0, blockSize))
-		s.until("all groups are allocated", func() bool { return s.view().RunCount(s.id) == runs })
-		if commits := int(s.volume().Version - before); commits != 1+runs/16 {
-			t.Errorf("%d groups took %d commands", runs, commits)
+		s.until("all groups are allocated", func() bool { return s.view().ExtentGroupCount(s.id) == groups })
+		if commits := int(s.volume().Version - before); commits != 1+groups/16 {
+			t.Errorf("%d groups took %d commands", groups, commits)
 		}
 	}
 }

@@ -17,36 +17,36 @@ var (
 	baseFlag = flag.Uint64("base", 0, "with -runs: the first seed; 0: a new one")
 	allFlag  = flag.Bool("all", false, "go on with the other seeds after a failure")
 
-	movesFlag  = flag.Bool("moves", false, "let the primary move in random runs")
-	copiesFlag = flag.Int("copies", 0, "how many copies volumes have in random runs; 0: as the seed says")
+	movesFlag    = flag.Bool("moves", false, "let the primary move in random runs")
+	replicasFlag = flag.Int("copies", 0, "how many copies volumes have in random runs; 0: as the seed says")
 )
 
 // TestRandom injects random faults into a random workload and checks every reply. Each seed is one
 // run.
 func TestRandom(t *testing.T) {
 	if *seedFlag > 0 {
-		s := randomRun(t, uint64(*seedFlag), *copiesFlag)
+		s := randomRun(t, uint64(*seedFlag), *replicasFlag)
 		if testing.Verbose() {
 			s.dump()
 		}
 		return
 	}
-	base, runs := seedRange(fixedRuns, *runsFlag)
-	t.Logf("%d runs from seed %d", runs, base)
-	for seed := base; seed < base+uint64(runs) && (*allFlag || !t.Failed()); seed++ {
+	base, groups := seedRange(fixedGroups, *runsFlag)
+	t.Logf("%d runs from seed %d", groups, base)
+	for seed := base; seed < base+uint64(groups) && (*allFlag || !t.Failed()); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			defer func() {
 				if t.Failed() {
 					t.Logf("repeat with: go test -count=1 ./test/sim -run '^TestRandom$' -seed %d", seed)
 				}
 			}()
-			randomRun(t, seed, *copiesFlag)
+			randomRun(t, seed, *replicasFlag)
 		})
 	}
 }
 
 // seedRange is the seeds that the flags select: the first few by default, or many others.
-func seedRange(few, many int) (base uint64, runs int) {
+func seedRange(few, many int) (base uint64, groups int) {
 	switch {
 	case *seedFlag > 0:
 		return uint64(*seedFlag), 1
@@ -62,8 +62,8 @@ func seedRange(few, many int) (base uint64, runs int) {
 // -runs say otherwise. -runs counts random runs; a scenario gets a tenth as many.
 func eachSeed(t *testing.T, few int, scenario func(t *testing.T, seed uint64)) {
 	t.Helper()
-	base, runs := seedRange(few, max(1, *runsFlag/10))
-	for seed := base; seed < base+uint64(runs) && (*allFlag || !t.Failed()); seed++ {
+	base, groups := seedRange(few, max(1, *runsFlag/10))
+	for seed := base; seed < base+uint64(groups) && (*allFlag || !t.Failed()); seed++ {
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { scenario(t, seed) }) {
 			t.Logf("repeat with: go test -count=1 ./test/sim -run '^%s$' -seed %d", t.Name(), seed)
 		}
@@ -75,7 +75,7 @@ func TestSameSeedSameRun(t *testing.T) {
 	for seed := uint64(1); seed <= 5; seed++ {
 		digests := make([]uint64, 2)
 		for i := range digests {
-			t.Run(fmt.Sprintf("%d.%d", seed, i), func(t *testing.T) { digests[i] = randomRun(t, seed, *copiesFlag).digest })
+			t.Run(fmt.Sprintf("%d.%d", seed, i), func(t *testing.T) { digests[i] = randomRun(t, seed, *replicasFlag).digest })
 		}
 		if digests[0] != digests[1] {
 			t.Fatalf("seed %d gave two different runs", seed)
@@ -84,33 +84,33 @@ func TestSameSeedSameRun(t *testing.T) {
 }
 
 // randomRun executes the run of a seed. If replicas is 0, the seed chooses the replica count.
-func randomRun(t *testing.T, seed uint64, copies int) *sim {
+func randomRun(t *testing.T, seed uint64, replicas int) *sim {
 	t.Helper()
-	return randomRunWith(t, seed, copies, func(*owner, time.Duration) {})
+	return randomRunWith(t, seed, replicas, func(*owner, time.Duration) {})
 }
 
 // randomRunWith lets extra schedule further events, up to the time at which the faults end.
-func randomRunWith(t *testing.T, seed uint64, copies int, extra func(o *owner, end time.Duration)) *sim {
+func randomRunWith(t *testing.T, seed uint64, replicas int, extra func(o *owner, end time.Duration)) *sim {
 	t.Helper()
-	return randomRunOn(t, seed, randomSetup(seed, copies), extra)
+	return randomRunOn(t, seed, randomSetup(seed, replicas), extra)
 }
 
 // randomSetup draws the cluster and the volume of a seed.
-func randomSetup(seed uint64, copies int) setup {
+func randomSetup(seed uint64, replicas int) setup {
 	r := rand.New(rand.NewPCG(seed, 0x73657475))
-	if drawn := []int{1, 1, 2, 3, 3}[r.IntN(5)]; copies == 0 {
-		copies = drawn
+	if drawn := []int{1, 1, 2, 3, 3}[r.IntN(5)]; replicas == 0 {
+		replicas = drawn
 	}
-	nodes := copies + r.IntN(4)
+	nodes := replicas + r.IntN(4)
 	c := setup{
 		nodes: nodes, racks: oneOf(r, 0, 2, 3, 3), disks: 1 + r.IntN(3), unequal: r.IntN(4) > 0, scatter: r.IntN(3) == 0,
-		copies: copies, moves: *movesFlag, mixed: r.IntN(6) == 0, sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * runSize,
+		replicas: replicas, moves: *movesFlag, mixed: r.IntN(6) == 0, sockets: 1 + r.IntN(4), size: (1 + r.Int64N(5)) * groupSize,
 		writeThrough: r.IntN(5) == 0, errorOnFull: r.IntN(5) == 0, direct: r.IntN(4) < 3,
 		timeout: 1500*time.Millisecond + time.Duration(r.Int64N(int64(2*time.Second))),
 		relayed: r.IntN(4) == 0 || *relayedFlag, unchecked: r.IntN(5) == 0, tinyCache: r.IntN(3) == 0, restless: r.IntN(2) == 0,
 		patient: r.IntN(3) > 0,
 	}
-	c.rots = copies > 1 && !c.unchecked && r.IntN(3) == 0
+	c.rots = replicas > 1 && !c.unchecked && r.IntN(3) == 0
 	return c
 }
 
@@ -143,7 +143,7 @@ func randomRunOn(t *testing.T, seed uint64, c setup, extra func(o *owner, end ti
 	s.settle(o) // a late grant may have replaced the primary
 	for _, c := range o.made {
 		if c.volume() != nil {
-			c.judgeCut()
+			c.judgeClone()
 		}
 	}
 	s.atRest(o, f.blackouts || f.parted)
@@ -165,7 +165,7 @@ func (s *sim) settle(o *owner) {
 		}
 		flushed = true
 		// Every extent group can be allocated and written.
-		for off := int64(0); off < s.volume().Size; off += runSize {
+		for off := int64(0); off < s.volume().Size; off += groupSize {
 			flushed = flushed && answered(write(off, blockSize))
 		}
 		flushed = flushed && answered(flush())
@@ -185,7 +185,7 @@ func (s *sim) problem() string {
 	if s.volume().Policy.Replicas > 1 && !s.whole() {
 		return "not all members are in"
 	}
-	if n := st.InFlight + st.Queued + st.Blocked + st.Births + st.Space + st.Syncing; n > 0 {
+	if n := st.InFlight + st.Queued + st.Blocked + st.Allocations + st.Space + st.Syncing; n > 0 {
 		return fmt.Sprintf("%d requests are left over", n)
 	}
 	return st.Problem
@@ -206,7 +206,7 @@ func (s *sim) atRest(o *owner, losses bool) {
 	for _, n := range s.net.servers {
 		excuses += n.host.excuses
 	}
-	if s.writeThrough || s.copies > 1 && !losses {
+	if s.writeThrough || s.replicas > 1 && !losses {
 		excuses = 0
 	}
 	if epoch > block.CacheEpoch(1+excuses) {
@@ -220,8 +220,8 @@ func (s *sim) atRest(o *owner, losses bool) {
 		s.failf("at rest: %v", err)
 	}
 	s.provenAtRest()
-	if s.cell.lastOrder > began {
-		s.failf("the planner ordered a move at %v, after its plan was empty", s.cell.lastOrder)
+	if s.control.lastOrder > began {
+		s.failf("the planner ordered a move at %v, after its plan was empty", s.control.lastOrder)
 	}
 	s.blackout()
 	o.dev.connect()

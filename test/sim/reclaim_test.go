@@ -20,13 +20,13 @@ func undo(c *metapb.UndoCommand) *metapb.Command {
 // deletedWithSnapshot returns a deleted volume, and a released snapshot that differs from it.
 func deletedWithSnapshot(t *testing.T, seed uint64, c setup) (s, snapshot *sim) {
 	s, n1 := withData(t, seed, c)
-	snapshot = s.cut("base", true)
+	snapshot = s.clone("base", true)
 	s.until("the snapshot is ready", func() bool { return !snapshot.pending() })
 	s.must("release", undo(&metapb.UndoCommand{Kind: &metapb.UndoCommand_Release{Release: &metapb.ReleaseSnapshotRequest{SnapshotId: snapshot.id.String()}}}))
-	s.do(n1, write(0, 2*blockSize), write(runSize+blockSize, 64*blockSize))
+	s.do(n1, write(0, 2*blockSize), write(groupSize+blockSize, 64*blockSize))
 	s.do(n1, flush())
 	s.release(n1)
-	s.cell.manualUntil = never
+	s.control.manualUntil = never
 	s.must("delete", &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: s.id.String(), PurgeAt: 1}}})
 	return s, snapshot
 }
@@ -35,7 +35,7 @@ func deletedWithSnapshot(t *testing.T, seed uint64, c setup) (s, snapshot *sim) 
 func (s *sim) reclaim(d *disk) {
 	s.t.Helper()
 	c := &metapb.Reclaim{VolumeId: s.id.String(), DeletedAt: s.volume().Deletion.DeletedAt, DiskId: d.id.String()}
-	err := s.cell.apply(fmt.Sprint("reclaim disk ", d.n), undo(&metapb.UndoCommand{Kind: &metapb.UndoCommand_Reclaim{Reclaim: c}})).Err
+	err := s.control.apply(fmt.Sprint("reclaim disk ", d.n), undo(&metapb.UndoCommand{Kind: &metapb.UndoCommand_Reclaim{Reclaim: c}})).Err
 	if err != nil && !errors.Is(err, block.ErrStale) {
 		s.failf("reclaim: %v", err)
 	}
@@ -47,7 +47,7 @@ func (s *sim) undelete() *device {
 	s.must("undelete", undo(&metapb.UndoCommand{Kind: &metapb.UndoCommand_Undelete{Undelete: &metapb.UndeleteVolumeRequest{VolumeId: s.id.String()}}}))
 	d := s.device("n2")
 	s.verify(d)
-	s.do(d, write(blockSize, 2*blockSize), trim(runSize, 8*blockSize))
+	s.do(d, write(blockSize, 2*blockSize), trim(groupSize, 8*blockSize))
 	s.do(d, flush())
 	return d
 }
@@ -55,12 +55,12 @@ func (s *sim) undelete() *device {
 // regains lets the planner restore the replicas of a volume and its snapshot, and checks them.
 func (s *sim) regains(d *device, snapshot *sim) {
 	s.t.Helper()
-	s.cell.manualUntil = 0
+	s.control.manualUntil = 0
 	s.converge()
 	s.verify(d)
 	s.settled()
 	s.provenAtRest()
-	snapshot.judgeCut()
+	snapshot.judgeClone()
 }
 
 func TestReclaimedDiskIsFreed(t *testing.T) {
@@ -71,13 +71,13 @@ func TestReclaimedDiskIsFreed(t *testing.T) {
 		"scrub":  func(s *sim, _ *disk) { s.startScrub(); s.run(10 * time.Millisecond) },
 		"move": func(s *sim, d *disk) {
 			spare := slices.DeleteFunc(s.net.allDisks(), s.isIn)[0]
-			s.order(&metapb.Move{FromDisk: d.id.String(), ToDisk: spare.id.String(), Runs: []uint32{1, 0}, Reason: metapb.Move_POLICY})
+			s.order(&metapb.Move{FromDisk: d.id.String(), ToDisk: spare.id.String(), ExtentGroups: []uint32{1, 0}, Reason: metapb.Move_POLICY})
 			s.moving()
 		},
 	} {
 		for replica := range 2 { // the primary's own, and another
 			t.Run(fmt.Sprint(name, replica), func(t *testing.T) {
-				s, snapshot := deletedWithSnapshot(t, 1, setup{copies: 3, nodes: 4})
+				s, snapshot := deletedWithSnapshot(t, 1, setup{replicas: 3, nodes: 4})
 				d := s.holders(0)[replica]
 				before(s, d)
 				s.reclaim(d)
@@ -93,7 +93,7 @@ func TestReclaimedDiskIsFreed(t *testing.T) {
 
 // The last replica proves its content without the dead disks, and serves alone.
 func TestReclaimOfDeadDisks(t *testing.T) {
-	s, snapshot := deletedWithSnapshot(t, 1, setup{copies: 3})
+	s, snapshot := deletedWithSnapshot(t, 1, setup{replicas: 3})
 	s.closes()
 	dead := []*disk{s.on(0), s.on(1)}
 	for _, d := range dead {
@@ -116,10 +116,10 @@ func TestReclaimOfDeadDisks(t *testing.T) {
 // TestRandomReclaims reclaims replicas while servers restart, and moves, resyncs and scrubs run.
 func TestRandomReclaims(t *testing.T) {
 	eachSeed(t, 5, func(t *testing.T, seed uint64) {
-		s, snapshot := deletedWithSnapshot(t, seed, setup{copies: 3, nodes: 3 + int(seed%2), disks: 2, scatter: true, mixed: true, size: 3 * runSize})
-		s.cell.manualUntil, s.cell.trouble = 0, 10 // this planner keeps adding the replicas again
+		s, snapshot := deletedWithSnapshot(t, seed, setup{replicas: 3, nodes: 3 + int(seed%2), disks: 2, scatter: true, mixed: true, size: 3 * groupSize})
+		s.control.manualUntil, s.control.trouble = 0, 10 // this planner keeps adding the replicas again
 		for range 30 {
-			d := oneOf(s.rand, s.holders(block.RunIndex(s.rand.IntN(3)))...)
+			d := oneOf(s.rand, s.holders(block.GroupIndex(s.rand.IntN(3)))...)
 			switch n := oneOf(s.rand, s.net.servers...); {
 			case s.chance(50):
 				s.reclaim(d)
@@ -130,7 +130,7 @@ func TestRandomReclaims(t *testing.T) {
 			}
 			s.run(s.between(0, oneOf(s.rand, 30*time.Millisecond, 3*time.Second)))
 		}
-		s.cell.manualUntil, s.cell.trouble = never, 0
+		s.control.manualUntil, s.control.trouble = never, 0
 		for _, n := range s.net.servers {
 			if !n.up {
 				n.start()

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // The invariants of moves and policy changes, checked at every command.
@@ -36,16 +36,16 @@ func (n *network) noteOrders(v *metadata.View, p *metapb.PlanMoves) {
 			continue
 		}
 		n.tracef("leader: move %v of %q from %s to %s: %s, urgent %t",
-			m.Runs, v.Volume(id).GetName(), n.label(m.FromDisk), n.label(m.ToDisk), m.Reason, m.Urgent)
+			m.ExtentGroups, v.Volume(id).GetName(), n.label(m.FromDisk), n.label(m.ToDisk), m.Reason, m.Urgent)
 		t := transfer{id, m.FromDisk, m.ToDisk}
 		o, known := n.orders[t]
 		if !known {
 			o = order{racks: placement.MaxReplicas}
 		}
 		o.racks = min(o.racks, racksToKeep(v, t))
-		for _, member := range v.Members(id) {
-			if v.Disk(diskID(member.DiskId)).Lost {
-				o.lost = append(o.lost, member.DiskId)
+		for _, replica := range v.ReplicaRecords(id) {
+			if v.Disk(diskID(replica.DiskId)).Lost {
+				o.lost = append(o.lost, replica.DiskId)
 			}
 		}
 		n.orders[t] = o
@@ -77,7 +77,7 @@ func racksToKeep(v *metadata.View, t transfer) int {
 	if p.GetSpread() != metapb.Policy_RACK {
 		return 1
 	}
-	out := slices.ContainsFunc(v.Members(t.volume), func(m *metapb.Member) bool { return m.DiskId == t.from && m.State == metapb.Member_OUT })
+	out := slices.ContainsFunc(v.ReplicaRecords(t.volume), func(m *metapb.Replica) bool { return m.DiskId == t.from && m.State == metapb.Replica_OUT })
 	if t.from == "" || !out && !v.Disk(diskID(t.from)).Drained && placement.OfType(v.Disk(diskID(t.from)), p) {
 		return int(p.Replicas)
 	}
@@ -109,9 +109,9 @@ func (n *network) onDistinctNodes(disks []string) bool {
 }
 
 // inSync returns the disks of an extent group whose replicas are marked in.
-func inSync(v *metadata.View, id block.VolumeID, run *metapb.Run) (disks []string) {
-	for _, m := range v.Members(id) {
-		if m.State == metapb.Member_IN && slices.Contains(run.Disks, m.DiskId) {
+func inSync(v *metadata.View, id block.VolumeID, group *metapb.ExtentGroup) (disks []string) {
+	for _, m := range v.ReplicaRecords(id) {
+		if m.State == metapb.Replica_IN && slices.Contains(group.Disks, m.DiskId) {
 			disks = append(disks, m.DiskId)
 		}
 	}
@@ -119,7 +119,7 @@ func inSync(v *metadata.View, id block.VolumeID, run *metapb.Run) (disks []strin
 }
 
 // onlyIn returns the first disk of a that b lacks, or "".
-func onlyIn(a, b *metapb.Run) string {
+func onlyIn(a, b *metapb.ExtentGroup) string {
 	for _, d := range a.Disks {
 		if !slices.Contains(b.Disks, d) {
 			return d
@@ -134,8 +134,8 @@ func (n *network) judgeMoves(before, after *metadata.View) error {
 		if vol.GetSource().GetPending() || after.Volume(id) == nil || after.Volume(id).GetRevert().GetPending() {
 			continue
 		}
-		for was := range before.Runs(id) {
-			is := after.Run(id, block.RunIndex(was.Index))
+		for was := range before.ExtentGroups(id) {
+			is := after.ExtentGroup(id, block.GroupIndex(was.Index))
 			if slices.Equal(was.Disks, is.Disks) {
 				continue
 			}
@@ -152,14 +152,14 @@ func (n *network) judgeMoves(before, after *metadata.View) error {
 	return nil
 }
 
-func (n *network) judgeMove(before, after *metadata.View, t transfer, was, is *metapb.Run) error {
+func (n *network) judgeMove(before, after *metadata.View, t transfer, was, is *metapb.ExtentGroup) error {
 	if had, has := len(inSync(before, t.volume, was)), len(inSync(after, t.volume, is)); has < had {
 		return fmt.Errorf("%d of %d in-sync replicas are left", has, had)
 	}
 	return n.judgeRacks(before, t, was, is)
 }
 
-func (n *network) judgeRacks(v *metadata.View, t transfer, was, is *metapb.Run) error {
+func (n *network) judgeRacks(v *metadata.View, t transfer, was, is *metapb.ExtentGroup) error {
 	o, planned := n.orders[t]
 	// A lost disk protects no rack.
 	lost := func(d string) bool { return v.Disk(diskID(d)).Lost || slices.Contains(o.lost, d) }
@@ -172,7 +172,7 @@ func (n *network) judgeRacks(v *metadata.View, t transfer, was, is *metapb.Run) 
 
 // judgeDrop requires the wanted number of replicas in sync, each with every acknowledged write
 // synced. A write that is still in flight counts as one that follows the drop.
-func (n *network) judgeDrop(before, after *metadata.View, t transfer, was, is *metapb.Run) error {
+func (n *network) judgeDrop(before, after *metadata.View, t transfer, was, is *metapb.ExtentGroup) error {
 	left := inSync(after, t.volume, is)
 	if after.Reclaimable(t.volume) && after.Grant(t.volume).Generation > before.Grant(t.volume).Generation && len(left) > 0 {
 		return nil // a Reclaim
@@ -191,7 +191,7 @@ func (n *network) judgeDrop(before, after *metadata.View, t transfer, was, is *m
 }
 
 // noteWrite and noteSync track the client writes that a replica has not synced.
-func (v *volume) noteWrite(m member.Replica, w *block.Request, err error) {
+func (v *volume) noteWrite(m replicaio.Replica, w *block.Request, err error) {
 	d, l := handleOf(m).disk, v.net.ledger(v.id)
 	if err == nil || errors.Is(err, block.ErrCorrupt) { // a repair completes the write
 		l.reached[w] = append(l.reached[w], d)
@@ -201,7 +201,7 @@ func (v *volume) noteWrite(m member.Replica, w *block.Request, err error) {
 	}
 }
 
-func (v *volume) noteSync(m member.Replica, err error) {
+func (v *volume) noteSync(m replicaio.Replica, err error) {
 	if err == nil {
 		delete(handleOf(m).disk.unsynced, v.id)
 	}

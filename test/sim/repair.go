@@ -12,41 +12,41 @@ import (
 
 // This file schedules the calls of the production repair code.
 
-// readMarks reads the replicas' dirty bits one after another and merges them.
-func (v *volume) readMarks(a core.ReadMarks, left []*core.Copy, all []block.ExtentMarks) {
+// readDirtyBits reads the replicas' dirty bits one after another and merges them.
+func (v *volume) readDirtyBits(a core.ReadDirtyBits, left []*core.Replica, all []block.DirtyExtent) {
 	if len(left) == 0 {
 		v.dirty = 0
 		for _, x := range all {
 			v.dirty += bits.OnesCount64(x.Regions)
 		}
 		v.tracef("volume: %d extents are marked", len(all))
-		v.event(func(c *core.Core) { c.Marked(a, all, nil, nil) })
+		v.event(func(c *core.Core) { c.DirtyBitsRead(a, all, nil, nil) })
 		return
 	}
-	cp, g := left[0], v.core.Generation()
-	var marks []block.ExtentMarks
-	m := cp.Member
+	rep, g := left[0], v.core.Generation()
+	var dirty []block.DirtyExtent
+	m := rep.Handle
 	v.call(looks, m, func() (err error) {
-		marks, err = m.Marks(context.Background(), g)
+		dirty, err = m.DirtyExtents(context.Background(), g)
 		return err
 	}, func(err error) {
 		if err != nil {
-			v.event(func(c *core.Core) { c.Marked(a, nil, cp, err) })
+			v.event(func(c *core.Core) { c.DirtyBitsRead(a, nil, rep, err) })
 			return
 		}
-		v.readMarks(a, left[1:], repair.MergeDirtyBits(all, marks))
+		v.readDirtyBits(a, left[1:], repair.MergeDirtyBits(all, dirty))
 	})
 }
 
 // callKinds maps the calls of a repair to the disk operations that a scenario can stall.
 var callKinds = [...]kind{repair.Inspects: looks, repair.Resolves: repairs, repair.Reads: reads, repair.Writes: repairs}
 
-// equalise carries out a RepairRange, in steps of either size that production uses.
-func (v *volume) equalise(a core.Equalise) {
+// repairRange carries out a RepairRange, in steps of either size that production uses.
+func (v *volume) repairRange(a core.RepairRange) {
 	v.runSteps(a, repair.Split(a, oneOf[int64](v.rand, repair.ContendedStep, repair.MaxStep)), 0)
 }
 
-func (v *volume) runSteps(a core.Equalise, left []core.Equalise, copied int64) {
+func (v *volume) runSteps(a core.RepairRange, left []core.RepairRange, copied int64) {
 	buffer := v.takeBuffer()
 	step := repair.NewStep(left[0], v.core.Generation(), v.rand.Uint64(), buffer)
 	v.runTask(step, left[0].Offset, func() {
@@ -57,8 +57,8 @@ func (v *volume) runSteps(a core.Equalise, left []core.Equalise, copied int64) {
 			return
 		}
 		v.tracef("volume: disk %d made equal to %d in [%d, +%d) seq %d, %d bytes copied: %s",
-			diskOf(a.To.Member), diskOf(a.From.Member), a.Offset, a.Length, a.Sequence, copied, outcome(r.Err))
-		v.event(func(c *core.Core) { c.Equalised(a, copied, r.Of, r.Err) })
+			diskOf(a.To.Handle), diskOf(a.From.Handle), a.Offset, a.Length, a.Sequence, copied, outcome(r.Err))
+		v.event(func(c *core.Core) { c.RangeRepaired(a, copied, r.Of, r.Err) })
 	})
 }
 
@@ -71,7 +71,7 @@ func (v *volume) runTask(s repair.Task, off int64, done func()) {
 		return
 	}
 	for _, c := range calls {
-		k, on := callKinds[c.Kind], c.Copy.Member
+		k, on := callKinds[c.Kind], c.Replica.Handle
 		v.call(k, on, func() error {
 			if k == repairs {
 				handleOf(on).beforeChainEdit()

@@ -15,7 +15,7 @@ import (
 // Disks that return to an earlier state, and the driver's part in the stamps that reveal them.
 
 func (v *volume) storeStamp(a core.StoreStamp) {
-	m, g := a.Copy.Member, v.core.Generation()
+	m, g := a.Replica.Handle, v.core.Generation()
 	v.call(records, m, func() error {
 		err := handleOf(m).StoreStamp(context.Background(), g, a.Stamp)
 		v.tracef("disk %d: stamp %d: %s", diskOf(m), a.Stamp, outcome(err))
@@ -148,7 +148,7 @@ func (f *faults) mayHoldLastReplica(s *server) bool {
 
 // witnessed reports whether the metadata has a later stamp for every replica in the backup.
 func (f *faults) witnessed(b *backup) bool {
-	return !slices.ContainsFunc(f.view().Members(f.id), func(m *metapb.Member) bool {
+	return !slices.ContainsFunc(f.view().ReplicaRecords(f.id), func(m *metapb.Replica) bool {
 		d := f.net.disk(diskID(m.DiskId))
 		return m.Stamp <= b.stamps[d] && slices.Contains(b.disks, d)
 	})
@@ -174,7 +174,7 @@ func (f *faults) recoversFromRollback() bool {
 // is not about to be marked out there by a running takeover or a network fault. Once the volume
 // has had a single replica, faults hit several servers at once, so none is dispensable.
 func (f *faults) dispensable(s *server) bool {
-	if f.copies == 1 || grantedTo(f.view().Grant(f.id)) == "granted" {
+	if f.replicas == 1 || grantedTo(f.view().Grant(f.id)) == "granted" {
 		return false
 	}
 	elsewhere := func(id string) bool {
@@ -183,7 +183,7 @@ func (f *faults) dispensable(s *server) bool {
 		return d.host != s.host && !d.broken && !mute && !f.net.route(f.primary(), d.host.server).cut
 	}
 	for id := range volumesOf(f.view()) {
-		for r := range f.view().Runs(id) {
+		for r := range f.view().ExtentGroups(id) {
 			if !slices.ContainsFunc(inSync(f.view(), id, r), elsewhere) {
 				return false
 			}

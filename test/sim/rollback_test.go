@@ -105,10 +105,10 @@ func TestH53RollbackBesideARunningReplica(t *testing.T) {
 		setup  setup
 		victim [2]int // the range of servers
 	}{
-		{"a replica", setup{copies: 3}, [2]int{2, 3}},
-		{"the primary", setup{copies: 3}, [2]int{0, 1}},
-		{"a majority", setup{copies: 3}, [2]int{0, 2}},
-		{"write-through, no checksums", setup{copies: 2, writeThrough: true, unchecked: true}, [2]int{0, 1}},
+		{"a replica", setup{replicas: 3}, [2]int{2, 3}},
+		{"the primary", setup{replicas: 3}, [2]int{0, 1}},
+		{"a majority", setup{replicas: 3}, [2]int{0, 2}},
+		{"write-through, no checksums", setup{replicas: 2, writeThrough: true, unchecked: true}, [2]int{0, 1}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			eachRollback(t, []time.Duration{atOnce, cleared}, func(t *testing.T, how rollbackCase) {
@@ -129,7 +129,7 @@ func TestH53RollbackBesideARunningReplica(t *testing.T) {
 // TestH53RollbackWhileAllServersRestart: the metadata is the witness.
 func TestH53RollbackWhileAllServersRestart(t *testing.T) {
 	eachRollback(t, []time.Duration{witnessed, cleared}, func(t *testing.T, how rollbackCase) {
-		s := start(t, 1, setup{copies: 3})
+		s := start(t, 1, setup{replicas: 3})
 		n1 := s.device("n1")
 		w := s.loseWrite(n1, how, s.server)
 		s.killedAll()
@@ -142,14 +142,14 @@ func TestH53RollbackWhileAllServersRestart(t *testing.T) {
 // TestH53RollbackWithoutAQuorum: the metadata has witnessed nothing, so the dirty bits are kept and
 // the stamps of the other replicas decide.
 func TestH53RollbackWithoutAQuorum(t *testing.T) {
-	s := start(t, 1, setup{copies: 3})
+	s := start(t, 1, setup{replicas: 3})
 	n1 := s.device("n1")
 	s.do(n1, write(X, blockSize), flush())
 	s.run(cleared)
-	s.cell.down = true
+	s.control.down = true
 	w := s.loseWrite(n1, rollbackCase{kind: frozenImage, before: cleared, after: cleared}, s.server)
 	s.blackout()
-	s.cell.down = false
+	s.control.down = false
 	s.shows(n1, w)
 	s.same()
 	s.unbroken(n1, 1)
@@ -158,14 +158,14 @@ func TestH53RollbackWithoutAQuorum(t *testing.T) {
 // TestH53RollbackToAnIdleMoment: after a blackout the reverted disk alone has no unflushed bits. It
 // must not become the source of those that have the write, although no stamp was witnessed.
 func TestH53RollbackToAnIdleMoment(t *testing.T) {
-	s := start(t, 1, setup{copies: 3, writeThrough: true})
+	s := start(t, 1, setup{replicas: 3, writeThrough: true})
 	n1 := s.device("n1")
 	s.do(n1, write(X, blockSize), flush())
 	s.run(cleared)
-	s.cell.down = true
+	s.control.down = true
 	w := s.loseWrite(n1, rollbackCase{kind: frozenImage, before: cleared, after: witnessed}, s.server)
 	s.blackout()
-	s.cell.down = false
+	s.control.down = false
 	s.shows(n1, w)
 	s.same()
 }
@@ -182,8 +182,8 @@ func TestH53RollbackOfTheOnlyReplica(t *testing.T) {
 		s.restart()
 		r := n1.submit(read(X, blockSize))
 		s.waits(20*time.Second, r)
-		if problem := s.status().Problem; !strings.Contains(problem, "rolled back") || !s.view().Members(s.id)[0].RolledBack {
-			s.failf("the status says %q, and the metadata %v", problem, s.view().Members(s.id))
+		if problem := s.status().Problem; !strings.Contains(problem, "rolled back") || !s.view().ReplicaRecords(s.id)[0].RolledBack {
+			s.failf("the status says %q, and the metadata %v", problem, s.view().ReplicaRecords(s.id))
 		}
 		if how.reboot || how.after != cleared { // unflushed bits would raise the cache epoch
 			return
@@ -193,7 +193,7 @@ func TestH53RollbackOfTheOnlyReplica(t *testing.T) {
 		s.restart()
 		s.done(r)
 		s.shows(n1, w)
-		if s.view().Members(s.id)[0].RolledBack {
+		if s.view().ReplicaRecords(s.id)[0].RolledBack {
 			s.failf("the replica still counts as rolled back")
 		}
 	})
@@ -210,7 +210,7 @@ func TestH53RollbackIntoAResync(t *testing.T) {
 	c.host.server.start()
 	s.until("the first repair", func() bool { return len(c.held[repairs]) > 0 })
 	b := c.host.backUp(inPlace, c)
-	s.cell.next("report-stamps", lost, lost, lost)
+	s.control.next("report-stamps", lost, lost, lost)
 	c.release(repairs)
 	s.joins(c)
 	for _, n := range s.net.servers {
@@ -231,18 +231,18 @@ func TestH53RollbackIntoAResync(t *testing.T) {
 
 // TestH53RollbackOfTheSourceOfASnapshot: neither the snapshot nor a new replica gets older content.
 func TestH53RollbackOfTheSourceOfASnapshot(t *testing.T) {
-	s := start(t, 1, setup{copies: 2, nodes: 3})
+	s := start(t, 1, setup{replicas: 2, nodes: 3})
 	n1 := s.device("n1")
 	s.allocate(n1, 0, s.on(0), s.on(1))
 	w := s.loseWrite(n1, rollbackCase{kind: frozenImage, before: cleared, after: cleared}, s.server)
-	snapshot := s.cut("snapshot", true)
+	snapshot := s.clone("snapshot", true)
 	s.setPaused(false)
 	s.mark(metapb.MarkDisks_DRAINED, s.on(1))
 	s.restart()
-	s.until("the drain ends", func() bool { return !s.hasRuns(s.on(1).id.String()) })
+	s.until("the drain ends", func() bool { return !s.hasGroups(s.on(1).id.String()) })
 	s.shows(n1, w)
 	s.same()
-	snapshot.judgeCut()
+	snapshot.judgeClone()
 }
 
 // TestH53RollbackOfAPrimaryInMemory: a primary finds a stamp from its own future, and retires.
@@ -250,8 +250,8 @@ func TestH53RollbackOfAPrimaryInMemory(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	v := s.server.find(s.id)
 	g := v.core.Generation()
-	for _, cp := range v.copies {
-		if m := handleOf(cp.Member); m.link != nil {
+	for _, rep := range v.replicas {
+		if m := handleOf(rep.Handle); m.link != nil {
 			if err := m.StoreStamp(t.Context(), g, 1000); err != nil {
 				s.failf("%v", err)
 			}
@@ -283,9 +283,9 @@ func TestCrashIsNoRollback(t *testing.T) {
 
 // TestStampsAreRare: a busy volume costs a stamp every 5 s, and an idle one costs none.
 func TestStampsAreRare(t *testing.T) {
-	s := start(t, 1, setup{copies: 3})
+	s := start(t, 1, setup{replicas: 3})
 	n1, reports := s.device("n1"), 0
-	s.cell.proposed = func(kind string) {
+	s.control.proposed = func(kind string) {
 		if kind == "report-stamps" {
 			reports++
 		}

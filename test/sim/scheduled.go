@@ -11,7 +11,7 @@ import (
 // scheduled is a replica below production's scheduler. It turns the workers into events, and watches
 // the posted operations.
 type scheduled struct {
-	*replica.Copy
+	*replica.Replica
 	handle *handle
 	kind   kind
 	commit bool // the operation is a write with a chained sync
@@ -20,7 +20,7 @@ type scheduled struct {
 // start starts a read or write, as the primary's driver and a link's server do. Each has its own
 // scheduler, so that its worker is delayed separately.
 func (m *handle) start(k kind, io *block.IO, commit bool, done func(error)) {
-	s := &scheduled{Copy: m.Copy, handle: m, kind: k, commit: commit}
+	s := &scheduled{Replica: m.Replica, handle: m, kind: k, commit: commit}
 	iosched.New(s.spawn).Queue(s).Start(iosched.Request{
 		Context: context.Background(), IO: io, Reserved: m.link == nil && io.Op.Mutates(), Done: &result{disk: m.disk, done: done},
 	}, nil)
@@ -46,11 +46,11 @@ func (s *scheduled) TryReserve(io *block.IO) bool { return s.Reserve(io) == nil 
 // fall between the two.
 func (s *scheduled) Execute(t block.Transfer) (bool, error) {
 	if t.Wait != block.WaitForNothing {
-		return s.Copy.Execute(t)
+		return s.Replica.Execute(t)
 	}
 	p, volume, io := s.handle.disk.posted, s.handle.volume, t.IO
 	t.Commit, t.Done = s.commit && p.chance(75), &posting{Completion: t.Done, on: p, volume: volume}
-	if accepted, err := s.Copy.Execute(t); !accepted {
+	if accepted, err := s.Replica.Execute(t); !accepted {
 		return false, err
 	}
 	p.count("posted: %s", io.Op)
@@ -62,7 +62,7 @@ func (s *scheduled) Execute(t block.Transfer) (bool, error) {
 // Submit implements iosched.Replica. It sometimes waits, as the readers of connections do.
 func (s *scheduled) Submit(bool) {
 	d := s.handle.disk
-	s.Copy.Submit(d.posted.chance(20))
+	s.Replica.Submit(d.posted.chance(20))
 	d.reopenIfEnded()
 }
 

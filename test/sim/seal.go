@@ -11,25 +11,25 @@ import (
 
 // The driver's part in connecting to replicas, and in leaving them.
 
-func (v *volume) seal(a core.SealCopy) {
-	if !slices.Contains(v.copies, a.Copy) {
-		v.copies = append(v.copies, a.Copy)
+func (v *volume) seal(a core.SealReplica) {
+	if !slices.Contains(v.replicas, a.Replica) {
+		v.replicas = append(v.replicas, a.Replica)
 	}
-	m := v.reach(a.Copy.Disk)
+	m := v.reach(a.Replica.Disk)
 	if m == nil {
-		err := fmt.Errorf("%w: no disk %s", block.ErrUnavailable, a.Copy.Disk)
-		v.later(time.Millisecond, func() { v.event(func(c *core.Core) { c.Sealed(a.Copy, nil, block.Sealed{}, err) }) })
+		err := fmt.Errorf("%w: no disk %s", block.ErrUnavailable, a.Replica.Disk)
+		v.later(time.Millisecond, func() { v.event(func(c *core.Core) { c.Sealed(a.Replica, nil, block.Sealed{}, err) }) })
 		return
 	}
 	var sealed block.Sealed
 	g := v.core.Generation()
-	v.sealing[a.Copy] = m
+	v.sealing[a.Replica] = m
 	answer := func(err error) {
-		delete(v.sealing, a.Copy)
+		delete(v.sealing, a.Replica)
 		if err != nil && m.link != nil {
 			m.link.fail("not sealed")
 		}
-		v.event(func(c *core.Core) { c.Sealed(a.Copy, m, sealed, err) })
+		v.event(func(c *core.Core) { c.Sealed(a.Replica, m, sealed, err) })
 	}
 	// A link starts with a hello, which tells the replica which attempt is newer.
 	v.ask(m, func() error { return m.open(a.Volume) }, func(err error) {
@@ -53,12 +53,12 @@ func (v *volume) hangUp() {
 			v.hangUp()
 			return
 		}
-		for _, cp := range v.copies {
-			if l := linkOf(cp.Member); l != nil {
+		for _, rep := range v.replicas {
+			if l := linkOf(rep.Handle); l != nil {
 				l.fail("closed")
 			}
-			if cp.Member != nil {
-				handleOf(cp.Member).abandon()
+			if rep.Handle != nil {
+				handleOf(rep.Handle).abandon()
 			}
 		}
 	})
@@ -66,7 +66,7 @@ func (v *volume) hangUp() {
 
 // abortSeal closes the link of a seal. A local one is waited for.
 func (v *volume) abortSeal(a core.AbortSeal) {
-	if m := v.sealing[a.Copy]; m != nil && m.link != nil {
+	if m := v.sealing[a.Replica]; m != nil && m.link != nil {
 		m.link.fail("a seal makes no progress")
 	}
 }

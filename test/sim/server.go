@@ -16,7 +16,7 @@ import (
 // primary.Manager does with goroutines.
 type server struct {
 	*world
-	cell     *cell
+	control  *controlPlane
 	net      *network
 	host     *host
 	node     string
@@ -41,10 +41,10 @@ type server struct {
 }
 
 // newServer adds a node to the cluster, in its own rack.
-func newServer(c *cell, n *network, h *host, cluster block.ClusterID, g block.Geometry) *server {
+func newServer(c *controlPlane, n *network, h *host, cluster block.ClusterID, g block.Geometry) *server {
 	number := len(n.servers) + 1
 	s := &server{
-		world: c.world, cell: c, net: n, host: h, cluster: cluster, geometry: g,
+		world: c.world, control: c, net: n, host: h, cluster: cluster, geometry: g,
 		node: fmt.Sprintf("storage-%d", number), rack: fmt.Sprintf("rack-%d", number),
 	}
 	h.server = s
@@ -70,7 +70,7 @@ func (s *server) consult(kind string, id block.VolumeID, done func(core.Map, err
 		s.after(s.between(time.Millisecond, time.Second), func() { done(core.Map{}, errNoLeader) })
 		return
 	}
-	s.cell.read(kind, id, done)
+	s.control.read(kind, id, done)
 }
 
 // propose submits a command.
@@ -79,7 +79,7 @@ func (s *server) propose(kind string, cmd *metapb.Command, done func(metadata.Re
 		s.after(s.between(time.Millisecond, time.Second), func() { done(metadata.Result{}, errNoLeader) })
 		return
 	}
-	s.cell.submit(kind, cmd, done)
+	s.control.submit(kind, cmd, done)
 }
 
 // loseSight partitions a server from the metadata service.
@@ -131,7 +131,7 @@ func (s *server) start() {
 			return
 		}
 	}
-	s.cell.hear(s)
+	s.control.hear(s)
 	s.register()
 	s.later(reportEvery, s.report)
 	s.keepCheckpointing()
@@ -144,8 +144,8 @@ const reportEvery = 5 * time.Second
 // report is the heartbeat. It registers again if a delayed registration has replaced this
 // process's. Until then the process gets no grants, and its disks no new data.
 func (s *server) report() {
-	s.cell.hear(s)
-	v, now := s.cell.state.View(), s.registration()
+	s.control.hear(s)
+	v, now := s.control.state.View(), s.registration()
 	if n := v.Node(s.node); n != nil && (n.Process != s.process.String() || slices.ContainsFunc(now.Disks, func(d *metapb.Disk) bool {
 		old := v.Disk(diskID(d.Id))
 		return old.GetState() != d.State || old.ReportedType != d.ReportedType || old.Lost && d.State != metapb.Disk_FAILED ||
@@ -178,7 +178,7 @@ func (s *server) register() {
 				s.later(200*time.Millisecond, s.register)
 				return
 			}
-			for _, v := range s.cell.state.View().Volumes(metadata.Position{}, 0) {
+			for _, v := range s.control.state.View().Volumes(metadata.Position{}, 0) {
 				s.changed(volumeID(v.Id))
 			}
 		})

@@ -11,9 +11,9 @@ import (
 
 // Volumes that two consumers write through their own attachments.
 
-func twoWriters(t *testing.T, copies int) (s *sim, n1, n2 *device) {
+func twoWriters(t *testing.T, replicas int) (s *sim, n1, n2 *device) {
 	t.Helper()
-	s = start(t, 1, setup{copies: copies, shared: true})
+	s = start(t, 1, setup{replicas: replicas, shared: true})
 	n1, n2 = s.device("n1"), s.device("n2")
 	s.do(n1, write(X, blockSize), flush())
 	return s, n1, n2
@@ -81,9 +81,9 @@ func TestSharedCacheEpoch(t *testing.T) {
 
 func TestSharedGrowth(t *testing.T) {
 	s, n1, n2 := twoWriters(t, 3)
-	testkit.Check(t, s.resize(4*runSize))
-	s.until("the growth", func() bool { return s.status().Size == 4*runSize })
-	w := write(3*runSize, blockSize)
+	testkit.Check(t, s.resize(4*groupSize))
+	s.until("the growth", func() bool { return s.status().Size == 4*groupSize })
+	w := write(3*groupSize, blockSize)
 	s.do(n1, w)
 	s.shows(n2, w)
 	if n1.name.session != 1 || n2.name.session != 1 {
@@ -93,11 +93,11 @@ func TestSharedGrowth(t *testing.T) {
 
 // TestSharedRandom is TestRandom with a second consumer, which overwrites the same blocks.
 func TestSharedRandom(t *testing.T) {
-	eachSeed(t, fixedRuns/4, func(t *testing.T, seed uint64) {
+	eachSeed(t, fixedGroups/4, func(t *testing.T, seed uint64) {
 		r := rand.New(rand.NewPCG(seed, 0x73686172))
-		copies := oneOf(r, 1, 2, 3, 3)
+		replicas := oneOf(r, 1, 2, 3, 3)
 		s := start(t, seed, setup{
-			shared: true, copies: copies, nodes: copies + r.IntN(3), disks: 1 + r.IntN(2), moves: *movesFlag, sockets: 1 + r.IntN(4),
+			shared: true, replicas: replicas, nodes: replicas + r.IntN(3), disks: 1 + r.IntN(2), moves: *movesFlag, sockets: 1 + r.IntN(4),
 			writeThrough: r.IntN(5) == 0, relayed: r.IntN(4) == 0 || *relayedFlag,
 		})
 		first, second := newOwner(s), newOwnerOn(s, "n3", "n4")
@@ -120,7 +120,7 @@ func TestSharedRandom(t *testing.T) {
 		s.settle(first)
 		for _, c := range first.made {
 			if c.volume() != nil {
-				c.judgeCut()
+				c.judgeClone()
 			}
 		}
 		s.atRest(first, f.blackouts || f.parted)

@@ -25,15 +25,15 @@ const sharedAt = 0
 
 func newFamily(t *testing.T, c setup) *family {
 	t.Helper()
-	c.size = max(c.size, runSize)
+	c.size = max(c.size, groupSize)
 	s := start(t, 1, c)
 	f := &family{sim: s, dev: s.device("n1"), stored: c.size}
 	var disks []*disk
-	for n := range s.copies {
+	for n := range s.replicas {
 		disks = append(disks, s.on(n))
 	}
-	for run := range block.RunIndex(c.size / runSize) {
-		s.allocate(f.dev, run, disks...)
+	for group := range block.GroupIndex(c.size / groupSize) {
+		s.allocate(f.dev, group, disks...)
 	}
 	s.fillAll(f.dev)
 	s.do(f.dev, flush())
@@ -46,7 +46,7 @@ func (f *family) age(rounds int) {
 	f.t.Helper()
 	const page = 2 * blockSize
 	for range rounds {
-		o := f.cut(fmt.Sprint("snapshot-", len(f.snapshots)), true)
+		o := f.clone(fmt.Sprint("snapshot-", len(f.snapshots)), true)
 		f.until("the snapshot is taken", func() bool { return !o.pending() })
 		f.snapshots = append(f.snapshots, o)
 		for range 3 * f.size >> 20 {
@@ -98,7 +98,7 @@ func (f *family) drainAll(d *disk) {
 
 func (f *family) dropAll(d *disk) {
 	f.each(func(o *sim) {
-		o.orderDrop(uint32(f.copies-1), d, 0)
+		o.orderDrop(uint32(f.replicas-1), d, 0)
 		o.emptied(d)
 	})
 }
@@ -111,9 +111,9 @@ func (f *family) rebuildAll(d *disk) {
 
 // startMove orders a move of the volume alone.
 func (s *sim) startMove(from, to *disk) {
-	s.cell.manualUntil = never
+	s.control.manualUntil = never
 	s.setPaused(false)
-	s.order(&metapb.Move{FromDisk: from.id.String(), ToDisk: to.id.String(), Runs: []uint32{0}, Reason: metapb.Move_BALANCE})
+	s.order(&metapb.Move{FromDisk: from.id.String(), ToDisk: to.id.String(), ExtentGroups: []uint32{0}, Reason: metapb.Move_BALANCE})
 }
 
 func (s *sim) migrates(from, to *disk) {
@@ -137,24 +137,24 @@ func TestFamilyCostsItsStoredBytes(t *testing.T) {
 		setup
 		work func(*family, *disk)
 	}{
-		"rebuild":                   {setup{copies: 3, nodes: 4}, (*family).rebuildAll},
-		"rebuild without checksums": {setup{copies: 2, nodes: 3, unchecked: true}, (*family).rebuildAll},
-		"drain":                     {setup{copies: 3, nodes: 4}, (*family).drainAll},
-		"drain of the only replica": {setup{copies: 1, nodes: 2, size: 4 * runSize}, (*family).drainAll},
-		"drop":                      {setup{copies: 3}, (*family).dropAll},
-		"scrub":                     {setup{copies: 2}, func(f *family, _ *disk) { f.each(func(o *sim) { o.scheduledScrub() }) }},
+		"rebuild":                   {setup{replicas: 3, nodes: 4}, (*family).rebuildAll},
+		"rebuild without checksums": {setup{replicas: 2, nodes: 3, unchecked: true}, (*family).rebuildAll},
+		"drain":                     {setup{replicas: 3, nodes: 4}, (*family).drainAll},
+		"drain of the only replica": {setup{replicas: 1, nodes: 2, size: 4 * groupSize}, (*family).drainAll},
+		"drop":                      {setup{replicas: 3}, (*family).dropAll},
+		"scrub":                     {setup{replicas: 2}, func(f *family, _ *disk) { f.each(func(o *sim) { o.scheduledScrub() }) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newFamily(t, c.setup)
 			f.age(8)
-			f.readsAtMost(2*f.stored, func() { c.work(f, f.on(f.copies-1)) })
+			f.readsAtMost(2*f.stored, func() { c.work(f, f.on(f.replicas-1)) })
 			f.each((*sim).exact)
 		})
 	}
 }
 
 func TestMissedSnapshotsCostTheirChanges(t *testing.T) {
-	f := newFamily(t, setup{copies: 3})
+	f := newFamily(t, setup{replicas: 3})
 	f.age(1)
 	f.run(70 * time.Second)
 	d := f.on(2)
@@ -165,7 +165,7 @@ func TestMissedSnapshotsCostTheirChanges(t *testing.T) {
 		d.host.server.start()
 		f.each(func(o *sim) { o.joins(d) })
 	})
-	if read := f.on(0).bytesRead + f.on(1).bytesRead; read >= runSize {
+	if read := f.on(0).bytesRead + f.on(1).bytesRead; read >= groupSize {
 		t.Errorf("the sources read %d bytes, as much as the whole volume", read)
 	}
 	f.each((*sim).exact)
@@ -184,7 +184,7 @@ func TestDamageOfAnOlderSnapshotIsRepaired(t *testing.T) {
 		"scrub": func(f *family, _ *disk) { f.each(func(o *sim) { o.scheduledScrub() }) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := newFamily(t, setup{copies: 2, nodes: 3})
+			f := newFamily(t, setup{replicas: 2, nodes: 3})
 			f.age(2)
 			f.spoilOwnBlock(f.on(0))
 			f.age(2)
@@ -209,7 +209,7 @@ func TestOnlyANoteSparesTheCheck(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := newFamily(t, setup{copies: 2, nodes: 4})
+			f := newFamily(t, setup{replicas: 2, nodes: 4})
 			f.age(2)
 			older, newer := f.snapshots[0], f.snapshots[1]
 			newer.migrates(f.on(1), f.on(2))
@@ -235,7 +235,7 @@ func TestKnownDamageEndsANote(t *testing.T) {
 
 func TestScrubReadsEverythingOnlyAfterAnUnprovenRepair(t *testing.T) {
 	for _, proven := range []bool{true, false} {
-		f := newFamily(t, setup{copies: 2})
+		f := newFamily(t, setup{replicas: 2})
 		f.age(2)
 		f.run(70 * time.Second) // clears the dirty bits, so that no resync finds the block
 		f.flip(dataFile, sharedAt, f.on(0))
@@ -245,7 +245,7 @@ func TestScrubReadsEverythingOnlyAfterAnUnprovenRepair(t *testing.T) {
 		}
 		f.scrubFinds(1, 0, 0)
 		// The save has reported the bad block, so even a full scrub finds both replicas repaired.
-		if r := f.snapshots[0].scheduledScrub(); (r.Checked < runSize) != proven || r.Partial || r.Repaired+r.Lost+r.Conflicts > 0 {
+		if r := f.snapshots[0].scheduledScrub(); (r.Checked < groupSize) != proven || r.Partial || r.Repaired+r.Lost+r.Conflicts > 0 {
 			t.Errorf("proven is %t, and the scrub ended with {%v}", proven, r)
 		}
 		f.snapshots[0].exact()
@@ -254,7 +254,7 @@ func TestScrubReadsEverythingOnlyAfterAnUnprovenRepair(t *testing.T) {
 
 // While an adoption is delayed, its reference leaves the target and arrives there again as zeros.
 func TestReferenceChangesDuringAnAdoption(t *testing.T) {
-	f := newFamily(t, setup{copies: 2, nodes: 4})
+	f := newFamily(t, setup{replicas: 2, nodes: 4})
 	f.age(2)
 	older, newer, target := f.snapshots[0], f.snapshots[1], f.on(2)
 	newer.migrates(f.on(1), target)
@@ -299,7 +299,7 @@ func TestScrubReadsSharedBlocksThatNoOtherCovers(t *testing.T) {
 			f := newFamily(t, setup{})
 			f.age(2)
 			prepare(f, f.snapshots[0])
-			if r := f.snapshots[0].scheduledScrub(); r.Checked+r.Lost*block.ChecksumBlock != runSize {
+			if r := f.snapshots[0].scheduledScrub(); r.Checked+r.Lost*block.ChecksumBlock != groupSize {
 				t.Errorf("the scrub ended with {%v}", r)
 			}
 		})
@@ -307,7 +307,7 @@ func TestScrubReadsSharedBlocksThatNoOtherCovers(t *testing.T) {
 }
 
 func TestNewestSnapshotScrubsADeletedSource(t *testing.T) {
-	f := newFamily(t, setup{copies: 2})
+	f := newFamily(t, setup{replicas: 2})
 	f.age(2)
 	f.flip(dataFile, sharedAt, f.on(0))
 	f.release(f.dev)

@@ -41,7 +41,7 @@ type setup struct {
 	unequal      bool  // the disks have random sizes, types and ballast
 	scatter      bool  // extent groups are placed on different sets of disks
 	mixed        bool  // every other disk has no reflink
-	copies       int   // replicas of the volume; 0: 1
+	replicas     int   // replicas of the volume; 0: 1
 	moves        bool  // clients fail over to an in-sync node when the primary is unreachable
 	size         int64 // of the volume, bytes
 	writeThrough bool
@@ -63,7 +63,7 @@ var geometry = block.Geometry{ExtentSize: block.MinExtentSize}
 
 const (
 	blockSize = 4096
-	runSize   = block.MinExtentSize * block.ExtentsPerRun
+	groupSize = block.MinExtentSize * block.ExtentsPerGroup
 	grain     = 512 // of the log: a power cut tears blocks into sectors
 )
 
@@ -71,8 +71,8 @@ const (
 type sim struct {
 	*world
 	setup
-	cell *cell
-	net  *network
+	control *controlPlane
+	net     *network
 	// The first node: here clients are served first, and a volume stays where it is served.
 	host   *host
 	server *server
@@ -91,12 +91,12 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 	cryptotest.SetGlobalRandom(t, seed)
 	w := newWorld(t, seed)
 	w.aloud, latest = *traceFlag, w
-	s := &sim{world: w, setup: c, cell: newCell(w), net: newNetwork(w), epochKnown: 1, switches: &switches{earlyCheckpoints: c.restless}}
+	s := &sim{world: w, setup: c, control: newControlPlane(w), net: newNetwork(w), epochKnown: 1, switches: &switches{earlyCheckpoints: c.restless}}
 	if c.tinyCache {
 		s.switches.checksumCache = 1
 	}
-	s.disks, s.copies = max(s.disks, 1), max(s.copies, 1)
-	s.nodes = max(s.nodes, s.copies)
+	s.disks, s.replicas = max(s.disks, 1), max(s.replicas, 1)
+	s.nodes = max(s.nodes, s.replicas)
 	if s.patient = s.patient && !s.relayed; s.patient {
 		s.sockets, s.timeout = 1, time.Second // the driver's timer only resends what a closed socket has left
 	}
@@ -107,14 +107,14 @@ func start(t *testing.T, seed uint64, c setup) *sim {
 		s.timeout = 3 * time.Second
 	}
 	if s.size == 0 {
-		s.size = 2 * runSize
+		s.size = 2 * groupSize
 	}
 	cluster := block.ClusterID{UUID: block.NewUUID()}
 	for range s.nodes {
 		s.addNode(t, cluster)
 	}
-	s.cell.scatter, s.cell.fenced, s.cell.ordering = s.scatter, s.net.taken, s.net.noteOrders
-	s.cell.judge = func(before, after *metadata.View) error {
+	s.control.scatter, s.control.fenced, s.control.ordering = s.scatter, s.net.taken, s.net.noteOrders
+	s.control.judge = func(before, after *metadata.View) error {
 		s.net.noteCommand(before, after)
 		return errors.Join(s.net.judgeEpochs(before, after), s.net.judgeMoves(before, after), judgeWriteThrough(before, after))
 	}
@@ -146,7 +146,7 @@ func (s *sim) addNode(t *testing.T, cluster block.ClusterID) {
 	if s.direct {
 		h.mode = image.Direct
 	}
-	o := newServer(s.cell, s.net, h, cluster, geometry)
+	o := newServer(s.control, s.net, h, cluster, geometry)
 	o.switches = s.switches
 	if s.racks > 0 {
 		o.rack = fmt.Sprintf("rack-%d", 1+h.number%s.racks)
@@ -180,7 +180,7 @@ func (s *sim) another(name string) *sim {
 // must applies a command at once.
 func (s *sim) must(kind string, cmd *metapb.Command) metadata.Result {
 	s.t.Helper()
-	r := s.cell.apply(kind, cmd)
+	r := s.control.apply(kind, cmd)
 	if r.Err != nil {
 		s.failf("%s: %v", kind, r.Err)
 	}
@@ -190,7 +190,7 @@ func (s *sim) must(kind string, cmd *metapb.Command) metadata.Result {
 // policy returns the policy of a new volume.
 func (s *sim) policy() *metapb.Policy {
 	p := &metapb.Policy{
-		Replicas: uint32(s.copies), Spread: metapb.Policy_RACK, Access: metapb.Policy_CLUSTER, BlockSize: blockSize,
+		Replicas: uint32(s.replicas), Spread: metapb.Policy_RACK, Access: metapb.Policy_CLUSTER, BlockSize: blockSize,
 		Durability: metapb.Policy_FLUSH, OnFull: metapb.Policy_WAIT,
 	}
 	if s.writeThrough {
@@ -214,7 +214,7 @@ func (s *sim) create(name string) block.VolumeID {
 	return id
 }
 
-func (s *sim) view() *metadata.View    { return s.cell.state.View() }
+func (s *sim) view() *metadata.View    { return s.control.state.View() }
 func (s *sim) volume() *metapb.Volume  { return s.view().Volume(s.id) }
 func (s *sim) epoch() block.CacheEpoch { return block.CacheEpoch(s.volume().GetCacheEpoch()) }
 func (s *sim) disk(n int) *disk        { return s.host.disks[n] }
@@ -258,7 +258,7 @@ func (s *sim) learn() {
 func (s *sim) attach(node string) (*metapb.Attachment, error) {
 	token := make([]byte, 32)
 	binary.LittleEndian.PutUint64(token, s.rand.Uint64())
-	r := s.cell.apply("attach", &metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{
+	r := s.control.apply("attach", &metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{
 		Attachment: &metapb.Attachment{
 			Id: block.NewUUID().String(), VolumeId: s.id.String(), Node: node, Token: token, ReadOnly: s.volume().GetSnapshot(), Shared: s.shared,
 		},
@@ -308,7 +308,7 @@ func (s *sim) connected(d *device) {
 
 // detach asks for a detach and does not wait.
 func (s *sim) detach(attachment string) metadata.Result {
-	return s.cell.apply("detach", &metapb.Command{Kind: &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{
+	return s.control.apply("detach", &metapb.Command{Kind: &metapb.Command_DetachVolume{DetachVolume: &metapb.DetachVolume{
 		VolumeId: s.id.String(), AttachmentId: attachment,
 	}}})
 }
@@ -324,7 +324,7 @@ func (s *sim) attached(attachment string) bool {
 
 // resize asks for a growth and does not wait.
 func (s *sim) resize(size int64) error {
-	return s.cell.apply("resize", &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{
+	return s.control.apply("resize", &metapb.Command{Kind: &metapb.Command_ResizeVolume{ResizeVolume: &metapb.ResizeVolume{
 		Id: s.id.String(), Size: size,
 	}}}).Err
 }

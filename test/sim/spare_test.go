@@ -10,13 +10,13 @@ import (
 
 // Scattered writes, for which replicas mark whole extents and keep the unused bits as spare ones.
 
-const scatteredRegions = 3 * block.ExtentsPerRun
+const scatteredRegions = 3 * block.ExtentsPerGroup
 
 // scatterWrites writes three separate regions in each extent of the first extent group.
 func (s *sim) scatterWrites(d *device) (calls []*call) {
 	s.t.Helper()
 	for n := range int64(scatteredRegions) {
-		extent, region := n%block.ExtentsPerRun, n/block.ExtentsPerRun*20
+		extent, region := n%block.ExtentsPerGroup, n/block.ExtentsPerGroup*20
 		k := write(extent*geometry.ExtentSize+region*geometry.RegionSize(), blockSize)
 		s.do(d, k)
 		calls = append(calls, k)
@@ -37,7 +37,7 @@ func TestResyncComparesOnlyMissedRegions(t *testing.T) {
 	} {
 		for _, unchecked := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, unchecked %t", name, unchecked), func(t *testing.T) {
-				s, dev := filled(t, 1, setup{copies: 3, unchecked: unchecked})
+				s, dev := filled(t, 1, setup{replicas: 3, unchecked: unchecked})
 				out := s.on(2)
 				out.host.server.kill()
 				missed := s.scatterWrites(dev)
@@ -58,8 +58,8 @@ func TestResyncComparesOnlyMissedRegions(t *testing.T) {
 
 // TestScatteredRandom is TestRandom with writes all over the volume.
 func TestScatteredRandom(t *testing.T) {
-	eachSeed(t, fixedRuns/4, func(t *testing.T, seed uint64) {
-		randomRunWith(t, seed, *copiesFlag, func(o *owner, _ time.Duration) {
+	eachSeed(t, fixedGroups/4, func(t *testing.T, seed uint64) {
+		randomRunWith(t, seed, *replicasFlag, func(o *owner, _ time.Duration) {
 			for range 200 {
 				o.hot = append(o.hot, o.rand.Int64N(o.size/blockSize)*blockSize)
 			}

@@ -65,13 +65,13 @@ func (w *world) countMove(before *metadata.View, t transfer) {
 // countCommand counts successful commands whose effect the other counts do not show.
 func (w *world) countCommand(before *metadata.View, cmd *metapb.Command) {
 	switch f := cmd.GetFenced(); {
-	case f.GetLeave().GetFull():
+	case f.GetMarkOut().GetFull():
 		w.count("member: out because it is full")
 	case f.GetConfirmWriteThrough() != nil:
 		w.count("volume: write-through confirmed")
-	case f.GetCommitRuns() != nil:
-		for r := range before.Runs(volumeID(f.Fence.VolumeId)) {
-			if onlyIn(f.GetCommitRuns().Runs[0], r) != "" {
+	case f.GetCommitExtentGroups() != nil:
+		for r := range before.ExtentGroups(volumeID(f.Fence.VolumeId)) {
+			if onlyIn(f.GetCommitExtentGroups().ExtentGroups[0], r) != "" {
 				w.count("run: allocated on another replica set")
 				break
 			}
@@ -82,40 +82,40 @@ func (w *world) countCommand(before *metadata.View, cmd *metapb.Command) {
 // look counts the replicas' state transitions.
 func (v *volume) look() {
 	if v.was == nil {
-		v.was = map[*core.Copy]string{}
+		v.was = map[*core.Replica]string{}
 	}
-	for _, cp := range v.copies {
-		was, known := v.was[cp]
+	for _, rep := range v.replicas {
+		was, known := v.was[rep]
 		if !known {
 			was = "away"
 		}
-		if is := cp.State(); is != was {
-			v.was[cp] = is
+		if is := rep.State(); is != was {
+			v.was[rep] = is
 			v.moved("copy", was, is)
 		}
 	}
 }
 
 // look counts a command's changes to each volume's replicas, extent groups and cache epoch.
-func (c *cell) look(before, after *metadata.View) {
+func (c *controlPlane) look(before, after *metadata.View) {
 	for _, vol := range after.Volumes(metadata.Position{}, 0) {
 		id := volumeID(vol.Id)
 		was, is := before.Map(id), after.Map(id)
 		if was == nil || was.Volume.Version == is.Volume.Version && was.Grant.GetGeneration() == is.Grant.GetGeneration() {
 			continue
 		}
-		for _, m := range is.Members {
-			i := slices.IndexFunc(was.Members, func(o *metapb.Member) bool { return o.DiskId == m.DiskId })
+		for _, m := range is.Replicas {
+			i := slices.IndexFunc(was.Replicas, func(o *metapb.Replica) bool { return o.DiskId == m.DiskId })
 			switch {
 			case i < 0:
 				c.moved("member", "none", standing(m))
-			case standing(was.Members[i]) != standing(m):
-				c.moved("member", standing(was.Members[i]), standing(m))
-			case !proto.Equal(was.Members[i].Incarnation, m.Incarnation):
+			case standing(was.Replicas[i]) != standing(m):
+				c.moved("member", standing(was.Replicas[i]), standing(m))
+			case !proto.Equal(was.Replicas[i].Incarnation, m.Incarnation):
 				c.moved("member", standing(m), standing(m)+" as another incarnation")
 			}
 		}
-		if len(is.Runs) > len(was.Runs) {
+		if len(is.ExtentGroups) > len(was.ExtentGroups) {
 			c.moved("run", "unborn", "born")
 		}
 		if is.Volume.CacheEpoch > was.Volume.CacheEpoch {
@@ -130,7 +130,7 @@ func (c *cell) look(before, after *metadata.View) {
 	}
 }
 
-func standing(m *metapb.Member) string { return lower(m.State) }
+func standing(m *metapb.Replica) string { return lower(m.State) }
 
 func grantedTo(g *metapb.Grant) string {
 	switch {

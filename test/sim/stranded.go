@@ -10,7 +10,7 @@ import (
 // noteStranded marks a read as tentative if its extent group has a stranded replica. The manual
 // allows an unacknowledged write to appear or disappear after such a read.
 func (v *volume) noteStranded(io *core.IO) {
-	if !v.hasStranded(v.geometry.Run(io.Offset)) {
+	if !v.hasStranded(v.geometry.ExtentGroup(io.Offset)) {
 		return
 	}
 	r := io.Request().Req
@@ -23,18 +23,18 @@ func (v *volume) noteStranded(io *core.IO) {
 
 // hasStranded reports whether an in-sync replica of a group is out of service, and cannot be marked
 // out because another of its groups has no replica in service.
-func (v *volume) hasStranded(run block.RunIndex) bool {
-	states := map[string]core.MemberState{}
-	for _, m := range v.core.Status().Members {
+func (v *volume) hasStranded(group block.GroupIndex) bool {
+	states := map[string]core.ReportedState{}
+	for _, m := range v.core.Status().Replicas {
 		states[m.Disk.String()] = m.State
 	}
-	serves := func(disk string) bool { return states[disk] == core.MemberIn }
-	view := v.cell.state.View()
-	for _, disk := range view.Run(v.id, run).GetDisks() {
-		if states[disk] != core.MemberAway {
+	serves := func(disk string) bool { return states[disk] == core.StateIn }
+	view := v.control.state.View()
+	for _, disk := range view.ExtentGroup(v.id, group).GetDisks() {
+		if states[disk] != core.StateUnreachable {
 			continue
 		}
-		for other := range view.Runs(v.id) {
+		for other := range view.ExtentGroups(v.id) {
 			if slices.Contains(other.Disks, disk) && !slices.ContainsFunc(other.Disks, serves) {
 				return true
 			}

@@ -16,13 +16,13 @@ func TestUnacknowledgedWriteBesideAStrandedReplica(t *testing.T) {
 			s.net.servers[1].kill()
 			s.leaves(s.on(1))
 			readBlock := func() []byte {
-				k := read(2*runSize, blockSize)
+				k := read(2*groupSize, blockSize)
 				s.do(dev, k)
 				return k.data
 			}
 			old := readBlock()
 			stranded.kill()
-			s.waits(5*time.Second, dev.submit(write(2*runSize, blockSize)))
+			s.waits(5*time.Second, dev.submit(write(2*groupSize, blockSize)))
 			dev = s.replace(dev)
 			want := readBlock()
 			if bytes.Equal(want, old) {
@@ -91,7 +91,7 @@ func (c *restartingClient) restart() {
 
 // writeEveryGroup returns while the writes may be in flight.
 func (c *restartingClient) writeEveryGroup() {
-	for off := int64(0); off < c.size; off += runSize {
+	for off := int64(0); off < c.size; off += groupSize {
 		c.dev.submit(write(off+c.rand.Int64N(4)*blockSize, blockSize))
 	}
 	c.run(c.between(0, 2*time.Millisecond))
@@ -104,7 +104,7 @@ func (c *restartingClient) readEveryGroup() {
 		}
 		c.abandoned = nil
 	}
-	for off := int64(0); off < c.size; off += runSize {
+	for off := int64(0); off < c.size; off += groupSize {
 		c.dev.submit(read(off, 4*blockSize))
 	}
 	c.run(c.between(0, 10*time.Millisecond))

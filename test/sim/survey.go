@@ -18,16 +18,16 @@ func (v *volume) survey(a core.Survey) {
 // relationDriver schedules the calls that relate a snapshot to its siblings.
 type relationDriver struct{ *volume }
 
-func (d relationDriver) Sibling(id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID {
-	return lineage.Sibling(d.cell.state.View(), id, run, disks)
+func (d relationDriver) Sibling(id block.VolumeID, group block.GroupIndex, disks []block.DiskID) block.VolumeID {
+	return lineage.Sibling(d.control.state.View(), id, group, disks)
 }
 
 func (d relationDriver) SharesScrub(id block.VolumeID, scrub uint64) bool {
-	return lineage.SharesScrub(d.cell.state.View(), id, scrub)
+	return lineage.SharesScrub(d.control.state.View(), id, scrub)
 }
 
-func (d relationDriver) Call(cp *core.Copy, do func(context.Context) error, then func(error)) {
-	m := cp.Member
+func (d relationDriver) Call(rep *core.Replica, do func(context.Context) error, then func(error)) {
+	m := rep.Handle
 	d.call(looks, m, func() error {
 		handleOf(m).beforeChainEdit()
 		err := do(context.Background())
@@ -37,18 +37,18 @@ func (d relationDriver) Call(cp *core.Copy, do func(context.Context) error, then
 	}, then)
 }
 
-func (d relationDriver) ReadRunMap(id block.VolumeID, run block.RunIndex, then func(core.Map, error)) {
+func (d relationDriver) ReadGroupMap(id block.VolumeID, group block.GroupIndex, then func(core.Map, error)) {
 	life := d.life
 	d.consult("sibling", id, func(m core.Map, err error) {
-		m.Runs = slices.DeleteFunc(m.Runs, func(r core.Run) bool { return r.Index != run })
+		m.ExtentGroups = slices.DeleteFunc(m.ExtentGroups, func(r core.ExtentGroup) bool { return r.Index != group })
 		d.post(life, func() { then(m, err) })
 	})
 }
 
 // findData asks each replica at a different moment.
 func (v *volume) findData(a core.Survey) {
-	for _, cp := range a.Of {
-		m, g := cp.Member, v.core.Generation()
+	for _, rep := range a.Of {
+		m, g := rep.Handle, v.core.Generation()
 		var data core.Regions
 		v.call(looks, m, func() error {
 			data = repair.FindData(context.Background(), a, g, m)
@@ -59,7 +59,7 @@ func (v *volume) findData(a core.Survey) {
 				found[n] = ^uint64(0)
 			}
 			v.tracef("disk %d: survey of [%d, +%d), dirty bits %t: %s, %x", diskOf(m), a.Offset, a.Length, a.Dirty, outcome(err), found)
-			v.event(func(c *core.Core) { c.Surveyed(a, cp, found) })
+			v.event(func(c *core.Core) { c.Surveyed(a, rep, found) })
 		})
 	}
 }

@@ -55,7 +55,7 @@ func incarnationOf(i *metapb.Incarnation) block.Incarnation {
 }
 
 // shortKinds are the commands that scenarios and traces do not call by their protobuf names.
-var shortKinds = map[string]string{"commit-runs": "commit", "move-run": "move"}
+var shortKinds = map[string]string{"commit-extent-groups": "commit", "move-extent-group": "move"}
 
 // fenced converts a primary's command to a log entry with the production mappings. Scenarios use
 // the returned kind to select the commands that they delay or drop.

@@ -133,12 +133,12 @@ func (s *sim) on(node int) *disk { return s.net.servers[node].host.disks[0] }
 
 // allocate writes and flushes the first block of a new extent group, and places the group on the
 // given disks. It pauses rebalancing, which would gather the volume on one set of disks.
-func (s *sim) allocate(d *device, run block.RunIndex, disks ...*disk) {
+func (s *sim) allocate(d *device, group block.GroupIndex, disks ...*disk) {
 	s.t.Helper()
 	s.setPaused(true)
-	s.cell.layout = func(block.RunIndex) []string { return idsOf(disks) }
-	s.do(d, write(int64(run)*runSize, blockSize), flush())
-	s.cell.layout = nil
+	s.control.layout = func(block.GroupIndex) []string { return idsOf(disks) }
+	s.do(d, write(int64(group)*groupSize, blockSize), flush())
+	s.control.layout = nil
 }
 
 func idsOf(disks []*disk) (ids []string) {
@@ -165,11 +165,11 @@ func (s *sim) trySet(changes *metapb.Policy) error {
 	if isWriteThrough(s.volume()) && s.epoch() == s.epochKnown {
 		s.log.Flush().Acked() // the writes acknowledged so far stay durable under any later policy
 	}
-	err := s.cell.apply("set", &metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{
+	err := s.control.apply("set", &metapb.Command{Kind: &metapb.Command_SetPolicy{SetPolicy: &metapb.SetPolicy{
 		VolumeId: s.id.String(), Changes: changes,
 	}}}).Err
 	p := s.volume().Wanted()
-	s.copies = min(s.copies, int(p.Replicas))
+	s.replicas = min(s.replicas, int(p.Replicas))
 	s.writeThrough = s.writeThrough && p.Durability == metapb.Policy_WRITE_THROUGH
 	s.errorOnFull = s.errorOnFull || p.OnFull == metapb.Policy_ERROR
 	return err
@@ -181,7 +181,7 @@ func (s *sim) order(m *metapb.Move) {
 	if m != nil { // as the planner does
 		change.Version = s.volume().GetVersion()
 	}
-	s.cell.order(&metapb.PlanMoves{Moves: []*metapb.VolumeMove{change}}, func() {})
+	s.control.order(&metapb.PlanMoves{Moves: []*metapb.VolumeMove{change}}, func() {})
 }
 
 func (s *sim) cordon(n *server, cordoned bool) {
@@ -201,7 +201,7 @@ func (s *sim) setPaused(paused bool) {
 func (s *sim) forgotten() {
 	s.t.Helper()
 	s.until("nothing is left over", func() bool {
-		return !slices.ContainsFunc(s.view().Members(s.id), func(m *metapb.Member) bool {
+		return !slices.ContainsFunc(s.view().ReplicaRecords(s.id), func(m *metapb.Replica) bool {
 			return m.MovedGeneration > 0 && !s.net.disk(diskID(m.DiskId)).broken
 		})
 	})
@@ -237,8 +237,8 @@ func (s *sim) rejoins(d *disk) (compared int) {
 func (s *sim) catchesUp(d *disk) {
 	s.t.Helper()
 	s.until(fmt.Sprintf("disk %d catches up", d.n), func() bool {
-		return slices.ContainsFunc(s.status().Members, func(m core.MemberStatus) bool {
-			return m.Disk == d.id && m.State == core.MemberJoining
+		return slices.ContainsFunc(s.status().Replicas, func(m core.ReplicaStatus) bool {
+			return m.Disk == d.id && m.State == core.StateResyncing
 		})
 	})
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 )
 
@@ -19,9 +19,9 @@ type volume struct {
 	*server
 	id        block.VolumeID
 	core      *core.Core // nil: the grant is under way
-	copies    []*core.Copy
-	was       map[*core.Copy]string // the replicas' last observed states
-	sealing   map[*core.Copy]*handle
+	replicas  []*core.Replica
+	was       map[*core.Replica]string // the replicas' last observed states
+	sealing   map[*core.Replica]*handle
 	waiting   []func(*volume, error)
 	stuck     bool // its migrations never get a slot
 	early     bool // changed before it was open
@@ -44,8 +44,8 @@ func (v *volume) opened(m, before core.Map, err error) {
 		}
 	} else {
 		v.core = core.New(v.geometry, m, v.now, before)
-		v.sealing = map[*core.Copy]*handle{}
-		order := copyorder.New(v.cell.state.View) // it does not run, so only ticks end a wait
+		v.sealing = map[*core.Replica]*handle{}
+		order := copyorder.New(v.control.state.View) // it does not run, so only ticks end a wait
 		v.core.FollowRelatives(func(to block.DiskID) core.Hold { return order.Hold(v.id, to, nil) })
 		v.core.CheckInvariants(func(err error) { v.failf("%v", err) })
 		v.tracef("volume: opened in generation %d, cache epoch %d", m.Generation, m.Volume.CacheEpoch)
@@ -84,12 +84,12 @@ func (v *volume) connect(c *conn, id block.AttachmentID) {
 // tick gives the core the time, and reports links that ended while idle.
 func (v *volume) tick() {
 	v.event(func(c *core.Core) {
-		for _, cp := range v.copies {
-			if l := linkOf(cp.Member); l != nil && l.broken {
-				c.LinkLost(cp, l.lost())
+		for _, rep := range v.replicas {
+			if l := linkOf(rep.Handle); l != nil && l.broken {
+				c.LinkLost(rep, l.lost())
 			}
-			if m := v.current(cp); m != nil && m.congested() {
-				c.Congested(cp)
+			if m := v.current(rep); m != nil && m.congested() {
+				c.Congested(rep)
 			}
 		}
 		c.SharesDisk(v.switches.sharedDisks)
@@ -99,11 +99,11 @@ func (v *volume) tick() {
 }
 
 // current returns the handle that a replica's calls use, or nil.
-func (v *volume) current(cp *core.Copy) *handle {
-	if m := v.sealing[cp]; m != nil || cp.Member == nil {
+func (v *volume) current(rep *core.Replica) *handle {
+	if m := v.sealing[rep]; m != nil || rep.Handle == nil {
 		return m
 	}
-	return handleOf(cp.Member)
+	return handleOf(rep.Handle)
 }
 
 // event feeds an event to the core and carries out the resulting work.
@@ -162,47 +162,47 @@ func (v *volume) setAlarm() {
 func (v *volume) do(a core.Action) {
 	ctx, g := context.Background(), v.core.Generation()
 	switch a := a.(type) {
-	case core.SealCopy:
+	case core.SealReplica:
 		v.seal(a)
-	case core.AskPromise:
-		m := a.Copy.Member
-		v.ask(m, func() error { return m.Promise(ctx, g) }, func(err error) { v.event(func(c *core.Core) { c.Promised(a.Copy, err) }) })
-	case core.SyncCopy:
+	case core.AskLease:
+		m := a.Replica.Handle
+		v.ask(m, func() error { return m.GrantLease(ctx, g) }, func(err error) { v.event(func(c *core.Core) { c.LeaseGranted(a.Replica, err) }) })
+	case core.SyncReplica:
 		v.count("sync: separate")
-		handleOf(a.Copy.Member).there(v.delay(syncs), v.prepareSync(a.Copy))
-	case core.BirthRuns:
-		m := a.Copy.Member
-		v.call(births, m, func() error {
-			err := m.Birth(ctx, g, a.Runs)
-			v.tracef("disk %d: birth of %v: %s", diskOf(m), a.Runs, outcome(err))
+		handleOf(a.Replica.Handle).there(v.delay(syncs), v.prepareSync(a.Replica))
+	case core.AllocateGroups:
+		m := a.Replica.Handle
+		v.call(allocations, m, func() error {
+			err := m.Allocate(ctx, g, a.ExtentGroups)
+			v.tracef("disk %d: birth of %v: %s", diskOf(m), a.ExtentGroups, outcome(err))
 			return err
-		}, func(err error) { v.event(func(c *core.Core) { c.Born(a.Copy, err) }) })
-	case core.GrowCopy:
-		v.call(grows, a.Copy.Member, func() error { return a.Copy.Member.Grow(ctx, g, a.Size) },
-			func(err error) { v.event(func(c *core.Core) { c.Grown(a.Copy, err) }) })
-	case core.ClearMarks:
-		v.clearMarks(a)
-	case core.RestoreRuns:
-		m := a.Copy.Member
-		v.call(births, m, func() error {
+		}, func(err error) { v.event(func(c *core.Core) { c.Allocated(a.Replica, err) }) })
+	case core.GrowReplica:
+		v.call(grows, a.Replica.Handle, func() error { return a.Replica.Handle.Grow(ctx, g, a.Size) },
+			func(err error) { v.event(func(c *core.Core) { c.Grown(a.Replica, err) }) })
+	case core.ClearDirtyBits:
+		v.clearDirtyBits(a)
+	case core.RestoreGroups:
+		m := a.Replica.Handle
+		v.call(allocations, m, func() error {
 			handleOf(m).disk.posted.finish()
-			err := m.Restore(ctx, g, a.Runs)
-			v.noteErased(m, err, a.Runs...)
-			v.tracef("disk %d: restore %v: %s", diskOf(m), a.Runs, outcome(err))
+			err := m.Restore(ctx, g, a.ExtentGroups)
+			v.noteErased(m, err, a.ExtentGroups...)
+			v.tracef("disk %d: restore %v: %s", diskOf(m), a.ExtentGroups, outcome(err))
 			return err
-		}, func(err error) { v.event(func(c *core.Core) { c.Restored(a.Copy, err) }) })
-	case core.ArriveRun:
-		m := a.Copy.Member
-		v.call(births, m, func() error {
+		}, func(err error) { v.event(func(c *core.Core) { c.Restored(a.Replica, err) }) })
+	case core.ArriveGroup:
+		m := a.Replica.Handle
+		v.call(allocations, m, func() error {
 			handleOf(m).disk.posted.finish()
-			err := m.Arrive(ctx, g, []block.RunIndex{a.Run})
-			v.noteErased(m, err, a.Run)
-			v.tracef("disk %d: run %d arrives: %s", diskOf(m), a.Run, outcome(err))
+			err := m.Arrive(ctx, g, []block.GroupIndex{a.ExtentGroup})
+			v.noteErased(m, err, a.ExtentGroup)
+			v.tracef("disk %d: run %d arrives: %s", diskOf(m), a.ExtentGroup, outcome(err))
 			return err
-		}, func(err error) { v.event(func(c *core.Core) { c.Arrived(a.Copy, err) }) })
-	case core.SettleRuns:
-		m := a.Copy.Member
-		v.call(births, m, func() error {
+		}, func(err error) { v.event(func(c *core.Core) { c.Arrived(a.Replica, err) }) })
+	case core.SettleGroups:
+		m := a.Replica.Handle
+		v.call(allocations, m, func() error {
 			handleOf(m).disk.posted.finish()
 			err := m.Settle(ctx, g, a.Here, a.Gone)
 			v.noteErased(m, err, a.Gone...)
@@ -227,38 +227,38 @@ func (v *volume) copyData(a core.Action) {
 		v.survey(a)
 	case core.ListStale:
 		v.listStale(a)
-	case core.CutCopy:
-		v.cutCopy(a)
-	case core.FinishCopy:
-		v.finishCopy(a)
-	case core.ReadMarks:
-		v.readMarks(a, a.Of, nil)
-	case core.Equalise:
-		v.equalise(a)
+	case core.StartClone:
+		v.startClone(a)
+	case core.AwaitClone:
+		v.awaitClone(a)
+	case core.ReadDirtyBits:
+		v.readDirtyBits(a, a.Of, nil)
+	case core.RepairRange:
+		v.repairRange(a)
 	default:
-		v.askCell(a)
+		v.askControl(a)
 	}
 }
 
-// askCell carries out an action addressed to the metadata service.
-func (v *volume) askCell(a core.Action) {
+// askControl carries out an action addressed to the metadata service.
+func (v *volume) askControl(a core.Action) {
 	switch a := a.(type) {
 	case core.Place:
 		life := v.life
-		v.cell.place(v.node, v.id, a.Runs, func(runs []core.Run, err error) {
-			v.post(life, func() { v.event(func(c *core.Core) { c.Placed(runs, err) }) })
+		v.control.place(v.node, v.id, a.ExtentGroups, func(groups []core.ExtentGroup, err error) {
+			v.post(life, func() { v.event(func(c *core.Core) { c.Placed(groups, err) }) })
 		})
 	case core.Replace:
 		if v.stuck {
 			break
 		}
 		life := v.life
-		v.cell.replace(v.id, a.Run, func(run core.Run, err error) {
-			v.post(life, func() { v.event(func(c *core.Core) { c.Replaced(run, err) }) })
+		v.control.replace(v.id, a.ExtentGroup, func(group core.ExtentGroup, err error) {
+			v.post(life, func() { v.event(func(c *core.Core) { c.Replaced(group, err) }) })
 		})
 	case core.ReportFull:
 		life := v.life
-		v.cell.reportFull(v.id, a, func(r core.Remedy, err error) {
+		v.control.reportFull(v.id, a, func(r core.Remedy, err error) {
 			v.post(life, func() { v.event(func(c *core.Core) { c.FullReported(a, r, err) }) })
 		})
 	case core.MeetGroup:
@@ -285,20 +285,20 @@ func (v *volume) askCell(a core.Action) {
 // tell carries out an action that has no reply.
 func (v *volume) tell(a core.Action) {
 	switch a := a.(type) {
-	case core.EndPromise:
-		v.ask(a.Member, func() error {
-			a.Member.EndPromise(v.core.Generation())
+	case core.EndLease:
+		v.ask(a.Handle, func() error {
+			a.Handle.EndLease(v.core.Generation())
 			return nil
 		}, func(error) {})
-	case core.EndCut:
-		v.ask(a.Member, func() error {
-			a.Member.EndCut(v.core.Generation(), a.Volume)
+	case core.AbortClone:
+		v.ask(a.Handle, func() error {
+			a.Handle.AbortClone(v.core.Generation(), a.Volume)
 			return nil
 		}, func(error) {})
 	case core.AbortSeal:
 		v.abortSeal(a)
 	case core.HangUp:
-		v.later(0, a.Member.Close)
+		v.later(0, a.Handle.Close)
 	case core.CloseConn:
 		c := a.Conn.Tag.(*conn)
 		v.tracef("conn %d: closed by the server: %s", c.n, outcome(a.Reason))
@@ -321,7 +321,7 @@ func (v *volume) tell(a core.Action) {
 }
 
 // diskOf is the number of a replica's disk, for the trace.
-func diskOf(m member.Replica) int { return handleOf(m).disk.n }
+func diskOf(m replicaio.Replica) int { return handleOf(m).disk.n }
 
 func (v *volume) send(a core.Send) {
 	life := v.life

@@ -45,7 +45,7 @@ func newOwnerOn(s *sim, first, second string) *owner {
 	if o.logs = !o.lazy && s.chance(30); o.logs {
 		o.depth = 1 + s.rand.IntN(3)
 	}
-	for _, at := range []int64{0, geometry.ExtentSize, runSize} { // and both sides of every boundary
+	for _, at := range []int64{0, geometry.ExtentSize, groupSize} { // and both sides of every boundary
 		o.hot = append(o.hot, at, max(at, blockSize)-blockSize, at+geometry.RegionSize())
 	}
 	for range 4 {
@@ -191,8 +191,8 @@ func (o *owner) mayFail(k *call) bool {
 // unreadable reports whether, for part of the range, every replica may have been unreadable or
 // unavailable.
 func (o *owner) unreadable(k *call) bool {
-	for run := geometry.Run(k.off); run <= geometry.Run(k.off+k.length-1); run++ {
-		r := o.view().Run(o.id, run)
+	for group := geometry.ExtentGroup(k.off); group <= geometry.ExtentGroup(k.off+k.length-1); group++ {
+		r := o.view().ExtentGroup(o.id, group)
 		if r != nil && !slices.ContainsFunc(r.Disks, func(id string) bool {
 			d := o.net.disk(diskID(id))
 			return d.badReads == 0 && o.isIn(d)
@@ -212,7 +212,7 @@ func (o *owner) conflicts(k *call) bool {
 func (o *owner) choose() *call {
 	off := o.hot[o.rand.IntN(len(o.hot))]
 	if o.chance(2) { // anywhere, so that allocation also happens late in a run
-		off = o.rand.Int64N(max(o.dev.size, runSize)/blockSize) * blockSize
+		off = o.rand.Int64N(max(o.dev.size, groupSize)/blockSize) * blockSize
 	}
 	length := int64(blockSize)
 	switch o.rand.IntN(10) {
@@ -226,7 +226,7 @@ func (o *owner) choose() *call {
 		off += grain
 		length = 2 * blockSize
 	}
-	if end := max(o.dev.size, runSize); off+length > end {
+	if end := max(o.dev.size, groupSize); off+length > end {
 		off = max(0, end-length)
 	}
 	k := o.kind(off, length)
@@ -261,11 +261,11 @@ func (o *owner) kind(off, length int64) *call {
 }
 
 // burst submits large requests, because the usual workload never fills a window.
-func (o *owner) burst() { o.burstOf(8, runSize/8) }
+func (o *owner) burst() { o.burstOf(8, groupSize/8) }
 
 func (o *owner) burstOf(n int, length int64) {
 	for range n {
-		k := read(o.rand.Int64N(runSize/length)*length, length)
+		k := read(o.rand.Int64N(groupSize/length)*length, length)
 		if o.chance(30) {
 			k = write(k.off, length)
 		}

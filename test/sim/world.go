@@ -87,13 +87,13 @@ func (w *world) run(d time.Duration) {
 	w.now = end
 }
 
-// patience bounds the wait of until.
-const patience = 3 * time.Minute
+// timeout bounds the wait of until.
+const timeout = 3 * time.Minute
 
 // until lets time pass until the condition holds, and fails the run if it never does.
 func (w *world) until(what string, done func() bool) {
 	w.t.Helper()
-	w.within(patience, what, done)
+	w.within(timeout, what, done)
 }
 
 func (w *world) within(limit time.Duration, what string, done func() bool) {

@@ -44,10 +44,10 @@ func (s *sim) unverified(d *disk) (n int) {
 
 func TestCrashedSecondaryComparesRecentWrites(t *testing.T) {
 	const recent = 2 * 25 // writes in a round of expiry, its pause and the outage
-	for _, runs := range []int64{1, 10} {
+	for _, groups := range []int64{1, 10} {
 		for name, crash := range map[string]func(*server){"kill": (*server).kill, "power cut": (*server).cutPower} {
-			t.Run(fmt.Sprint(runs, " groups, ", name), func(t *testing.T) {
-				s := start(t, 1, setup{copies: 3, size: runs * runSize})
+			t.Run(fmt.Sprint(groups, " groups, ", name), func(t *testing.T) {
+				s := start(t, 1, setup{replicas: 3, size: groups * groupSize})
 				n1, out := s.device("n1"), s.on(2)
 				s.fillAll(n1)
 				s.sprinkle(n1, 55*time.Second)
@@ -84,7 +84,7 @@ func TestWriteSetCoversWhatNoSourceHasMarked(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s, _ := filled(t, 1, setup{copies: 3})
+			s, _ := filled(t, 1, setup{replicas: 3})
 			differ(s, s.on(2))
 			s.rejoins(s.on(2))
 		})
@@ -92,11 +92,11 @@ func TestWriteSetCoversWhatNoSourceHasMarked(t *testing.T) {
 }
 
 func TestWriteSetHasAWriteThatTheSourceRefused(t *testing.T) {
-	s := start(t, 1, setup{copies: 2, nodes: 3})
+	s := start(t, 1, setup{replicas: 2, nodes: 3})
 	n1, source, out := s.device("n1"), s.on(1), s.on(2)
 	s.allocate(n1, 0, source, out)
 	s.run(cleared)
-	source.leave(-runSize)
+	source.leave(-groupSize)
 	s.waits(time.Second/10, n1.submit(write(2*geometry.ExtentSize, blockSize)))
 	if s.alike() == nil {
 		s.failf("the write has not made the replicas differ")
@@ -110,7 +110,7 @@ func TestWriteSetHasAWriteThatTheSourceRefused(t *testing.T) {
 
 // A move's target has no dirty bits for a trim that preceded it.
 func TestWriteSetOutlastsAMove(t *testing.T) {
-	s, n1 := filled(t, 1, setup{copies: 2, nodes: 3})
+	s, n1 := filled(t, 1, setup{replicas: 2, nodes: 3})
 	out := s.on(1)
 	s.do(n1, trim(0, filledSize))
 	s.setPaused(false)
@@ -122,7 +122,7 @@ func TestWriteSetOutlastsAMove(t *testing.T) {
 
 // The first attempt has restored the lost records, so the second finds none missing.
 func TestWriteSetSurvivesAnInterruptedResync(t *testing.T) {
-	s, _ := filled(t, 1, setup{copies: 3})
+	s, _ := filled(t, 1, setup{replicas: 3})
 	out := s.on(2)
 	out.host.server.kill()
 	s.loseData(out)
@@ -137,7 +137,7 @@ func TestWriteSetSurvivesAnInterruptedResync(t *testing.T) {
 
 // The primary knows nothing of its predecessor's writes.
 func TestWriteSetStartsUnknown(t *testing.T) {
-	s, n1 := filled(t, 1, setup{copies: 2})
+	s, n1 := filled(t, 1, setup{replicas: 2})
 	out := s.on(1)
 	s.away(n1, out, 1)
 	s.server.find(s.id).handOver()
@@ -147,7 +147,7 @@ func TestWriteSetStartsUnknown(t *testing.T) {
 
 func TestWriteSetOverflowsIntoDirtyBits(t *testing.T) {
 	const words, wordSize = 4096, 64 * blockSize
-	s, n1 := filled(t, 1, setup{copies: 3, size: 2 * words * wordSize})
+	s, n1 := filled(t, 1, setup{replicas: 3, size: 2 * words * wordSize})
 	out := s.on(2)
 	out.host.server.kill()
 	s.do(n1, write(0, blockSize), trim(blockSize, words*wordSize), write(2*blockSize, blockSize))
@@ -166,7 +166,7 @@ func TestRollbackIntoARoundOfExpiry(t *testing.T) {
 		out := s.on(2)
 		var backups []*backup
 		for off := int64(0); s.transitions["dirty bits: expired"] < 6; off += geometry.ExtentSize / 4 {
-			s.do(n1, write(off%runSize+off/runSize*blockSize, blockSize))
+			s.do(n1, write(off%groupSize+off/groupSize*blockSize, blockSize))
 			backups = append(backups, out.host.backUp(deviceImage, out))
 			s.run(time.Second / 2)
 		}

@@ -91,7 +91,7 @@ func (r *recording) answered(part string) (list []request) {
 func (p *tab) awaitRefresh(path string) {
 	p.t.Helper()
 	want := len(p.answered(path)) + 2
-	testkit.Succeeds(p.t, patience, func() error {
+	testkit.Succeeds(p.t, timeout, func() error {
 		if len(p.answered(path)) < want {
 			return fmt.Errorf("the page does not refresh %s", path)
 		}

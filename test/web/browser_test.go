@@ -31,7 +31,7 @@ func newBrowser(t *testing.T) *browser {
 	testkit.Check(t, err)
 	// The defaults disable background networking, and the sandbox only for root.
 	options := append(chromedp.DefaultExecAllocatorOptions[:],
-		chromedp.ExecPath(path), chromedp.DisableGPU, chromedp.StartTimeout(patience),
+		chromedp.ExecPath(path), chromedp.DisableGPU, chromedp.StartTimeout(timeout),
 		chromedp.Flag("disable-quic", true), chromedp.Flag("disable-component-update", true), chromedp.Flag("no-proxy-server", true),
 		chromedp.Flag("host-resolver-rules", "MAP "+foreignHost+" 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"))
 	ctx, cancel := chromedp.NewExecAllocator(context.Background(), options...)
@@ -78,7 +78,7 @@ func (b *browser) open(t *testing.T, s *site, u *ui, route string) *tab {
 
 func run[T any](p *tab, action chromedp.Action[T]) T {
 	p.t.Helper()
-	ctx, cancel := context.WithTimeout(p.ctx, patience)
+	ctx, cancel := context.WithTimeout(p.ctx, timeout)
 	defer cancel()
 	result, err := chromedp.Run(ctx, action)
 	testkit.Check(p.t, err)
@@ -108,7 +108,7 @@ func (p *tab) attributes(selector, name string) []string {
 // await waits for a visible element that matches a selector and contains all the parts.
 func (p *tab) await(selector string, parts ...string) {
 	p.t.Helper()
-	testkit.Succeeds(p.t, patience, func() error {
+	testkit.Succeeds(p.t, timeout, func() error {
 		texts := p.texts(selector)
 		if !slices.ContainsFunc(texts, func(text string) bool { return containsAll(text, parts) }) {
 			return fmt.Errorf("no %s contains %q; there are %.300q", selector, parts, texts)
@@ -120,7 +120,7 @@ func (p *tab) await(selector string, parts ...string) {
 // awaitCount waits until a selector matches exactly n visible elements.
 func (p *tab) awaitCount(selector string, n int) {
 	p.t.Helper()
-	testkit.Succeeds(p.t, patience, func() error {
+	testkit.Succeeds(p.t, timeout, func() error {
 		if got := len(p.texts(selector)); got != n {
 			return fmt.Errorf("%d elements match %s, want %d", got, selector, n)
 		}

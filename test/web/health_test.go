@@ -19,7 +19,7 @@ func serverIn(state, node string) string {
 // awaitNumber waits until an attribute of an element that a selector matches is in (low, high).
 func (p *tab) awaitNumber(selector, attribute string, low, high float64) {
 	p.t.Helper()
-	testkit.Succeeds(p.t, patience, func() error {
+	testkit.Succeeds(p.t, timeout, func() error {
 		values := p.attributes(selector, attribute)
 		for _, value := range values {
 			if n, err := strconv.ParseFloat(value, 64); err == nil && low < n && n < high {
@@ -49,14 +49,14 @@ func testTopology(t *testing.T, s *site, b *browser) {
 	}
 
 	db := s.volume(t, "db")
-	for _, m := range db.GetMembers() { // 96 MiB of about 2 GiB, and the file system's own data
+	for _, m := range db.GetReplicas() { // 96 MiB of about 2 GiB, and the file system's own data
 		p.awaitNumber(fmt.Sprintf("[data-disk=%q] [role=meter]", m.GetDiskId()), "aria-valuenow", 5, 20)
 	}
 	p.show("volumes")
 	p.await(volumeRow(db.GetVolume().GetId())+"[data-health=healthy]", "db", "1GiB", "worker-1", "shop/data-postgres-0", db.GetGrant().GetNode())
 	p.showVolume(db.GetVolume().GetId())
 	p.awaitCount("#replicas [data-replica]", 3)
-	for i, m := range db.GetMembers() {
+	for i, m := range db.GetReplicas() {
 		p.await(fmt.Sprintf("#replicas [data-replica=%q]", m.GetDiskId()), db.GetPlaces()[i].GetNode())
 	}
 }
@@ -111,7 +111,7 @@ func testOutage(t *testing.T, s *site, b *browser) {
 }
 
 func testDrain(t *testing.T, s *site, b *browser) {
-	id := s.volume(t, "db").GetMembers()[0].GetDiskId()
+	id := s.volume(t, "db").GetReplicas()[0].GetDiskId()
 	disk := fmt.Sprintf("#racks [data-disk=%q]", id)
 	p := b.open(t, s, s.ui, "")
 	p.await(disk + "[data-state=online]")

@@ -21,7 +21,7 @@ func (s *site) connect(t *testing.T, volume, consumer string) *client.Client {
 	testkit.Check(t, err)
 	s.keepTokenSecret(t, uris)
 	target := client.Target{Network: "unix", Address: s.Servers[0].Socket, Export: uris.Export()}
-	device, err := client.Follow(t.Context(), []client.Target{target}, client.Config{Timeout: patience, Patience: patience})
+	device, err := client.Follow(t.Context(), []client.Target{target}, client.Config{Timeout: timeout, RetryTimeout: timeout})
 	testkit.Check(t, err)
 	t.Cleanup(device.Abort)
 	return device

@@ -13,8 +13,8 @@ import (
 
 const (
 	mib = 1 << 20
-	// patience limits every wait. It is generous because the machine may be busy.
-	patience = 90 * time.Second
+	// timeout limits every wait. It is generous because the machine may be busy.
+	timeout = 90 * time.Second
 )
 
 var (

@@ -75,7 +75,7 @@ func (s *site) path(elements ...string) string {
 // cli runs a command on the first server, which no test kills. It also works in a cleanup.
 func (s *site) cli(t *testing.T, args ...string) string {
 	t.Helper()
-	out, err := s.Servers[0].CLI(context.WithoutCancel(t.Context()), append(args, "--timeout", patience.String())...)
+	out, err := s.Servers[0].CLI(context.WithoutCancel(t.Context()), append(args, "--timeout", timeout.String())...)
 	testkit.Check(t, err)
 	return out
 }

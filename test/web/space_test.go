@@ -29,7 +29,7 @@ func testSpaceAndDeletedVolumes(t *testing.T, s *site, b *browser) {
 
 	p.await("#figures .kinds", "iB live", "3GiB reserved", "MiB reclaimable", "GiB free")
 	p.awaitCount("#figures [role=meter] > span", 3)
-	for _, m := range old.GetMembers() {
+	for _, m := range old.GetReplicas() {
 		p.await(fmt.Sprintf("[data-disk=%q]", m.GetDiskId()), "MiB live", "0B reserved", "100MiB reclaimable", "GiB free")
 	}
 	inspect("overview")

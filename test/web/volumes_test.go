@@ -24,7 +24,7 @@ func (p *tab) awaitPlots(prefix string) {
 		for _, series := range []string{"reads", "writes"} {
 			p.awaitNumber(fmt.Sprintf("%s-%s [data-now=%s]", prefix, plot, series), "data-value", 0, math.MaxFloat64)
 			line := fmt.Sprintf("%s-%s svg path[data-series=%s]", prefix, plot, series)
-			testkit.Succeeds(p.t, patience, func() error {
+			testkit.Succeeds(p.t, timeout, func() error {
 				if call[float64](p, `s => document.querySelector(s)?.getBBox().width ?? 0`, line) == 0 {
 					return fmt.Errorf("%s draws no line", line)
 				}
@@ -42,7 +42,7 @@ func testPlots(t *testing.T, s *site, b *browser) {
 	p.inspect("cluster")
 	// A click could miss, because a note about silent servers above the list comes and goes.
 	link := fmt.Sprintf("#busiest tr[data-volume=%q] a", id)
-	testkit.Succeeds(t, patience, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		if !call[bool](p, `s => { const a = document.querySelector(s); a?.click(); return !!a; }`, link) {
 			return fmt.Errorf("there is no %s", link)
 		}
@@ -50,7 +50,7 @@ func testPlots(t *testing.T, s *site, b *browser) {
 	})
 	p.awaitPlots("#volume")
 	p.awaitNumber("#volume-latency [data-now=flushes]", "data-value", 0, math.MaxFloat64)
-	for _, m := range s.volume(t, "db").GetMembers() { // the primary's figure, then the disk's
+	for _, m := range s.volume(t, "db").GetReplicas() { // the primary's figure, then the disk's
 		p.await(fmt.Sprintf("#replicas [data-replica=%q] td:last-child", m.GetDiskId()), "s", "disk ")
 	}
 	p.inspect("volume")
@@ -68,7 +68,7 @@ func testSnapshotsAndBackups(t *testing.T, s *site, b *browser) {
 	// Fault injection permits intervals of seconds.
 	s.cli(t, "volume", "set", "ledger", "--backup-schedule", "1s")
 	var scheduled string
-	testkit.Succeeds(t, patience, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		if scheduled = s.volume(t, "ledger").GetVolume().GetSchedules().GetBackup().GetLast().GetBackupId(); scheduled == "" {
 			return errors.New("no scheduled backup has succeeded")
 		}
@@ -180,7 +180,7 @@ func testTenThousandVolumes(t *testing.T, s *site, b *browser) {
 		for i := range rows {
 			want = append(want, "fleet/"+claim(first+i*step))
 		}
-		testkit.Succeeds(t, patience, func() error {
+		testkit.Succeeds(t, timeout, func() error {
 			if got := p.texts(volumeNames); !slices.Equal(got, want) {
 				return fmt.Errorf("the list has %q, want %q", got, want)
 			}

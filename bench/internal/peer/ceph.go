@@ -17,8 +17,8 @@ const (
 	cephPool = "bench"
 	// cephDeviceSize is the size of an OSD's sparse file. Only what BlueStore writes occupies space.
 	cephDeviceSize = 64 << 30
-	// cephPatience bounds each command, because Ceph's clients wait for ever.
-	cephPatience = 3 * time.Minute
+	// cephTimeout bounds each command, because Ceph's clients wait for ever.
+	cephTimeout = 3 * time.Minute
 	// cephClusterID can be constant, because each cluster has its own monitor address.
 	cephClusterID = "67616269-6f6e-4000-8000-62656e636800"
 )
@@ -170,7 +170,7 @@ func (c *Ceph) logs() string {
 
 // run runs one of Ceph's programs against this cluster.
 func (c *Ceph) run(ctx context.Context, program string, args ...string) error {
-	ctx, cancel := context.WithTimeout(ctx, cephPatience)
+	ctx, cancel := context.WithTimeout(ctx, cephTimeout)
 	defer cancel()
 	if err := Run(ctx, "env", slices.Concat(c.env(), []string{program}, args)...); err != nil {
 		return fmt.Errorf("%w%s", errors.Join(context.Cause(ctx), err), c.logs())

@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// commandPatience bounds each command, and the removal of the volumes that an interrupted run left.
-const commandPatience = 5 * time.Minute
+// commandTimeout bounds each command, and the removal of the volumes that an interrupted run left.
+const commandTimeout = 5 * time.Minute
 
 // Described is a running system that the user describes in a file. The harness neither starts nor
 // stops it.
@@ -108,7 +108,7 @@ func (p *Described) Create(ctx context.Context, name string, size int64) (Volume
 
 // Stop deletes the remaining volumes, because the system outlives the run.
 func (p *Described) Stop() error {
-	ctx, cancel := context.WithTimeout(context.Background(), commandPatience)
+	ctx, cancel := context.WithTimeout(context.Background(), commandTimeout)
 	defer cancel()
 	var errs []error
 	for _, v := range p.volumes {
@@ -137,7 +137,7 @@ func (v *describedVolume) run(ctx context.Context, command template, snapshot st
 	if len(command) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, commandPatience)
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	args := v.expand(command, snapshot)
 	return Run(ctx, args[0], args[1:]...)

@@ -298,7 +298,7 @@ func TestAttachNamesSeveralServers(t *testing.T) {
 		get: func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return aVolume(), nil },
 		attach: func(*metapb.AttachRequest) (*metapb.AttachResponse, error) {
 			return &metapb.AttachResponse{Volume: aVolume().Volume, Attachment: &metapb.Attachment{Token: []byte("t")}, Endpoints: []*metapb.Endpoint{
-				{NbdAddress: "a:1"}, {NbdAddress: "b:1", Away: true}, {NbdAddress: "c:1"}, {NbdAddress: "d:1"}, {NbdAddress: "e:1"},
+				{NbdAddress: "a:1"}, {NbdAddress: "b:1", Unreachable: true}, {NbdAddress: "c:1"}, {NbdAddress: "d:1"}, {NbdAddress: "e:1"},
 			}}, nil
 		},
 	}

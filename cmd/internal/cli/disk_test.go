@@ -20,7 +20,7 @@ const (
 // withTwoDisks is a service with a volume, a condition and events that refer to diskA.
 func withTwoDisks() *fakeService {
 	v := aVolume()
-	v.Members = []*metapb.Member{{DiskId: diskA, State: metapb.Member_OUT}}
+	v.Replicas = []*metapb.Replica{{DiskId: diskA, State: metapb.Replica_OUT}}
 	return &fakeService{
 		disks:      []*metapb.Disk{{Id: diskA, Node: "n1", Path: "/mnt/a"}, {Id: diskB, Node: "n2", Path: "/mnt/a"}},
 		conditions: []*metapb.Condition{{Object: "disk " + diskA}},
@@ -102,7 +102,7 @@ func TestNodesAndDisksAreCompleted(t *testing.T) {
 func TestDrainedOnlyWhenEmpty(t *testing.T) {
 	t.Parallel()
 	for _, left := range []int64{0, 3} {
-		c := &fakeService{disks: []*metapb.Disk{{Id: diskA, Node: "n1", Path: "/mnt/a", Drained: true, Runs: left}}}
+		c := &fakeService{disks: []*metapb.Disk{{Id: diskA, Node: "n1", Path: "/mnt/a", Drained: true, ExtentGroups: left}}}
 		for _, line := range []string{"node drain n1", "disk drain n1:/mnt/a", "disk list"} {
 			_, out, errs := c.gabion(t, strings.Fields(line)...)
 			if strings.Contains(out, "drained") != (left == 0) || strings.Contains(out, "draining") != (left > 0) {

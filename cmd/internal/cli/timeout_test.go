@@ -123,7 +123,7 @@ func TestTimeoutOfAWait(t *testing.T) {
 		get:   func(*metapb.GetVolumeRequest) (*metapb.GetVolumeResponse, error) { return v, nil },
 		scrub: func(*metapb.ScrubVolumeRequest) *metapb.Scrub { return scrub },
 		nodes: []*metapb.Node{{Name: "n1"}},
-		disks: []*metapb.Disk{{Id: id1, Node: "n1", Path: "/d", Runs: 1, Drained: true}},
+		disks: []*metapb.Disk{{Id: id1, Node: "n1", Path: "/d", ExtentGroups: 1, Drained: true}},
 	}
 	for _, line := range []string{"volume scrub db", "disk drain n1:/d --wait", "node drain n1 --wait"} {
 		timesOut(t, c.serve(t), []string{line}, "timeout", "outcome_unknown") // a slow machine may not reach the wait

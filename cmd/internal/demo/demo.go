@@ -231,7 +231,7 @@ func (t *tour) connect(ctx context.Context) error {
 			all = append(all, nbd.Target{Network: "tcp", Address: c.nbd(), Export: target.Export, TLS: target.TLS})
 		}
 	}
-	t.disk, err = nbd.Follow(ctx, all, nbd.Config{Patience: time.Minute})
+	t.disk, err = nbd.Follow(ctx, all, nbd.Config{RetryTimeout: time.Minute})
 	return err
 }
 

@@ -58,7 +58,7 @@ func (t *tour) exceedsHighWater(d *metapb.Disk) bool {
 func holdsReplica(v *metapb.GetVolumeResponse, s *child) bool {
 	for i, p := range v.GetPlaces() {
 		if p.GetNode() == s.name {
-			return p.GetRuns() > 0 && v.GetMembers()[i].GetState() == metapb.Member_IN
+			return p.GetExtentGroups() > 0 && v.GetReplicas()[i].GetState() == metapb.Replica_IN
 		}
 	}
 	return false

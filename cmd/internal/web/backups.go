@@ -77,7 +77,7 @@ func (s *site) targetsFor(ctx context.Context, id string) (own string, names []s
 	if err != nil {
 		return "", nil, err
 	}
-	own, names = targetOf(r.GetVolume()), s.targets.names(s.inventory.within(listingPatience).value())
+	own, names = targetOf(r.GetVolume()), s.targets.names(s.inventory.within(listingTimeout).value())
 	if own != "" && !slices.Contains(names, own) {
 		names = append(names, own)
 	}

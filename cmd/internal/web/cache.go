@@ -56,8 +56,8 @@ const (
 	maxBackoff = time.Hour
 )
 
-// listingPatience is how long an endpoint waits for a listing that it can do without.
-const listingPatience = 2 * time.Second
+// listingTimeout is how long an endpoint waits for a listing that it can do without.
+const listingTimeout = 2 * time.Second
 
 // reader reads one source. A cache never calls it concurrently, so it may keep state.
 type reader[T any] = func(context.Context) (T, error)

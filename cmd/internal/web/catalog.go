@@ -50,12 +50,12 @@ func (s *site) serveCatalog(r *http.Request) (reading[catalogView], error) {
 	if err != nil {
 		return reading[catalogView]{}, err
 	}
-	known := s.inventory.within(listingPatience).value()
+	known := s.inventory.within(listingTimeout).value()
 	out := catalogView{Targets: s.targets.names(known)}
 	out.Target = cmp.Or(r.URL.Query().Get("target"), out.Targets[0])
 	var listing reading[[]catalogRow]
 	if slices.Contains(out.Targets, out.Target) {
-		listing = s.catalogs.cacheOf(out.Target).within(listingPatience)
+		listing = s.catalogs.cacheOf(out.Target).within(listingTimeout)
 	} else { // such as an old bookmark
 		listing.Error = fmt.Sprintf("%v: the page knows no target %.70q", block.ErrNotFound, out.Target)
 	}

@@ -28,7 +28,7 @@ type detailsView struct {
 	SourceName string        `json:"source_name,omitempty"`
 	Policy     view.Policy   `json:"policy"`
 	Conditions []view.Cause  `json:"conditions"`
-	Members    []replicaView `json:"members"`
+	Replicas   []replicaView `json:"members"`
 
 	Preallocation string `json:"preallocation,omitempty"` // its progress
 
@@ -124,18 +124,18 @@ func viewDetails(r *metapb.GetVolumeResponse) detailsView {
 		SourceID: v.GetSource().GetVolumeId(), SourceName: v.GetSource().GetVolumeName(),
 		Policy:        view.VolumeOf(v).Policy,
 		Preallocation: view.PreallocationOf(r).String(),
-		Conditions:    view.All(viewCondition, r.GetConditions()), Members: []replicaView{},
+		Conditions:    view.All(viewCondition, r.GetConditions()), Replicas: []replicaView{},
 		SnapshotSchedule: viewSchedule(p.GetSnapshotSchedule(), v.GetSchedules().GetSnapshot()),
 		BackupSchedule:   viewSchedule(p.GetBackupSchedule(), v.GetSchedules().GetBackup()),
 		Scrub:            view.ScrubOf(v.GetIntegrity().GetRunning()), LastScrub: view.ScrubOf(v.GetIntegrity().GetLast()),
 	}
 	out.Used = 0
-	for i, m := range r.GetMembers() {
+	for i, m := range r.GetReplicas() {
 		var at *metapb.Place
 		if i < len(r.GetPlaces()) {
 			at = r.GetPlaces()[i]
 		}
-		out.Members = append(out.Members, replicaView{
+		out.Replicas = append(out.Replicas, replicaView{
 			m.GetDiskId(), at.GetNode(), at.GetRack(), at.GetPath(), replicaState(m, at), at.GetUsed(),
 			view.LatencyOf(at.GetLatency()), view.LatencyOf(at.GetDiskLatency()),
 		})
@@ -144,11 +144,11 @@ func viewDetails(r *metapb.GetVolumeResponse) detailsView {
 	return out
 }
 
-func replicaState(m *metapb.Member, at *metapb.Place) string {
+func replicaState(m *metapb.Replica, at *metapb.Place) string {
 	switch {
-	case at.GetAway():
+	case at.GetUnreachable():
 		return "unreachable"
-	case m.GetState() != metapb.Member_IN:
+	case m.GetState() != metapb.Replica_IN:
 		return "out of sync"
 	case m.GetLeaving():
 		return "moving"

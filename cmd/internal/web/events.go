@@ -49,7 +49,7 @@ func (s *site) eventsReader() reader[[]eventView] {
 		}
 		known := s.inventory.peek().value()
 		if known.began.Before(newIDAt) {
-			known = s.inventory.within(listingPatience).value() // events must also show without a leader
+			known = s.inventory.within(listingTimeout).value() // events must also show without a leader
 		}
 		claims = mentioned
 		for id, claim := range claims {

@@ -46,7 +46,7 @@ func (s *site) readGroups(ctx context.Context) ([]groupRow, error) {
 	}
 	groups := apiclient.Groups(members)
 	slices.SortStableFunc(groups, func(a, b []*metapb.Volume) int { return cmp.Compare(b[0].GetCreatedAt(), a[0].GetCreatedAt()) })
-	claims := s.inventory.within(listingPatience).value().claims
+	claims := s.inventory.within(listingTimeout).value().claims
 	return view.All(func(members []*metapb.Volume) groupRow { return viewGroup(members, claims) }, groups), nil
 }
 

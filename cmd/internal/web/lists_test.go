@@ -143,7 +143,7 @@ func TestASlowListingStillYieldsClaims(t *testing.T) {
 		v.Claim = &metapb.Claim{Namespace: "shop", Name: "orders"}
 		c.events = []*metapb.EventGroup{{First: &metapb.Event{VolumeId: v.Id}}}
 		c.snapshots = []*metapb.Volume{{Source: &metapb.Source{VolumeId: v.Id, Group: &metapb.SnapshotGroup{Id: "g", Size: 1}}}}
-		c.delay = 2 * listingPatience
+		c.delay = 2 * listingTimeout
 		for _, path := range []string{"/api/events?q=orders", "/api/groups?q=orders"} {
 			h := c.handler(t)
 			for want := range 2 { // the first answer does not wait

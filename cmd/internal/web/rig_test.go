@@ -33,7 +33,7 @@ type fakeCluster struct {
 	snapshots   []*metapb.Volume
 	health      map[string]*metapb.VolumeHealth // by volume id
 	attachments map[string][]*metapb.Attachment // likewise
-	members     []*metapb.Member                // of every volume
+	replicas    []*metapb.Replica               // of every volume
 	places      []*metapb.Place
 	rebalance   *metapb.GetRebalanceResponse
 	traffic     *metapb.GetTrafficResponse
@@ -144,7 +144,7 @@ func (c *fakeCluster) ListVolumes(ctx context.Context, in *metapb.ListVolumesReq
 func (c *fakeCluster) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest, _ ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
 	for _, v := range c.volumes {
 		if v.Id == in.Volume.Id {
-			return &metapb.GetVolumeResponse{Volume: v, Attachments: c.attachments[v.Id], Members: c.members, Places: c.places}, c.call(ctx, "GetVolume")
+			return &metapb.GetVolumeResponse{Volume: v, Attachments: c.attachments[v.Id], Replicas: c.replicas, Places: c.places}, c.call(ctx, "GetVolume")
 		}
 	}
 	return nil, fmt.Errorf("%w: volume %s", block.ErrNotFound, in.Volume.Id)

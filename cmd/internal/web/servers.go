@@ -110,7 +110,7 @@ func serverState(n *metapb.Node, disks []*metapb.Disk) string {
 		return "down"
 	case n.GetOutdated() > 0 && !stuck:
 		return "resyncing"
-	case drained && slices.ContainsFunc(disks, func(d *metapb.Disk) bool { return d.GetRuns() > 0 }):
+	case drained && slices.ContainsFunc(disks, func(d *metapb.Disk) bool { return d.GetExtentGroups() > 0 }):
 		return "draining"
 	case drained:
 		return "drained"
@@ -132,7 +132,7 @@ func diskState(d *metapb.Disk, serverUp bool) string {
 		return "failed"
 	case d.Impaired():
 		return word(d.GetImpairment())
-	case d.GetDrained() && d.GetRuns() > 0:
+	case d.GetDrained() && d.GetExtentGroups() > 0:
 		return "draining"
 	case d.GetDrained():
 		return "drained"

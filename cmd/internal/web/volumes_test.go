@@ -103,14 +103,14 @@ func TestDetailsOfAVolume(t *testing.T) {
 	v.Policy.BackupSchedule = "6h"
 	v.Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Missed: true, Last: &metapb.ScheduledJob{Name: "snap", BackupId: "b1"}}}
 	v.Integrity = &metapb.VolumeIntegrity{Last: &metapb.Scrub{Lost: 1, Conflicts: 2}}
-	c.members = []*metapb.Member{{State: metapb.Member_IN}, {State: metapb.Member_IN}, {State: metapb.Member_OUT}}
-	c.places = []*metapb.Place{{Used: 1}, {Used: 2, Away: true}, {Used: 4}}
+	c.replicas = []*metapb.Replica{{State: metapb.Replica_IN}, {State: metapb.Replica_IN}, {State: metapb.Replica_OUT}}
+	c.places = []*metapb.Place{{Used: 1}, {Used: 2, Unreachable: true}, {Used: 4}}
 	for i := range listingPage + 1 {
 		c.snapshots = append(c.snapshots, &metapb.Volume{Name: fmt.Sprint(i), CreatedAt: int64(i), Source: &metapb.Source{VolumeId: v.Id}})
 	}
 
 	d := data[detailsView](t, c.handler(t), "/api/volumes/"+v.Id)
-	states := view.All(func(r replicaView) string { return r.State }, d.Members)
+	states := view.All(func(r replicaView) string { return r.State }, d.Replicas)
 	if d.Health != "degraded" || d.Used != 7 || !slices.Equal(states, []string{"in sync", "unreachable", "out of sync"}) {
 		t.Errorf("health %s, used %d, replicas %q", d.Health, d.Used, states)
 	}

@@ -80,7 +80,7 @@ func (v *Volumes) Describe(ctx context.Context, id block.VolumeID) (node.Volume,
 	case !ok:
 		return vol, fmt.Errorf("%w: not attached to this node", block.ErrNotFound)
 	}
-	v.host.Do(id, func(d *Disk) { vol.Born = vol.Born || d.Type != "" || d.Data })
+	v.host.Do(id, func(d *Disk) { vol.Allocated = vol.Allocated || d.Type != "" || d.Data })
 	return vol, nil
 }
 
@@ -93,7 +93,7 @@ func (v *Volumes) SetFormat(ctx context.Context, id block.VolumeID, a block.Atta
 	if vol.Attachment != a || vol.ReadOnly {
 		return fmt.Errorf("%w: attachment %s", block.ErrPrecondition, a)
 	}
-	if f == node.FormatStarted && vol.Format != node.FormatStarted && (vol.Format != node.FormatNone || vol.Born) {
+	if f == node.FormatStarted && vol.Format != node.FormatStarted && (vol.Format != node.FormatNone || vol.Allocated) {
 		return fmt.Errorf("%w: it was written to", block.ErrPrecondition)
 	}
 	v.Set(id, func(vol *node.Volume) { vol.Format = f })

@@ -41,7 +41,7 @@ func (n Node) Describe(ctx context.Context, id block.VolumeID) (node.Volume, err
 		aid, err := attachmentID(a)
 		v := r.GetVolume()
 		return node.Volume{
-			Attachment: aid, Size: v.GetSize(), ReadOnly: a.GetReadOnly(), Format: formatFrom(v.GetFormat()), Born: r.GetBornExtents() != 0,
+			Attachment: aid, Size: v.GetSize(), ReadOnly: a.GetReadOnly(), Format: formatFrom(v.GetFormat()), Allocated: r.GetAllocatedExtents() != 0,
 			Encrypted: v.GetPolicy().GetEncrypted(),
 		}, err
 	}

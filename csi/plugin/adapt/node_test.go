@@ -36,7 +36,7 @@ type service struct {
 }
 
 func (s service) GetVolume(context.Context, *metapb.GetVolumeRequest, ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
-	return &metapb.GetVolumeResponse{Volume: s.volume, Attachments: []*metapb.Attachment{s.attachment}, BornExtents: 1}, nil
+	return &metapb.GetVolumeResponse{Volume: s.volume, Attachments: []*metapb.Attachment{s.attachment}, AllocatedExtents: 1}, nil
 }
 
 func (s service) GetAttachment(context.Context, *metapb.GetAttachmentRequest, ...grpc.CallOption) (*metapb.AttachResponse, error) {
@@ -62,7 +62,7 @@ func TestAttachments(t *testing.T) {
 	if err != nil || a.Epoch != 3 || a.BlockSize != 512 || a.Size != 4096 || len(a.Addresses) != 2 || a.Token != kernel.Token("AQID") {
 		t.Errorf("%+v, %v", a, err)
 	}
-	if v, err := n.Describe(t.Context(), id); err != nil || !v.Born || v.Attachment != a.ID {
+	if v, err := n.Describe(t.Context(), id); err != nil || !v.Allocated || v.Attachment != a.ID {
 		t.Errorf("%+v, %v", v, err)
 	}
 	if _, err := (Node{API: s, Name: "n2"}).Describe(t.Context(), id); !errors.Is(err, block.ErrNotFound) {

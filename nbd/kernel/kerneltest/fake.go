@@ -36,9 +36,9 @@ type Fake struct {
 	// Curious is the number of Connect calls that fail because a device manager such as udev
 	// briefly has the new device open.
 	Curious int
-	// Deaf is the number of socket sets of which the driver reads only the first socket. This
+	// Stalled is the number of socket sets of which the driver reads only the first socket. This
 	// simulates the stalled receivers caused by slow thread creation before Linux 7.0.
-	Deaf int
+	Stalled int
 	// OpenHangs makes opening a device block, as during a partition scan.
 	OpenHangs bool
 	// NoBackend simulates a kernel that predates backend identifiers.
@@ -255,12 +255,12 @@ func (f *Fake) Reconfigure(index int, backend string, c kernel.Change) error {
 
 // deafen stalls the receivers of all sockets but the first, if Stalled is set. f.mu is held.
 func (f *Fake) deafen(sockets []kernel.Socket) {
-	if f.Deaf == 0 || len(sockets) < 2 {
+	if f.Stalled == 0 || len(sockets) < 2 {
 		return
 	}
-	f.Deaf--
+	f.Stalled--
 	for _, k := range sockets[1:] {
-		k.(*socket).deaf = true
+		k.(*socket).stalled = true
 	}
 }
 

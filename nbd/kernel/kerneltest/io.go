@@ -138,7 +138,7 @@ func (f *Fake) send(d *device, p *slot, parked func() bool) (answered bool, err 
 	begin, timer := time.Now(), d.timer
 	for !d.disconnected && !f.closed {
 		answered := s.established && !s.lossy && s.server.state == serving && !s.volume.parked && !parked()
-		if answered && s.deaf {
+		if answered && s.stalled {
 			s.untaken = 16
 		} else if answered {
 			s.taken += 16

@@ -28,7 +28,7 @@ type socket struct {
 	refs        int
 	taken       uint64
 	untaken     uint32
-	deaf        bool // the driver does not receive from it
+	stalled     bool // the driver does not receive from it
 	lossy       bool // its packets vanish
 	device      *device
 }

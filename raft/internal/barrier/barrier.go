@@ -69,7 +69,7 @@ func Outdated(v *metadata.View, in *metapb.MeetGroupRequest) error {
 		return nil
 	}
 	source, id, _ := query.VolumeByID(v, in.GetVolumeId())
-	gone := func(clone string) bool { return !slices.Contains(source.GetCuts(), clone) }
+	gone := func(clone string) bool { return !slices.Contains(source.GetPendingClones(), clone) }
 	if source == nil || v.Grant(id).GetGeneration() != in.GetGeneration() || slices.ContainsFunc(in.GetCloneIds(), gone) {
 		return fmt.Errorf("%w: the primary or the pending snapshots of volume %.40s have changed", block.ErrStale, in.GetVolumeId())
 	}

@@ -165,11 +165,11 @@ func (d *diagnoser) mayRebuild(c *cause, trials *int) bool {
 }
 
 // findsDisk reports whether a volume's first extent group on the lost disks could move.
-func (d *diagnoser) findsDisk(topology placement.Cell, vol *metapb.Volume, lost []string) bool {
+func (d *diagnoser) findsDisk(topology placement.Cluster, vol *metapb.Volume, lost []string) bool {
 	id := query.ID(vol.GetId())
-	for run := range d.View.Runs(id) {
-		if slices.ContainsFunc(run.GetDisks(), func(disk string) bool { return slices.Contains(lost, disk) }) {
-			return query.CanReplace(topology, d.View, id, run)
+	for group := range d.View.ExtentGroups(id) {
+		if slices.ContainsFunc(group.GetDisks(), func(disk string) bool { return slices.Contains(lost, disk) }) {
+			return query.CanReplace(topology, d.View, id, group)
 		}
 	}
 	return false
@@ -254,7 +254,7 @@ func (in *Input) reportedResyncs() (reports, bytes map[string]int64) {
 		if err != nil {
 			continue
 		}
-		out := slices.DeleteFunc(v.Copies(id), func(m *metapb.Member) bool { return m.GetState() != metapb.Member_OUT })
+		out := slices.DeleteFunc(v.Replicas(id), func(m *metapb.Replica) bool { return m.GetState() != metapb.Replica_OUT })
 		if len(out) == 1 { // a report does not say which of several it means
 			node := query.Disk(v, out[0].GetDiskId()).GetNode()
 			reports[node]++

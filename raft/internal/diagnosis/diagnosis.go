@@ -67,7 +67,7 @@ func (in *Input) Status(q Quorum) *metapb.GetStatusResponse {
 	}
 	orphaned := query.Remaining(v, func(disk *metapb.Disk) bool { return disk.GetNode() == "" })
 	orphanedAndEmpty := func(disk *metapb.Disk) bool {
-		return disk.GetNode() == "" && orphaned[disk.GetId()].Runs == 0 && !query.AwaitsSuccessor(v, disk)
+		return disk.GetNode() == "" && orphaned[disk.GetId()].ExtentGroups == 0 && !query.AwaitsSuccessor(v, disk)
 	}
 	disks := slices.DeleteFunc(in.Nodes.Disks(v), orphanedAndEmpty)
 	for _, disk := range disks {
@@ -82,8 +82,8 @@ func (in *Input) Status(q Quorum) *metapb.GetStatusResponse {
 		out.Conditions = append(d.leaderlessConditions(q), d.diskConditions(disks)...)
 	case v.Cluster() != nil:
 		out.Conditions = d.conditions(disks)
-		endurance, quorum := d.quorumConditions(q)
-		out.Endurance, out.Conditions = endurance, append(out.Conditions, quorum...)
+		faultTolerance, quorum := d.quorumConditions(q)
+		out.FaultTolerance, out.Conditions = faultTolerance, append(out.Conditions, quorum...)
 		d.traceReplicas()
 		d.describeActivity()
 	}
@@ -215,10 +215,10 @@ func (in *Input) Delay(id block.VolumeID) string {
 		return "that node is down; the request completes when it or another node with an in-sync replica serves the volume"
 	}
 	full := ""
-	for _, m := range v.Copies(id) {
+	for _, m := range v.Replicas(id) {
 		d := query.Disk(v, m.GetDiskId())
 		switch why := in.whyUnusable(d); {
-		case m.GetState() != metapb.Member_IN:
+		case m.GetState() != metapb.Replica_IN:
 		case why != "":
 			return "it waits for a replica: " + why
 		case d.GetState() == metapb.Disk_FULL:

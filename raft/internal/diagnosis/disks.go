@@ -163,7 +163,7 @@ func (in *Input) progressCondition(d *metapb.Disk) *metapb.Condition {
 func (in *Input) leftToMove() map[string]metadata.Content {
 	drains := func(d *metapb.Disk) bool { return d.GetDrained() && !in.Nodes.Unreachable(in.View, d) }
 	left := in.View.Contents(drains)
-	maps.Copy(left, query.Remaining(in.View, func(d *metapb.Disk) bool { return placement.Leaves(d) && left[d.GetId()].Runs == 0 }))
+	maps.Copy(left, query.Remaining(in.View, func(d *metapb.Disk) bool { return placement.Leaves(d) && left[d.GetId()].ExtentGroups == 0 }))
 	return left
 }
 
@@ -178,7 +178,7 @@ func (in *Input) ShownDisks(list []*metapb.Disk) []*metapb.Disk {
 			continue
 		}
 		d = proto.CloneOf(d)
-		if d.Runs = contents[d.GetId()].Runs; down {
+		if d.ExtentGroups = contents[d.GetId()].ExtentGroups; down {
 			d.Problem, d.Impairment = "node "+node+" is down", metapb.Disk_IMPAIRMENT_UNSPECIFIED
 		} else if d.Impaired() {
 			d.Problem = impairmentProblem(d)

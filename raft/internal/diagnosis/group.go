@@ -26,7 +26,7 @@ func (h *Health) SnapshotObstacle(vol *metapb.Volume) string {
 		return "it has no replica in sync"
 	case rated.State == metapb.VolumeHealth_BLOCKED, h.stalled[vol.GetId()]:
 		return "its I/O is blocked"
-	case h.View.MayCut(id) != nil, query.CheckSourceDisks(h.View, id, vol.GetWantedSize()) != nil:
+	case h.View.MayClone(id) != nil, query.CheckSourceDisks(h.View, id, vol.GetWantedSize()) != nil:
 		return "one of its disks cannot hold a snapshot"
 	}
 	return ""

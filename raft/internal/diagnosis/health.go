@@ -78,8 +78,8 @@ func (h *Health) replicas(l metadata.Layout) (list []replica, least int) {
 		return nil, least
 	}
 	out := map[string]bool{}
-	for _, m := range l.Members {
-		out[m.GetDiskId()] = m.GetState() == metapb.Member_OUT
+	for _, m := range l.Replicas {
+		out[m.GetDiskId()] = m.GetState() == metapb.Replica_OUT
 	}
 	holds, awaited := map[string]bool{}, map[string]bool{}
 	least = placement.MaxReplicas
@@ -95,7 +95,7 @@ func (h *Health) replicas(l metadata.Layout) (list []replica, least int) {
 		}
 		least = min(least, available)
 	}
-	for _, m := range l.Members {
+	for _, m := range l.Replicas {
 		if disk := m.GetDiskId(); holds[disk] {
 			list = append(list, replica{
 				disk: disk, out: out[disk], reachable: h.reachable(disk), awaited: awaited[disk],

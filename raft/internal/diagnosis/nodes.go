@@ -127,7 +127,7 @@ type Quorum struct {
 func (q Quorum) votes(e consensus.Elector) bool { return e.Voter || slices.Contains(q.Voting, e.Name) }
 
 // quorumConditions describes the fault tolerance, and returns the conditions of the quorum.
-func (d *diagnoser) quorumConditions(q Quorum) (endurance string, list []*metapb.Condition) {
+func (d *diagnoser) quorumConditions(q Quorum) (tolerance string, list []*metapb.Condition) {
 	electors := q.Electors
 	list = d.storageConditions(q)
 	for _, e := range electors {
@@ -137,14 +137,14 @@ func (d *diagnoser) quorumConditions(q Quorum) (endurance string, list []*metapb
 				"Keep the other servers running. It gets its vote when it has been healthy for 10 s."))...)
 		}
 	}
-	endurance, risk := faultTolerance(electors)
+	tolerance, risk := faultTolerance(electors)
 	if risk == nil {
-		return endurance, list
+		return tolerance, list
 	}
 	if down, behind := weakVoters(electors); behind == nil || down != nil { // otherwise list explains it
 		d.traceQuorum(risk, missedVoters(electors))
 	}
-	return endurance, append(list, risk)
+	return tolerance, append(list, risk)
 }
 
 // awaitsVote reports whether a readmitted server runs, and has yet to become the third voter.

@@ -25,7 +25,7 @@ func (in *Input) preallocationCondition(vol *metapb.Volume) *metapb.Condition {
 		return nil
 	}
 	need := in.Space().Unreserved(vol)
-	for _, m := range in.View.Copies(query.ID(vol.GetId())) {
+	for _, m := range in.View.Replicas(query.ID(vol.GetId())) {
 		disk, mark := in.Nodes.Latest(query.Disk(in.View, m.GetDiskId())), fill.HighWater+fill.Margin
 		if need.Unplaced > 0 { // its primary places no extent group while a disk is above this mark
 			mark = fill.HighWater

@@ -46,8 +46,8 @@ func (in *Input) degradation(vol *metapb.Volume) *metapb.Condition {
 	v, id := in.View, query.ID(vol.GetId())
 	var out, gone []string
 	moves, obstacle := true, ""
-	for _, m := range v.Copies(id) {
-		if m.GetState() != metapb.Member_OUT {
+	for _, m := range v.Replicas(id) {
+		if m.GetState() != metapb.Replica_OUT {
 			continue
 		}
 		node := query.Disk(v, m.GetDiskId()).GetNode()
@@ -87,7 +87,7 @@ func (in *Input) degradation(vol *metapb.Volume) *metapb.Condition {
 
 // recoveryObstacle says what keeps a replica that is out from being rebuilt, or from resyncing on a
 // node that is up; empty: nothing that the leader knows of.
-func (in *Input) recoveryObstacle(id block.VolumeID, m *metapb.Member) string {
+func (in *Input) recoveryObstacle(id block.VolumeID, m *metapb.Replica) string {
 	v := in.View
 	switch d := query.Disk(v, m.GetDiskId()); {
 	case query.AwaitsSuccessor(v, d):
@@ -109,7 +109,7 @@ func (in *Input) recoveryObstacle(id block.VolumeID, m *metapb.Member) string {
 func (in *Input) unreachableReplicas(vol *metapb.Volume, id block.VolumeID) *metapb.Condition {
 	v := in.View
 	var disks []string
-	for _, m := range v.Copies(id) {
+	for _, m := range v.Replicas(id) {
 		if in.Nodes.Unreachable(v, query.Disk(v, m.GetDiskId())) {
 			disks = append(disks, "disk "+in.diskName(m.GetDiskId()))
 		}
@@ -153,7 +153,7 @@ func (d *diagnoser) planConditions() (list []*metapb.Condition) {
 
 func (d *diagnoser) policyProblem(vol *metapb.Volume, problem planner.Problem) {
 	c := d.ofVolumes(policyChange, "")
-	if problem.Blocked && problem.Disk == "" && slices.ContainsFunc(d.View.Copies(problem.Volume), func(m *metapb.Member) bool {
+	if problem.Blocked && problem.Disk == "" && slices.ContainsFunc(d.View.Replicas(problem.Volume), func(m *metapb.Replica) bool {
 		return d.Nodes.Failed(d.View, m.GetDiskId())
 	}) {
 		return // the failed disk's cause covers the groups that were allocated without it
@@ -210,20 +210,20 @@ func (d *diagnoser) leavingConditions(disks []*metapb.Disk) []*metapb.Condition 
 	contents := d.leftToMove()
 	for _, disk := range disks {
 		left := contents[disk.GetId()]
-		if !placement.Leaves(disk) || left.Runs == 0 && !disk.GetDrained() && !d.up[disk.GetNode()] { // the node's condition covers it
+		if !placement.Leaves(disk) || left.ExtentGroups == 0 && !disk.GetDrained() && !d.up[disk.GetNode()] { // the node's condition covers it
 			continue
 		}
 		obstacle := d.leavingObstacle(disk, left)
 		c := leavingCondition(disk, left, obstacle)
-		d.leavingDisk(disk, c, left.Runs == 0, obstacle)
+		d.leavingDisk(disk, c, left.ExtentGroups == 0, obstacle)
 		list.add(func() *metapb.Condition { return c })
 	}
 	return list.conditions("draining or lost disk", "See `gabion disk list`.")
 }
 
 func leavingCondition(d *metapb.Disk, left metadata.Content, obstacle string) *metapb.Condition {
-	object, what := "disk "+d.GetId(), "Disk "+metadata.DiskName(d)+" "+whyLeaves(d, left.Runs == 0)
-	if left.Runs == 0 {
+	object, what := "disk "+d.GetId(), "Disk "+metadata.DiskName(d)+" "+whyLeaves(d, left.ExtentGroups == 0)
+	if left.ExtentGroups == 0 {
 		return condition(metapb.Condition_WARNING, object, what+" and holds no volume data: it can be removed.", removal(d))
 	}
 	remedy := "The data moves to other disks automatically."
@@ -231,7 +231,7 @@ func leavingCondition(d *metapb.Disk, left metadata.Content, obstacle string) *m
 		remedy += " Do not remove the disk yet."
 	}
 	return condition(metapb.Condition_WARNING, object,
-		fmt.Sprintf("%s and still holds %s of %s.", what, text.Count(left.Runs, "extent group"), text.Count(len(left.Volumes), "volume")), cmp.Or(obstacle, remedy))
+		fmt.Sprintf("%s and still holds %s of %s.", what, text.Count(left.ExtentGroups, "extent group"), text.Count(len(left.Volumes), "volume")), cmp.Or(obstacle, remedy))
 }
 
 // leavingObstacle is why some data cannot leave a disk now, empty if all can.
@@ -295,8 +295,8 @@ func (in *Input) moveObstacle(id block.VolumeID, disk string) string {
 // moving reports a volume's draining and lost disks, and any obstacles. It leaves a replica that is
 // out on a dead node to degradation.
 func (in *Input) moving(vol *metapb.Volume, id block.VolumeID) (list []*metapb.Condition) {
-	for _, m := range in.View.Copies(id) {
-		if !m.GetLeaving() || m.GetState() == metapb.Member_OUT && in.downNode(m) != "" {
+	for _, m := range in.View.Replicas(id) {
+		if !m.GetLeaving() || m.GetState() == metapb.Replica_OUT && in.downNode(m) != "" {
 			continue
 		}
 		d := query.Disk(in.View, m.GetDiskId())

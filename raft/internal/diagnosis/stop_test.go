@@ -31,7 +31,7 @@ type stopCase struct {
 func (c *stopCase) disk(node int) *metapb.Disk { return c.Reports[node].Disks[0] }
 
 func (c *stopCase) markOut(node int) {
-	c.Fenced(0, &metapb.FencedCommand{Kind: &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: c.disk(node).Id}}})
+	c.Fenced(0, &metapb.FencedCommand{Kind: &metapb.FencedCommand_MarkOut{MarkOut: &metapb.MarkOut{DiskId: c.disk(node).Id}}})
 }
 
 func (c *stopCase) departs(stage metapb.Departure_Stage, from int, reason metapb.Move_Reason) {
@@ -136,7 +136,7 @@ func TestStopObstacle(t *testing.T) {
 			mark := &metapb.MarkDisks{Disks: []string{c.disk(1).Id}, Mark: metapb.MarkDisks_LOST}
 			c.Commit(&metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}})
 		}, second},
-		"another replica is rolled back": {func(c *stopCase) { c.View().Members(statetest.VolumeID(0))[1].RolledBack = true }, second},
+		"another replica is rolled back": {func(c *stopCase) { c.View().ReplicaRecords(statetest.VolumeID(0))[1].RolledBack = true }, second},
 		"a surplus replica is out":       {func(c *stopCase) { c.markOut(1); c.wantReplicas(2) }, ""},
 		"its own replica is out":         {func(c *stopCase) { c.markOut(0); c.markOut(1) }, ""},
 
@@ -165,7 +165,7 @@ func TestStopObstacle(t *testing.T) {
 		"a backup's snapshot lacks a replica": {func(c *stopCase) {
 			c.AddClone(0, 7, true)
 			c.View().Volume(statetest.VolumeID(7)).Released = true
-			c.View().Members(statetest.VolumeID(7))[1].State = metapb.Member_OUT
+			c.View().ReplicaRecords(statetest.VolumeID(7))[1].State = metapb.Replica_OUT
 		}, ""},
 		"a deleted one, and the node returns": {func(c *stopCase) { c.deletedWith(); c.returns = true }, ""},
 		"only a deleted one cannot move": {func(c *stopCase) {

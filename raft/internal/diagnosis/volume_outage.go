@@ -31,15 +31,15 @@ func (in *Input) primaryOutage(vol *metapb.Volume, node string, successor func()
 // has degraded the volume becomes part of that condition.
 func (in *Input) replicaConditions(vol *metapb.Volume, ofPrimary *metapb.Condition) (list []*metapb.Condition) {
 	id, degraded := query.ID(vol.GetId()), in.degradation(vol)
-	members, primary := in.View.Copies(id), in.View.Grant(id).GetNode()
-	noneOut := !slices.ContainsFunc(members, func(m *metapb.Member) bool { return m.GetState() == metapb.Member_OUT })
+	replicas, primary := in.View.Replicas(id), in.View.Grant(id).GetNode()
+	noneOut := !slices.ContainsFunc(replicas, func(m *metapb.Replica) bool { return m.GetState() == metapb.Replica_OUT })
 	seen := map[string]bool{}
-	for _, m := range members {
+	for _, m := range replicas {
 		if d := in.Nodes.Latest(query.Disk(in.View, m.GetDiskId())); d != nil {
 			list = append(list, in.stateCondition(d), in.progressCondition(d))
 		}
 		node := in.downNode(m)
-		switch degrades := degraded != nil && (noneOut || m.GetState() == metapb.Member_OUT); {
+		switch degrades := degraded != nil && (noneOut || m.GetState() == metapb.Replica_OUT); {
 		case node == "" || seen[node]:
 		case degrades && node == primary && ofPrimary != nil:
 			degraded.Severity = max(degraded.Severity, ofPrimary.Severity)
@@ -59,7 +59,7 @@ func (in *Input) replicaConditions(vol *metapb.Volume, ofPrimary *metapb.Conditi
 }
 
 // downNode returns the node of a replica if it is down, and otherwise "".
-func (in *Input) downNode(m *metapb.Member) string {
+func (in *Input) downNode(m *metapb.Replica) string {
 	if node := query.Disk(in.View, m.GetDiskId()).GetNode(); node != "" && !in.Nodes.ShownUp(in.View, node) {
 		return node
 	}
@@ -69,8 +69,8 @@ func (in *Input) downNode(m *metapb.Member) string {
 // repeatsOutage reports whether a primary warns of a replica that is out, on a node or a disk that
 // the leader knows to be dead.
 func (in *Input) repeatsOutage(id block.VolumeID, report *metapb.Condition) bool {
-	return report.GetSeverity() == metapb.Condition_WARNING && slices.ContainsFunc(in.View.Copies(id), func(m *metapb.Member) bool {
+	return report.GetSeverity() == metapb.Condition_WARNING && slices.ContainsFunc(in.View.Replicas(id), func(m *metapb.Replica) bool {
 		dead := in.downNode(m) != "" || in.Nodes.Failed(in.View, m.GetDiskId())
-		return dead && m.GetState() == metapb.Member_OUT && strings.Contains(report.GetProblem(), m.GetDiskId())
+		return dead && m.GetState() == metapb.Replica_OUT && strings.Contains(report.GetProblem(), m.GetDiskId())
 	})
 }

@@ -60,7 +60,7 @@ func (in *Input) slowClone(vol *metapb.Volume) *metapb.Condition {
 		waits = fmt.Sprintf("group snapshot %s still waits for volume %s", g.GetName(), from.GetVolumeName())
 	}
 	remedy := fmt.Sprintf("If this persists, check `gabion events` and the log of node %s, the source's primary.", node)
-	if why := in.View.MayCut(source); why != nil {
+	if why := in.View.MayClone(source); why != nil {
 		remedy = NameDisks(in.View, strings.TrimPrefix(why.Error(), block.ErrPrecondition.Error()+": ")) + "."
 	} else if !in.Nodes.Up(node) {
 		remedy = fmt.Sprintf("Node %s, the source's primary, is down. Repeat the create request so that another node takes over, if one can.", node)
@@ -79,8 +79,8 @@ func (in *Input) Holdup(clone *metapb.Volume) *metapb.Volume {
 			return 0
 		case !in.Nodes.Up(node):
 			return 5
-		case slices.ContainsFunc(in.View.Copies(source), func(m *metapb.Member) bool {
-			return m.GetState() == metapb.Member_IN && in.whyUnusable(query.Disk(in.View, m.GetDiskId())) != ""
+		case slices.ContainsFunc(in.View.Replicas(source), func(m *metapb.Replica) bool {
+			return m.GetState() == metapb.Replica_IN && in.whyUnusable(query.Disk(in.View, m.GetDiskId())) != ""
 		}):
 			return 4
 		case len(in.reportsOn(in.View.Volume(source))) > 0:
@@ -216,12 +216,12 @@ func (h hardware) unplaceable(vol *metapb.Volume) *metapb.Condition {
 		return nil
 	}
 	id := query.ID(vol.GetId())
-	if nodes < replicas && len(h.view.Copies(id)) == 0 && !vol.GetSource().GetPending() {
+	if nodes < replicas && len(h.view.Replicas(id)) == 0 && !vol.GetSource().GetPending() {
 		return volumeCondition(metapb.Condition_WARNING, vol,
 			fmt.Sprintf("It cannot be written: it needs %s with a disk%s, and the cluster has %d.", text.Count(replicas, "node"), class, nodes),
 			"Add nodes or disks"+h.policyAdvice(vol, class)+".")
 	}
-	if err := query.CheckLastRun(h.view, id, vol.GetWantedSize()); err != nil {
+	if err := query.CheckLastExtentGroup(h.view, id, vol.GetWantedSize()); err != nil {
 		return volumeCondition(metapb.Condition_WARNING, vol,
 			fmt.Sprintf("It cannot grow to %s, and is served at its present size.", block.FormatSize(vol.GetWantedSize())), fmt.Sprintf("It is %v.", err))
 	}

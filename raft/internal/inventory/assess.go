@@ -25,24 +25,24 @@ type Assessment struct {
 
 // assessor holds the facts about one volume.
 type assessor struct {
-	view    *metadata.View
-	volume  *metapb.Volume
-	members []*metapb.Member // of the stale metadata
-	listed  func(block.DiskID) bool
-	all     []*Image // newest content first
-	usable  []*Image // the same, without those that a revert has discarded
-	byDisk  map[block.DiskID]*Image
-	newest  *block.Layout // the newest record; may be nil
-	base    *block.Layout // the same if it has extent groups, otherwise the stale metadata
-	proof   block.Proof   // zero unless base is a record
-	later   *block.Layout // the stale metadata, if it is newer than the record in base
-	trusted bool          // base is the stale metadata, and no primary has run since
-	groups  []group
+	view     *metadata.View
+	volume   *metapb.Volume
+	replicas []*metapb.Replica // of the stale metadata
+	listed   func(block.DiskID) bool
+	all      []*Image // newest content first
+	usable   []*Image // the same, without those that a revert has discarded
+	byDisk   map[block.DiskID]*Image
+	newest   *block.Layout // the newest record; may be nil
+	base     *block.Layout // the same if it has extent groups, otherwise the stale metadata
+	proof    block.Proof   // zero unless base is a record
+	later    *block.Layout // the stale metadata, if it is newer than the record in base
+	trusted  bool          // base is the stale metadata, and no primary has run since
+	groups   []group
 }
 
 // Assess evaluates a closed volume. It treats the discarded disks as if they were not inventoried.
 func (inv Inventory) Assess(v *metadata.View, id block.VolumeID, discard ...block.DiskID) Assessment {
-	a := &assessor{view: v, volume: v.Volume(id), members: v.Members(id), byDisk: map[block.DiskID]*Image{}}
+	a := &assessor{view: v, volume: v.Volume(id), replicas: v.ReplicaRecords(id), byDisk: map[block.DiskID]*Image{}}
 	a.listed = func(d block.DiskID) bool { return inv[d] != nil && !slices.Contains(discard, d) }
 	a.all = slices.DeleteFunc(inv.images(id), func(img *Image) bool { return !a.listed(img.Disk) })
 	a.chooseBase(id)
@@ -79,7 +79,7 @@ func (a *assessor) chooseBase(id block.VolumeID) {
 			a.usable, a.byDisk[img.Disk], evidence = append(a.usable, img), img, append(evidence, img.Evidence)
 		}
 	}
-	if a.newest = newest(a.usable); a.newest != nil && len(a.newest.Runs) > 0 {
+	if a.newest = newest(a.usable); a.newest != nil && len(a.newest.ExtentGroups) > 0 {
 		a.base, a.proof = a.newest, block.Prove(evidence)
 		if a.compareWithMetadata(a.newest) < 0 {
 			a.later = staleLayout(a.view, id)
@@ -98,28 +98,28 @@ func (a *assessor) compareWithMetadata(l *block.Layout) int {
 	return cmp.Or(cmp.Compare(uint64(l.Generation), r.Generation), cmp.Compare(uint64(l.Version), r.Version))
 }
 
-// laterRuns returns the extent groups of metadata that is newer than the record.
-func (a *assessor) laterRuns() []block.LayoutRun {
+// laterGroups returns the extent groups of metadata that is newer than the record.
+func (a *assessor) laterGroups() []block.LayoutGroup {
 	if a.later == nil {
 		return nil
 	}
-	return a.later.Runs
+	return a.later.ExtentGroups
 }
 
 // staleLayout returns the replicas and extent groups that the metadata has.
 func staleLayout(v *metadata.View, id block.VolumeID) *block.Layout {
 	l := &block.Layout{}
-	for _, m := range v.Members(id) {
-		l.Members = append(l.Members, block.LayoutMember{
-			Disk: query.DiskID(m.DiskId), In: m.State == metapb.Member_IN, Admitted: block.Generation(m.AdmittedGeneration),
+	for _, m := range v.ReplicaRecords(id) {
+		l.Replicas = append(l.Replicas, block.LayoutReplica{
+			Disk: query.DiskID(m.DiskId), In: m.State == metapb.Replica_IN, Admitted: block.Generation(m.AdmittedGeneration),
 		})
 	}
-	for run := range v.Runs(id) {
-		r := block.LayoutRun{Index: block.RunIndex(run.Index)}
-		for _, d := range run.Disks {
+	for group := range v.ExtentGroups(id) {
+		r := block.LayoutGroup{Index: block.GroupIndex(group.Index)}
+		for _, d := range group.Disks {
 			r.Disks = append(r.Disks, query.DiskID(d))
 		}
-		l.Runs = append(l.Runs, r)
+		l.ExtentGroups = append(l.ExtentGroups, r)
 	}
 	return l
 }
@@ -137,7 +137,7 @@ func (a *assessor) size() int64 {
 // known data may have been written on any disk.
 func (a *assessor) missing() []block.DiskID {
 	disks := map[block.DiskID]bool{}
-	for _, r := range slices.Concat(a.base.Runs, a.laterRuns()) {
+	for _, r := range slices.Concat(a.base.ExtentGroups, a.laterGroups()) {
 		for _, d := range r.Disks {
 			disks[d] = true
 		}
@@ -145,7 +145,7 @@ func (a *assessor) missing() []block.DiskID {
 	if !a.base.Target.IsZero() {
 		disks[a.base.Target] = true
 	}
-	if len(a.base.Runs) == 0 {
+	if len(a.base.ExtentGroups) == 0 {
 		for _, d := range a.view.Disks() {
 			if !d.Removed {
 				disks[query.DiskID(d.Id)] = true
@@ -157,7 +157,7 @@ func (a *assessor) missing() []block.DiskID {
 
 // listUnproven adds the ranges that are not proven, joining neighbours with the same fate.
 func (a *assessor) listUnproven(c *metapb.ClosedVolume) {
-	size := a.view.Geometry().RunSize()
+	size := a.view.Geometry().GroupSize()
 	for _, g := range a.groups {
 		if g.fate == metapb.DoubtfulRange_FATE_UNSPECIFIED {
 			continue

@@ -46,7 +46,7 @@ func TestImagesWithoutRecords(t *testing.T) {
 				c.commit(a.Open)
 			}
 			for index, want := range test.sources {
-				if got := c.sources(block.RunIndex(index)); !slices.Equal(got, want) {
+				if got := c.sources(block.GroupIndex(index)); !slices.Equal(got, want) {
 					t.Errorf("extent group %d is in sync on %v, want %v", index, got, want)
 				}
 			}
@@ -57,11 +57,11 @@ func TestImagesWithoutRecords(t *testing.T) {
 // The metadata has the volume on disks 1 to 3. A record from before it moved there must not win.
 func TestRecordOlderThanTheMetadata(t *testing.T) {
 	recorded := func(on ...int) (images []*Image) {
-		l := &block.Layout{Volume: volumeID, Generation: 1, Serial: 1, Version: 1, Runs: []block.LayoutRun{{Disks: disks(on...)}}}
+		l := &block.Layout{Volume: volumeID, Generation: 1, Serial: 1, Version: 1, ExtentGroups: []block.LayoutGroup{{Disks: disks(on...)}}}
 		for _, n := range on {
 			img := bare(n, 1, 0)
 			img.Layout, img.Current = l, true
-			l.Members, images = append(l.Members, block.LayoutMember{Disk: disk(n), In: true, Admitted: 1}), append(images, img)
+			l.Replicas, images = append(l.Replicas, block.LayoutReplica{Disk: disk(n), In: true, Admitted: 1}), append(images, img)
 		}
 		return images
 	}
@@ -97,8 +97,8 @@ func TestInterruptedRevertIgnoresOldImagesAndRepeats(t *testing.T) {
 	c.apply(&metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
 		Id: snapshot.String(), Name: "s", Source: volumeID.String(), Snapshot: true, Policy: c.state.View().Volume(volumeID).Policy,
 	}}})
-	c.fenced(&metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: snapshot.String(), Generation: 1}}})
-	c.fenced(&metapb.FencedCommand{Kind: &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: snapshot.String()}}})
+	c.fenced(&metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: snapshot.String(), Generation: 1}}})
+	c.fenced(&metapb.FencedCommand{Kind: &metapb.FencedCommand_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: snapshot.String()}}})
 	c.apply(&metapb.Command{Kind: &metapb.Command_RevertVolume{RevertVolume: &metapb.RevertVolume{
 		VolumeId: volumeID.String(), SnapshotId: snapshot.String(), Version: c.state.View().Volume(volumeID).Version,
 	}}})
@@ -113,7 +113,7 @@ func TestInterruptedRevertIgnoresOldImagesAndRepeats(t *testing.T) {
 	}
 	c.commit(inv.Assess(c.state.View(), snapshot).Open)
 	c.commit(a.Open)
-	if v := c.state.View(); !v.Volume(volumeID).Revert.Pending || fmt.Sprint(v.Volume(snapshot).Cuts) != fmt.Sprint([]block.VolumeID{volumeID}) {
+	if v := c.state.View(); !v.Volume(volumeID).Revert.Pending || fmt.Sprint(v.Volume(snapshot).PendingClones) != fmt.Sprint([]block.VolumeID{volumeID}) {
 		t.Errorf("the revert was not repeated: %v", v.Volume(volumeID))
 	}
 }

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	groupSize = block.ExtentsPerRun * block.MinExtentSize
+	groupSize = block.ExtentsPerGroup * block.MinExtentSize
 	diskCount = 6
 )
 
@@ -84,8 +84,8 @@ func (c *cluster) fenced(f *metapb.FencedCommand) {
 func (c *cluster) allocate() {
 	c.apply(&metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{VolumeId: volumeID.String(), Node: "n1", Process: anyID}}})
 	c.fenced(&metapb.FencedCommand{Kind: &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{}}})
-	c.fenced(&metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{
-		Runs: []*metapb.Run{{Disks: []string{disk(1).String(), disk(2).String(), disk(3).String()}}},
+	c.fenced(&metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{
+		ExtentGroups: []*metapb.ExtentGroup{{Disks: []string{disk(1).String(), disk(2).String(), disk(3).String()}}},
 	}}})
 }
 
@@ -104,10 +104,10 @@ func (c *cluster) commit(command *metapb.RecoveryCommand) {
 }
 
 // sources returns the in-sync disks of an extent group.
-func (c *cluster) sources(index block.RunIndex) (list []block.DiskID) {
+func (c *cluster) sources(index block.GroupIndex) (list []block.DiskID) {
 	v := c.state.View()
-	for _, m := range v.Members(volumeID) {
-		if m.State == metapb.Member_IN && slices.Contains(v.Run(volumeID, index).GetDisks(), m.DiskId) {
+	for _, m := range v.ReplicaRecords(volumeID) {
+		if m.State == metapb.Replica_IN && slices.Contains(v.ExtentGroup(volumeID, index).GetDisks(), m.DiskId) {
 			list = append(list, query.DiskID(m.DiskId))
 		}
 	}

@@ -100,8 +100,8 @@ func (inv Inventory) Strangers(v *metadata.View) (list []Stranger) {
 	return list
 }
 
-func has(runs []uint32, index block.RunIndex) bool {
-	_, found := slices.BinarySearch(runs, uint32(index))
+func has(groups []uint32, index block.GroupIndex) bool {
+	_, found := slices.BinarySearch(groups, uint32(index))
 	return found
 }
 

@@ -18,37 +18,37 @@ type history struct {
 	generation block.Generation
 	serial     uint64
 	in         map[block.DiskID]bool
-	runs       [][]block.DiskID // by index
+	groups     [][]block.DiskID // by index
 	writes     []int
 	content    map[block.DiskID]map[uint32]int
 	images     map[block.DiskID]*Image
 }
 
 func (h *history) holds(d block.DiskID) bool {
-	return slices.ContainsFunc(h.runs, func(r []block.DiskID) bool { return slices.Contains(r, d) })
+	return slices.ContainsFunc(h.groups, func(r []block.DiskID) bool { return slices.Contains(r, d) })
 }
 
 // step changes the layout, then stores it and writes on the in-sync replicas.
 func (h *history) step() {
 	d := disk(1 + h.IntN(diskCount))
-	index := h.IntN(len(h.runs))
-	run := h.runs[index]
+	index := h.IntN(len(h.groups))
+	group := h.groups[index]
 	switch h.IntN(5) {
 	case 0:
 		h.generation++
 	case 1: // mark out, unless it is the last
-		h.in[d] = h.in[d] && slices.ContainsFunc(h.runs, func(r []block.DiskID) bool {
+		h.in[d] = h.in[d] && slices.ContainsFunc(h.groups, func(r []block.DiskID) bool {
 			return slices.Contains(r, d) && !slices.ContainsFunc(r, func(o block.DiskID) bool { return o != d && h.in[o] })
 		})
 	case 2: // resync
 		h.in[d] = true
 	case 3: // move; an unreachable source keeps its data
-		if !slices.Contains(run, d) && (h.in[d] || !h.holds(d)) {
-			h.in[d], run[h.IntN(len(run))] = true, d
+		if !slices.Contains(group, d) && (h.in[d] || !h.holds(d)) {
+			h.in[d], group[h.IntN(len(group))] = true, d
 		}
 	case 4: // allocate, and grow
 		if o := disk(1 + h.IntN(diskCount)); o != d && (h.in[d] || !h.holds(d)) {
-			h.in[d], h.runs, h.writes = true, append(h.runs, []block.DiskID{d, o}), append(h.writes, 1)
+			h.in[d], h.groups, h.writes = true, append(h.groups, []block.DiskID{d, o}), append(h.writes, 1)
 		}
 	}
 	h.writes[index]++
@@ -57,18 +57,18 @@ func (h *history) step() {
 
 func (h *history) store() {
 	h.serial++
-	l := &block.Layout{Volume: volumeID, Generation: h.generation, Serial: h.serial, Version: block.Version(3 + h.serial), Size: int64(max(4, len(h.runs))) * groupSize}
-	for index, r := range h.runs {
-		l.Runs = append(l.Runs, block.LayoutRun{Index: block.RunIndex(index), Disks: slices.Clone(r)})
+	l := &block.Layout{Volume: volumeID, Generation: h.generation, Serial: h.serial, Version: block.Version(3 + h.serial), Size: int64(max(4, len(h.groups))) * groupSize}
+	for index, r := range h.groups {
+		l.ExtentGroups = append(l.ExtentGroups, block.LayoutGroup{Index: block.GroupIndex(index), Disks: slices.Clone(r)})
 	}
 	for n := 1; n <= diskCount; n++ {
 		d := disk(n)
-		l.Members = append(l.Members, block.LayoutMember{Disk: d, In: h.in[d], Admitted: 1})
+		l.Replicas = append(l.Replicas, block.LayoutReplica{Disk: d, In: h.in[d], Admitted: 1})
 		if !h.in[d] {
 			continue
 		}
 		h.content[d] = map[uint32]int{}
-		for _, index := range l.RunsOn(d) {
+		for _, index := range l.ExtentGroupsOn(d) {
 			h.content[d][uint32(index)] = h.writes[index]
 		}
 		h.images[d] = &Image{
@@ -84,7 +84,7 @@ func TestRandomHistories(t *testing.T) {
 	states := map[metapb.ClosedVolume_State]int{}
 	for seed := range uint64(300) {
 		h := &history{
-			Rand: rand.New(rand.NewPCG(seed, 0)), generation: 1, runs: [][]block.DiskID{disks(1, 2, 3)}, writes: []int{1},
+			Rand: rand.New(rand.NewPCG(seed, 0)), generation: 1, groups: [][]block.DiskID{disks(1, 2, 3)}, writes: []int{1},
 			in:      map[block.DiskID]bool{disk(1): true, disk(2): true, disk(3): true},
 			content: map[block.DiskID]map[uint32]int{}, images: map[block.DiskID]*Image{},
 		}
@@ -116,7 +116,7 @@ func TestRandomHistories(t *testing.T) {
 
 func (h *history) check(t *testing.T, seed uint64, c *cluster, a Assessment) {
 	for index, want := range h.writes {
-		offset, sources := int64(index)*groupSize, c.sources(block.RunIndex(index))
+		offset, sources := int64(index)*groupSize, c.sources(block.GroupIndex(index))
 		named := slices.ContainsFunc(a.Ranges, func(r *metapb.DoubtfulRange) bool { return r.Offset <= offset && offset < r.Offset+r.Length })
 		if len(sources) == 0 && len(a.Ranges) == 0 {
 			t.Fatalf("seed %d: extent group %d vanished without a warning: %v", seed, index, a.ClosedVolume)
@@ -128,8 +128,8 @@ func (h *history) check(t *testing.T, seed uint64, c *cluster, a Assessment) {
 			}
 		}
 	}
-	for _, m := range c.state.View().Members(volumeID) {
-		if len(a.Ranges) > 0 && m.State == metapb.Member_OUT && m.AdmittedGeneration <= uint64(h.generation) {
+	for _, m := range c.state.View().ReplicaRecords(volumeID) {
+		if len(a.Ranges) > 0 && m.State == metapb.Replica_OUT && m.AdmittedGeneration <= uint64(h.generation) {
 			t.Fatalf("seed %d: after a loss, disk %s would be resynced by its dirty bits alone", seed, m.DiskId)
 		}
 	}

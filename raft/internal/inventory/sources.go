@@ -13,7 +13,7 @@ import (
 
 // group is the decision about one extent group.
 type group struct {
-	index   block.RunIndex
+	index   block.GroupIndex
 	disks   []block.DiskID            // where the base places it
 	sources []block.DiskID            // whose content it keeps; none: it is lost
 	fate    metapb.DoubtfulRange_Fate // unspecified: the sources have every flushed write
@@ -23,13 +23,13 @@ type group struct {
 func (a *assessor) chooseSources() {
 	inSync := a.inSync()
 	placed := map[uint32]bool{}
-	for i, r := range a.base.Runs {
+	for i, r := range a.base.ExtentGroups {
 		placed[uint32(r.Index)] = true
-		proven := a.trusted || a.recorded() && a.proof.Runs[i].Standing == block.Proven
+		proven := a.trusted || a.recorded() && a.proof.ExtentGroups[i].Standing == block.Proven
 		a.groups = append(a.groups, a.assessGroup(r, inSync, proven))
 	}
 	complete := a.proof.Complete && !slices.ContainsFunc(a.groups, func(g group) bool { return g.fate == metapb.DoubtfulRange_STALE })
-	for _, r := range a.laterRuns() {
+	for _, r := range a.laterGroups() {
 		if !placed[uint32(r.Index)] && !complete { // otherwise it has no flushed write
 			placed[uint32(r.Index)] = true
 			a.groups = append(a.groups, a.assessGroup(r, nil, false))
@@ -45,7 +45,7 @@ func (a *assessor) chooseSources() {
 		}
 	}
 	for index := range maps.Keys(extra) {
-		r := block.LayoutRun{Index: block.RunIndex(index)}
+		r := block.LayoutGroup{Index: block.GroupIndex(index)}
 		for _, img := range a.usable {
 			if has(img.Written, r.Index) && inSync[img.Disk] && len(r.Disks) < placement.MaxReplicas {
 				r.Disks = append(r.Disks, img.Disk)
@@ -59,7 +59,7 @@ func (a *assessor) chooseSources() {
 // inSync returns the disks that the base marks in, and whose images are not rolled back.
 func (a *assessor) inSync() map[block.DiskID]bool {
 	in := map[block.DiskID]bool{}
-	for _, m := range a.base.Members {
+	for _, m := range a.base.Replicas {
 		img := a.byDisk[m.Disk]
 		in[m.Disk] = m.In && img != nil && img.Content >= m.Admitted && !a.lacksStamp(img)
 	}
@@ -70,11 +70,11 @@ func (a *assessor) inSync() map[block.DiskID]bool {
 // image of a later generation may have replaced the stamped one, as in a revert.
 func (a *assessor) lacksStamp(img *Image) bool {
 	return uint64(img.Content) <= a.volume.Recovery.GetGeneration() &&
-		slices.ContainsFunc(a.members, func(m *metapb.Member) bool { return query.DiskID(m.DiskId) == img.Disk && uint64(img.Stamp) < m.Stamp })
+		slices.ContainsFunc(a.replicas, func(m *metapb.Replica) bool { return query.DiskID(m.DiskId) == img.Disk && uint64(img.Stamp) < m.Stamp })
 }
 
 // assessGroup chooses a group's in-sync replicas or, if it has none, the newest of its other ones.
-func (a *assessor) assessGroup(r block.LayoutRun, inSync map[block.DiskID]bool, proven bool) group {
+func (a *assessor) assessGroup(r block.LayoutGroup, inSync map[block.DiskID]bool, proven bool) group {
 	g := group{index: r.Index, disks: r.Disks}
 	written := func(img *Image) bool { return has(img.Written, r.Index) }
 	// Without a record, only data on another disk shows that a group has left this one.
@@ -82,7 +82,7 @@ func (a *assessor) assessGroup(r block.LayoutRun, inSync map[block.DiskID]bool, 
 	for _, d := range r.Disks {
 		switch img := a.byDisk[d]; {
 		case img == nil:
-			proven = proven && (a.recorded() || !a.base.Member(d).In)
+			proven = proven && (a.recorded() || !a.base.Replica(d).In)
 		case inSync[d] && !has(img.Absent, r.Index) && (written(img) || !mustBeWritten):
 			g.sources = append(g.sources, d)
 		}
@@ -121,9 +121,9 @@ func (a *assessor) lastStamped(disks []block.DiskID) []block.DiskID {
 // superseded reports whether metadata that is newer than the record has a group in sync only on
 // other disks than its sources.
 func (a *assessor) superseded(g group) bool {
-	runs := a.laterRuns()
-	i, found := slices.BinarySearchFunc(runs, g.index, func(r block.LayoutRun, index block.RunIndex) int { return cmp.Compare(r.Index, index) })
-	return found && !slices.ContainsFunc(runs[i].Disks, func(d block.DiskID) bool { return a.later.Member(d).In && slices.Contains(g.sources, d) })
+	groups := a.laterGroups()
+	i, found := slices.BinarySearchFunc(groups, g.index, func(r block.LayoutGroup, index block.GroupIndex) int { return cmp.Compare(r.Index, index) })
+	return found && !slices.ContainsFunc(groups[i].Disks, func(d block.DiskID) bool { return a.later.Replica(d).In && slices.Contains(g.sources, d) })
 }
 
 // placementOf returns a group's disks. A replica is in or out for all its groups, so a disk that is
@@ -146,7 +146,7 @@ func (a *assessor) place(unproven bool) (replicas []*metapb.RecoveryCommand_Repl
 			in[d], chosen[d] = true, chosen[d] || g.fate == metapb.DoubtfulRange_STALE
 		}
 	}
-	members, where := map[block.DiskID]bool{}, map[uint32][]block.DiskID{}
+	records, where := map[block.DiskID]bool{}, map[uint32][]block.DiskID{}
 	sets := map[[placement.MaxReplicas]block.DiskID]*metapb.RecoveryCommand_Placement{}
 	for _, g := range a.groups {
 		if len(g.sources) == 0 {
@@ -158,17 +158,17 @@ func (a *assessor) place(unproven bool) (replicas []*metapb.RecoveryCommand_Repl
 			placements = append(placements, sets[disks])
 			for _, d := range disks {
 				if !d.IsZero() {
-					members[d], sets[disks].Disks = true, append(sets[disks].Disks, d.String())
+					records[d], sets[disks].Disks = true, append(sets[disks].Disks, d.String())
 				}
 			}
 		}
-		sets[disks].Runs, where[uint32(g.index)] = append(sets[disks].Runs, uint32(g.index)), disks[:]
+		sets[disks].ExtentGroups, where[uint32(g.index)] = append(sets[disks].ExtentGroups, uint32(g.index)), disks[:]
 	}
 	leftover := a.leftovers(where)
-	maps.Copy(members, leftover)
-	for _, d := range sortedDisks(members) {
+	maps.Copy(records, leftover)
+	for _, d := range sortedDisks(records) {
 		r := &metapb.RecoveryCommand_Replica{DiskId: d.String(), In: in[d], Chosen: chosen[d], Leftover: leftover[d]}
-		m, img := a.base.Member(d), a.byDisk[d]
+		m, img := a.base.Replica(d), a.byDisk[d]
 		if in[d] {
 			r.Admitted = uint64(img.Content)
 		} else if r.Distrusted = unproven || img == nil || m.In || m.Disk.IsZero() || a.lacksStamp(img); !r.Distrusted {

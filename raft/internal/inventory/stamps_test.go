@@ -23,12 +23,12 @@ func TestRecoveryDistrustsRolledBackDisks(t *testing.T) {
 			c := newCluster(t, metadata.Level)
 			c.allocate()
 			report := &metapb.VolumeStamps{VolumeId: volumeID.String(), Generation: 1}
-			l := &block.Layout{Volume: volumeID, Generation: 1, Serial: 1, Version: 9, Runs: []block.LayoutRun{{Disks: disks(1, 2, 3)}}}
+			l := &block.Layout{Volume: volumeID, Generation: 1, Serial: 1, Version: 9, ExtentGroups: []block.LayoutGroup{{Disks: disks(1, 2, 3)}}}
 			var images []*Image
 			for i, stamp := range test.stamps {
 				img := bare(i+1, 1, 0)
 				img.Layout, img.Current, img.Stamp = l, true, stamp
-				l.Members, images = append(l.Members, block.LayoutMember{Disk: img.Disk, In: true, Admitted: 1}), append(images, img)
+				l.Replicas, images = append(l.Replicas, block.LayoutReplica{Disk: img.Disk, In: true, Admitted: 1}), append(images, img)
 				report.Replicas = append(report.Replicas, &metapb.ReplicaStamp{DiskId: img.Disk.String(), Stamp: 5})
 			}
 			c.apply(&metapb.Command{Kind: &metapb.Command_ReportStamps{ReportStamps: &metapb.ReportStampsRequest{Volumes: []*metapb.VolumeStamps{report}}}})

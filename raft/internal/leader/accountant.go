@@ -166,7 +166,7 @@ func (a *Accountant) account(v *metadata.View, s *space.Survey) *space.Account {
 }
 
 // followFreeing returns the bytes that disks will still free, and forgets those that have finished.
-func (a *Accountant) followFreeing(topology placement.Cell, now time.Time) map[string]int64 {
+func (a *Accountant) followFreeing(topology placement.Cluster, now time.Time) map[string]int64 {
 	left := map[string]int64{}
 	for _, d := range topology.Disks {
 		f := a.freeing[d.GetId()]

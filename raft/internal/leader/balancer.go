@@ -151,11 +151,11 @@ func (b *Balancer) observe(v *metadata.View, attached []block.VolumeID, now time
 // mayHandOver reports whether the balancer may change a volume's primary. A handover would restart
 // a snapshot, resync or move, and its final sync would fail on an unreachable in-sync replica.
 func (b *Balancer) mayHandOver(v *metadata.View, id block.VolumeID) bool {
-	vol, grant, members := v.Volume(id), v.Grant(id), v.Copies(id)
-	disturbs := func(m *metapb.Member) bool {
+	vol, grant, replicas := v.Volume(id), v.Grant(id), v.Replicas(id)
+	disturbs := func(m *metapb.Replica) bool {
 		d := query.Disk(v, m.GetDiskId())
 		reachable := b.Nodes.Usable(v, d) && !b.Nodes.PortUnreachable(d.GetNode()) && !b.Nodes.CutOff(grant.GetNode(), d.GetNode())
-		if m.GetState() == metapb.Member_IN {
+		if m.GetState() == metapb.Replica_IN {
 			return !reachable || b.Serving.Health(v.Node(d.GetNode())).Unready
 		}
 		return reachable && !placement.AboveHighWater(d) // it is about to resync
@@ -165,9 +165,9 @@ func (b *Balancer) mayHandOver(v *metadata.View, id block.VolumeID) bool {
 		return false
 	case grant.GetPinned() && replicaStatesOf(v, id)[grant.GetNode()] != noReplica:
 		return false
-	case len(members) == 0, slices.ContainsFunc(members, disturbs):
+	case len(replicas) == 0, slices.ContainsFunc(replicas, disturbs):
 		return false
-	case len(vol.GetCuts()) > 0, v.Move(id) != nil, vol.GetWantedSize() > vol.GetSize():
+	case len(vol.GetPendingClones()) > 0, v.Move(id) != nil, vol.GetWantedSize() > vol.GetSize():
 		return false
 	}
 	return !slices.ContainsFunc(v.Attachments(id), (*metapb.Attachment).GetRevoking)
@@ -187,11 +187,11 @@ func mightRefuseDevice(v *metadata.View, id block.VolumeID, node string) bool {
 	unknown := func(a *metapb.Attachment) bool {
 		return a.GetDevice() && v.Node(a.GetNode()) == nil && v.Consumer(a.GetNode()) == nil
 	}
-	buffered := func(m *metapb.Member) bool {
+	buffered := func(m *metapb.Replica) bool {
 		d := query.Disk(v, m.GetDiskId())
 		return d.GetNode() == node && d.GetIoMode() == "buffered"
 	}
-	return slices.ContainsFunc(v.Attachments(id), unknown) && slices.ContainsFunc(v.Copies(id), buffered)
+	return slices.ContainsFunc(v.Attachments(id), unknown) && slices.ContainsFunc(v.Replicas(id), buffered)
 }
 
 // CarryOut returns when all handovers of a plan have ended or were skipped.

@@ -116,7 +116,7 @@ func (m *CorruptionMonitor) roomElsewhere(v *metadata.View, from *metapb.Disk) b
 			if !slices.Contains(set.Disks, from.GetId()) {
 				continue
 			}
-			if !query.CanReplace(topology, v, id, v.Run(id, block.RunIndex(set.Runs[0]))) {
+			if !query.CanReplace(topology, v, id, v.ExtentGroup(id, block.GroupIndex(set.ExtentGroups[0]))) {
 				return false
 			}
 			sets++

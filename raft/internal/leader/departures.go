@@ -54,7 +54,7 @@ func (d *Departures) advance(ctx context.Context, v *metadata.View, node string)
 	}
 	mark := &metapb.MarkDisks{Mark: metapb.MarkDisks_LOST}
 	for _, disk := range v.Disks() {
-		if holding[disk.GetId()].Runs > 0 && !disk.GetLost() {
+		if holding[disk.GetId()].ExtentGroups > 0 && !disk.GetLost() {
 			mark.Disks = append(mark.Disks, disk.GetId())
 		}
 	}
@@ -68,7 +68,7 @@ func (d *Departures) advance(ctx context.Context, v *metadata.View, node string)
 // dispensable reports whether the other nodes suffice for every policy. A volume can be created and
 // written while one of its nodes is down, but not with too few nodes.
 func dispensable(v *metadata.View, node string) bool {
-	cluster := placement.Cell{Nodes: v.Nodes(), Disks: v.Disks()}
+	cluster := placement.Cluster{Nodes: v.Nodes(), Disks: v.Disks()}
 	before := cluster.Equipped("")
 	cluster.Disks = slices.DeleteFunc(cluster.Disks, func(d *metapb.Disk) bool { return d.GetNode() == node })
 	left := cluster.Equipped("")

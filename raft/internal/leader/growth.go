@@ -40,19 +40,19 @@ func (g *Growth) Current() map[string]int64 {
 }
 
 // PlaceFirst chooses a volume's first replica set, and counts it before the next one is chosen.
-func (g *Growth) PlaceFirst(v *metadata.View, topology placement.Cell, q placement.Request) ([]*metapb.Run, error) {
+func (g *Growth) PlaceFirst(v *metadata.View, topology placement.Cluster, q placement.Request) ([]*metapb.ExtentGroup, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	q.Growth = make(map[string]int64, len(g.byDisk))
 	for disk, bytes := range g.byDisk {
 		q.Growth[disk] = bytes - g.recent[q.Volume].byDisk[disk] // a retry replaces its earlier placement
 	}
-	runs, err := topology.Place(q)
+	groups, err := topology.Place(q)
 	if err != nil {
 		return nil, err
 	}
 	first := firstPlacement{byDisk: map[string]int64{}, at: time.Now()}
-	for _, disk := range runs[0].GetDisks() {
+	for _, disk := range groups[0].GetDisks() {
 		first.byDisk[disk] = placement.ExpectedGrowth(q.Size, query.Disk(v, disk))
 		q.Growth[disk] += first.byDisk[disk]
 	}
@@ -60,7 +60,7 @@ func (g *Growth) PlaceFirst(v *metadata.View, topology placement.Cell, q placeme
 		g.recent = map[block.VolumeID]firstPlacement{}
 	}
 	g.byDisk, g.recent[q.Volume] = q.Growth, first
-	return runs, nil
+	return groups, nil
 }
 
 // Round refreshes the estimate, and returns the pause before the next round. Rounds must not
@@ -81,7 +81,7 @@ func (g *Growth) Round(_ context.Context, term uint64) time.Duration {
 	defer g.mu.Unlock()
 	maps.DeleteFunc(g.recent, func(id block.VolumeID, first firstPlacement) bool {
 		_, deleted := v.Tombstone(id)
-		return deleted || v.RunCount(id) > 0 || time.Since(first.at) > uncommittedFor
+		return deleted || v.ExtentGroupCount(id) > 0 || time.Since(first.at) > uncommittedFor
 	})
 	for _, first := range g.recent {
 		for disk, bytes := range first.byDisk {
@@ -101,10 +101,10 @@ func expectedGrowth(v *metadata.View, used func(volume, disk string) int64) map[
 			continue
 		}
 		clear(shares)
-		perRun := l.Volume.GetWantedSize() / int64(v.RunCount(l.ID))
+		perGroup := l.Volume.GetWantedSize() / int64(v.ExtentGroupCount(l.ID))
 		for _, set := range l.Sets {
 			for _, disk := range set.Disks {
-				shares[disk] += perRun * int64(len(set.Runs))
+				shares[disk] += perGroup * int64(len(set.ExtentGroups))
 			}
 		}
 		for disk, share := range shares {

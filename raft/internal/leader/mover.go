@@ -65,7 +65,7 @@ type replicaID struct {
 }
 
 type waitingWrites struct {
-	runs        []uint32
+	groups      []uint32
 	first, last time.Time // reports
 }
 
@@ -102,10 +102,10 @@ func (m *Mover) writesWait(w planner.Waiting) (since time.Time) {
 	if !known {
 		old.first = m.Clock()
 	}
-	if !known || !slices.Equal(old.runs, w.Runs) {
+	if !known || !slices.Equal(old.groups, w.ExtentGroups) {
 		m.Wake()
 	}
-	m.waiting[id] = waitingWrites{runs: w.Runs, first: old.first, last: m.Clock()}
+	m.waiting[id] = waitingWrites{groups: w.ExtentGroups, first: old.first, last: m.Clock()}
 	return old.first
 }
 
@@ -127,7 +127,7 @@ func (m *Mover) Committed(before *metadata.View, f *metapb.FencedCommand) {
 	if err != nil || before.Move(id) == nil {
 		return
 	}
-	if f.GetMoveRun() != nil {
+	if f.GetMoveExtentGroup() != nil {
 		m.copied(replicaID{id, before.Move(id).GetToDisk()})
 	}
 	if m.View().Move(id) == nil {
@@ -146,7 +146,7 @@ func (m *Mover) copied(target replicaID) {
 	}
 	for _, work := range m.last.Active {
 		if work.Volume == target.volume {
-			m.bytesDone += work.Bytes / int64(max(work.Runs, 1))
+			m.bytesDone += work.Bytes / int64(max(work.ExtentGroups, 1))
 		}
 	}
 }
@@ -166,7 +166,7 @@ func (m *Mover) observe(v *metadata.View) planner.Observed {
 	now := m.Clock()
 	maps.DeleteFunc(m.waiting, func(_ replicaID, w waitingWrites) bool { return now.Sub(w.last) > WaitingFor })
 	maps.DeleteFunc(m.stalled, func(_ replicaID, at time.Time) bool { return now.Sub(at) > StalledFor })
-	o := planner.Observed{Now: now.Sub(m.began), History: m.history, Cell: topology, StayedSince: now.Add(-m.LocalityAfter).UnixNano()}
+	o := planner.Observed{Now: now.Sub(m.began), History: m.history, Cluster: topology, StayedSince: now.Add(-m.LocalityAfter).UnixNano()}
 	o.Balance, o.Loss, o.Held, o.Freeing, o.Reclaimable = account.BesideMoves, account.Loss, account.Held, account.Freeing, v.Reclaimable
 	o.Spare = account.Spare
 	o.Retained = func(id block.VolumeID) bool { return account.Retained(id) && v.Reclaimable(id) } // the account may be older
@@ -174,7 +174,7 @@ func (m *Mover) observe(v *metadata.View) planner.Observed {
 		return m.Nodes.Usage.Used(volume, disk), m.Nodes.Usage.Detail(volume, disk)
 	}
 	for id, w := range m.waiting {
-		o.Waiting = append(o.Waiting, planner.Waiting{Volume: id.volume, Disk: id.disk, Runs: w.runs, At: w.last.Sub(m.began)})
+		o.Waiting = append(o.Waiting, planner.Waiting{Volume: id.volume, Disk: id.disk, ExtentGroups: w.groups, At: w.last.Sub(m.began)})
 	}
 	for id := range m.stalled {
 		o.Stalled = append(o.Stalled, planner.Stall{Volume: id.volume, Disk: id.disk})
@@ -251,7 +251,7 @@ func (m *Mover) Round(ctx context.Context, term uint64) (time.Duration, error) {
 	o := m.observe(v)
 	p := newPlan(v, o)
 	m.publish(term, v, p)
-	unheard := slices.ContainsFunc(o.Cell.Nodes, presumedUp)
+	unheard := slices.ContainsFunc(o.Cluster.Nodes, presumedUp)
 	if unheard || !p.Settled() || len(o.Waiting)+len(o.Stalled) > 0 {
 		m.lull.End()
 	}
@@ -347,18 +347,18 @@ func (m *Mover) remedy(v *metadata.View, w planner.Waiting) metapb.ReportFullRes
 // peersHeardSince reports whether the running nodes of a volume's other replicas were heard from
 // since a time.
 func (m *Mover) peersHeardSince(v *metadata.View, w planner.Waiting, since time.Time) bool {
-	for _, member := range v.Copies(w.Volume) {
-		node := query.Disk(v, member.GetDiskId()).GetNode()
-		if at, _ := m.Nodes.LastSeen(node); member.GetDiskId() != w.Disk && m.Nodes.Up(node) && at.Before(since) {
+	for _, replica := range v.Replicas(w.Volume) {
+		node := query.Disk(v, replica.GetDiskId()).GetNode()
+		if at, _ := m.Nodes.LastSeen(node); replica.GetDiskId() != w.Disk && m.Nodes.Up(node) && at.Before(since) {
 			return false
 		}
 	}
 	return true
 }
 
-// CheckFullLeave refuses to mark a full replica out unless that is still the remedy. The state
+// CheckFullMarkOut refuses to mark a full replica out unless that is still the remedy. The state
 // machine refuses an outdated fence.
-func (m *Mover) CheckFullLeave(v *metadata.View, fence *metapb.Fence, disk string) error {
+func (m *Mover) CheckFullMarkOut(v *metadata.View, fence *metapb.Fence, disk string) error {
 	vol, id, err := query.VolumeByID(v, fence.GetVolumeId())
 	if err != nil || fence.GetGeneration() < v.Grant(id).GetGeneration() || fence.GetVersion() < vol.GetVersion() {
 		return err

@@ -167,7 +167,7 @@ func (r *Reclaimer) giveUp(ctx context.Context, a *space.Account, items []space.
 func (r *Reclaimer) commit(ctx context.Context, it space.Item) error {
 	var commands []*metapb.Command
 	switch it.Kind {
-	case space.TemporaryClone, space.LastCopy:
+	case space.TemporaryClone, space.LastReplica:
 		commands = append(commands, purgeCommand(it.Volume, true))
 	case space.SurplusReplica:
 		commands = append(commands, reclaimCommand(&metapb.Reclaim{VolumeId: it.Volume.GetId(), DeletedAt: it.Volume.GetDeletion().GetDeletedAt(), DiskId: it.Disk}))

@@ -100,11 +100,11 @@ func (c *reclaimCase) surplus(i int, size float64) {
 // last is like surplus, with the other replicas out of sync.
 func (c *reclaimCase) last(i int, size float64) {
 	c.surplus(i, size)
-	c.others(i, func(m *metapb.Member) { m.State = metapb.Member_OUT })
+	c.others(i, func(m *metapb.Replica) { m.State = metapb.Replica_OUT })
 }
 
-func (c *reclaimCase) others(i int, change func(*metapb.Member)) {
-	for _, m := range c.Fleet.View().Members(statetest.VolumeID(i)) {
+func (c *reclaimCase) others(i int, change func(*metapb.Replica)) {
+	for _, m := range c.Fleet.View().ReplicaRecords(statetest.VolumeID(i)) {
 		if m.DiskId != c.disk {
 			change(m)
 		}
@@ -114,7 +114,7 @@ func (c *reclaimCase) others(i int, change func(*metapb.Member)) {
 // stranded is like surplus for v6, whose only other in-sync replica is on a node that is down.
 func (c *reclaimCase) stranded(size float64) {
 	c.surplus(6, size)
-	c.others(6, func(m *metapb.Member) { m.RolledBack = m.DiskId != c.Reports[7].Disks[0].Id })
+	c.others(6, func(m *metapb.Replica) { m.RolledBack = m.DiskId != c.Reports[7].Disks[0].Id })
 	c.stop("n7")
 }
 
@@ -261,7 +261,7 @@ func TestReclaimAboveAMark(t *testing.T) {
 		"valuable data at the limit":          {98, func(c C) { c.last(6, 50); c.snapshot(10, true) }, ""},
 		"a backup's snapshot above it":        {99, func(c C) { c.last(6, 50); c.snapshot(2, true) }, "delete v20"},
 		"a user's snapshot":                   {99, func(c C) { c.snapshot(9, false) }, ""},
-		"a backup's snapshot in use":          {99, func(c C) { c.snapshot(9, true); c.volume(20).Cuts = []string{"x"} }, ""},
+		"a backup's snapshot in use":          {99, func(c C) { c.snapshot(9, true); c.volume(20).PendingClones = []string{"x"} }, ""},
 		"the shortest-lived last copy":        {99, func(c C) { c.last(6, 30); c.last(5, 2) }, "purge v5"},
 		"the largest of equally old ones":     {99, func(c C) { c.last(5, 2); c.last(6, 3); c.volume(6).CreatedAt = c.volume(5).CreatedAt }, "purge v6"},
 		"a last copy that would not help":     {99, func(c C) { c.last(6, 0.5) }, ""},
@@ -488,7 +488,7 @@ func TestReclaimableBytesAndKinds(t *testing.T) {
 	if spare := a.Spare(c.stored()); spare != 3*percent {
 		t.Errorf("%d bytes are spare", spare)
 	}
-	for used, want := range map[int64]space.Kind{48: space.SurplusReplica, 47: space.BackupSnapshot, 45: space.LastCopy} {
+	for used, want := range map[int64]space.Kind{48: space.SurplusReplica, 47: space.BackupSnapshot, 45: space.LastReplica} {
 		if got := a.Loss(c.stored(), used*percent); got != want {
 			t.Errorf("a level of %d%% costs a %v, want a %v", used, got, want)
 		}
@@ -631,7 +631,7 @@ func TestLastCopyStaysWhereThereIsMostRoom(t *testing.T) {
 			c.fillDisk(6+i, 0, level)
 		}
 		c.expectIn(ReportsSettle, "drop v6, drop v6")
-		left := query.Disk(c.Fleet.View(), c.Fleet.View().Copies(statetest.VolumeID(6))[0].DiskId)
+		left := query.Disk(c.Fleet.View(), c.Fleet.View().Replicas(statetest.VolumeID(6))[0].DiskId)
 		if want := fmt.Sprint("n", 6+slices.Index(levels, 91)); left.Node != want {
 			t.Errorf("at %v%%, the last copy is on %s, want %s", levels, left.Node, want)
 		}

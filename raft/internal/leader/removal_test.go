@@ -19,7 +19,7 @@ func TestRemovalSparesBackupSnapshotsIfItCan(t *testing.T) {
 		{inTheWay: true, lost: true, blocked: true},
 	} {
 		l, id := newIdleLeader(t), statetest.VolumeID(7)
-		disks := []string{l.Fleet.View().Copies(id)[0].GetDiskId()}
+		disks := []string{l.Fleet.View().Replicas(id)[0].GetDiskId()}
 		release := &metapb.UndoCommand_Release{Release: &metapb.ReleaseSnapshotRequest{SnapshotId: id.String()}}
 		l.Commit(&metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: release}}})
 		if c.lost {
@@ -46,7 +46,7 @@ func TestRemovalSparesAllOrNothing(t *testing.T) {
 		"both may go":             {func(C) {}, []int{6}, []int{6}, "drop v5, drop v6"},
 		"they leave two disks":    {func(C) {}, []int{6, 7}, []int{6, 7}, "drop v5, drop v6, drop v5, drop v6"},
 		"another disk is blocked": {func(C) {}, []int{6}, []int{7}, ""},
-		"a last copy may return":  {func(c C) { c.others(6, func(m *metapb.Member) { m.State = metapb.Member_OUT }); c.stop("n6") }, []int{6}, []int{6}, ""},
+		"a last copy may return":  {func(c C) { c.others(6, func(m *metapb.Replica) { m.State = metapb.Replica_OUT }); c.stop("n6") }, []int{6}, []int{6}, ""},
 		"without a quorum":        {func(c C) { c.err = block.ErrUnavailable }, []int{6}, []int{6}, ""},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -98,11 +98,11 @@ func (s *ScrubScheduler) decide(v *metadata.View, now time.Time) (commands []*me
 		if at := (scrubPosition{running.GetId(), running.GetOffset(), running.GetChecked()}); at != p.at {
 			p = scrubProgress{at, now}
 		}
-		switch copies := v.Copies(id); {
-		case !s.fitForScrub(v, id, copies): // its primary pauses it for a resync or a move
+		switch replicas := v.Replicas(id); {
+		case !s.fitForScrub(v, id, replicas): // its primary pauses it for a resync or a move
 			p.since = now
 		case now.Sub(p.since) < scrubStuckAfter:
-			occupy(busy, disksOf(copies))
+			occupy(busy, disksOf(replicas))
 		case !running.GetManual():
 			commands = append(commands, CancelScrub(vol, "it made no progress for 15 minutes"))
 		}
@@ -129,10 +129,10 @@ func (s *ScrubScheduler) startScrubs(v *metadata.View, due []dueScrub, busy map[
 		if len(commands) == scrubsAtOnce {
 			break
 		}
-		copies := v.Copies(d.id)
-		disks := disksOf(copies)
+		replicas := v.Replicas(d.id)
+		disks := disksOf(replicas)
 		waits := slices.ContainsFunc(disks, func(id string) bool { return busy[id] })
-		if waits && reserved || !s.fitForScrub(v, d.id, copies) {
+		if waits && reserved || !s.fitForScrub(v, d.id, replicas) {
 			continue
 		}
 		if occupy(busy, disks); waits {
@@ -146,14 +146,14 @@ func (s *ScrubScheduler) startScrubs(v *metadata.View, due []dueScrub, busy map[
 
 // fitForScrub reports whether a volume is neither degraded nor moving. A replica on a draining disk
 // is no obstacle until its move starts.
-func (s *ScrubScheduler) fitForScrub(v *metadata.View, id block.VolumeID, copies []*metapb.Member) bool {
-	return !v.Moving(id) && !slices.ContainsFunc(copies, func(m *metapb.Member) bool {
-		return m.GetState() == metapb.Member_OUT || s.Nodes.Unreachable(v, query.Disk(v, m.GetDiskId()))
+func (s *ScrubScheduler) fitForScrub(v *metadata.View, id block.VolumeID, replicas []*metapb.Replica) bool {
+	return !v.Moving(id) && !slices.ContainsFunc(replicas, func(m *metapb.Replica) bool {
+		return m.GetState() == metapb.Replica_OUT || s.Nodes.Unreachable(v, query.Disk(v, m.GetDiskId()))
 	})
 }
 
-func disksOf(copies []*metapb.Member) (disks []string) {
-	for _, m := range copies {
+func disksOf(replicas []*metapb.Replica) (disks []string) {
+	for _, m := range replicas {
 		disks = append(disks, m.GetDiskId())
 	}
 	return disks
@@ -169,8 +169,8 @@ func occupy(busy map[string]bool, disks []string) {
 func (s *ScrubScheduler) updateBacklog(v *metadata.View, now time.Time, scrubs []dueScrub) {
 	var jobs []scrubJob
 	for _, d := range scrubs {
-		if copies := v.Copies(d.id); d.vol.GetIntegrity().GetRunning().GetManual() || s.fitForScrub(v, d.id, copies) {
-			jobs = append(jobs, s.jobFor(d, disksOf(copies)))
+		if replicas := v.Replicas(d.id); d.vol.GetIntegrity().GetRunning().GetManual() || s.fitForScrub(v, d.id, replicas) {
+			jobs = append(jobs, s.jobFor(d, disksOf(replicas)))
 		}
 	}
 	s.backlog.measure(now, jobs, func(j scrubJob) bool { return v.Volume(j.volume).GetIntegrity().GetLast().GetId() >= j.id })

@@ -40,7 +40,7 @@ func (s *Selector) Endpoints(ctx context.Context, v *metadata.View, id block.Vol
 		s.Serving.AddLoad(id, list[0].GetName())
 	}
 	for _, n := range list {
-		out = append(out, &metapb.Endpoint{Node: n.GetName(), NbdAddress: n.GetNbdAddress(), NbdSocket: n.GetNbdSocket(), Away: !n.GetUp()})
+		out = append(out, &metapb.Endpoint{Node: n.GetName(), NbdAddress: n.GetNbdAddress(), NbdSocket: n.GetNbdSocket(), Unreachable: !n.GetUp()})
 	}
 	return out
 }
@@ -155,12 +155,12 @@ func consumerDistance(v *metadata.View, attachments []*metapb.Attachment, n *met
 // eligible returns a volume's nodes and disks, so that the cost of a failover does not grow with
 // the cluster. For a volume without replicas it returns all of them.
 func (s *Selector) eligible(v *metadata.View, id block.VolumeID) (nodes []*metapb.Node, disks []*metapb.Disk) {
-	members := v.Copies(id)
-	if len(members) == 0 {
+	replicas := v.Replicas(id)
+	if len(replicas) == 0 {
 		return s.Nodes.WithLiveness(v.Nodes()), s.Nodes.Disks(v)
 	}
 	names := []string{v.Grant(id).GetNode()}
-	for _, m := range members {
+	for _, m := range replicas {
 		d := query.Disk(v, m.GetDiskId())
 		disks, names = append(disks, d), append(names, d.GetNode())
 	}
@@ -219,10 +219,10 @@ type replicaStates map[string]replicaState
 
 func replicaStatesOf(v *metadata.View, id block.VolumeID) replicaStates {
 	has := replicaStates{}
-	for _, m := range v.Copies(id) {
+	for _, m := range v.Replicas(id) {
 		if node := query.Disk(v, m.GetDiskId()).GetNode(); node != "" {
 			state := outOfSync
-			if m.GetState() == metapb.Member_IN {
+			if m.GetState() == metapb.Replica_IN {
 				state = inSync
 			}
 			has[node] = max(has[node], state)

@@ -47,15 +47,15 @@ type SnapshotState struct {
 type snapshotCheck struct {
 	SnapshotState
 	id        block.VolumeID
-	witnesses map[block.RunIndex]string // the disk on which each extent group is intact
-	failures  map[string]int            // by disk id
+	witnesses map[block.GroupIndex]string // the disk on which each extent group is intact
+	failures  map[string]int              // by disk id
 	done      chan struct{}
 
 	// Guarded by SnapshotChecks.mu.
-	ended   time.Time      // zero while it runs
-	resume  bool           // the next request starts a check that keeps the witnesses
-	stuck   error          // why this check, or the one that it resumes, has not got past stuckAt
-	stuckAt block.RunIndex // valid if stuck is set
+	ended   time.Time        // zero while it runs
+	resume  bool             // the next request starts a check that keeps the witnesses
+	stuck   error            // why this check, or the one that it resumes, has not got past stuckAt
+	stuckAt block.GroupIndex // valid if stuck is set
 }
 
 // Await starts or joins the check of a snapshot. If ctx ends first, it returns the failure that the
@@ -115,7 +115,7 @@ func (s *SnapshotChecks) join(id block.VolumeID) *snapshotCheck {
 	if s.checks == nil {
 		s.checks = map[block.VolumeID]*snapshotCheck{}
 	}
-	c := &snapshotCheck{id: id, witnesses: map[block.RunIndex]string{}, failures: map[string]int{}, done: make(chan struct{})}
+	c := &snapshotCheck{id: id, witnesses: map[block.GroupIndex]string{}, failures: map[string]int{}, done: make(chan struct{})}
 	if last != nil {
 		c.witnesses, c.failures, c.stuck, c.stuckAt = maps.Clone(last.witnesses), maps.Clone(last.failures), last.stuck, last.stuckAt
 	}
@@ -132,14 +132,14 @@ func (s *SnapshotChecks) join(id block.VolumeID) *snapshotCheck {
 
 // witnessed reports whether a revert can still use the replica of an extent group that was found
 // intact. Its replacement does not count, because that may be a copy of a damaged replica.
-func (s *SnapshotChecks) witnessed(v *metadata.View, c *snapshotCheck, run block.RunIndex) bool {
-	return slices.ContainsFunc(s.replicas(v, c.id, run), func(m *metapb.Member) bool { return m.GetDiskId() == c.witnesses[run] })
+func (s *SnapshotChecks) witnessed(v *metadata.View, c *snapshotCheck, group block.GroupIndex) bool {
+	return slices.ContainsFunc(s.replicas(v, c.id, group), func(m *metapb.Replica) bool { return m.GetDiskId() == c.witnesses[group] })
 }
 
 func (s *SnapshotChecks) allWitnessed(c *snapshotCheck) bool {
 	v := s.View()
-	for r := range v.Runs(c.id) {
-		if !s.witnessed(v, c, block.RunIndex(r.GetIndex())) {
+	for r := range v.ExtentGroups(c.id) {
+		if !s.witnessed(v, c, block.GroupIndex(r.GetIndex())) {
 			return false
 		}
 	}
@@ -147,24 +147,24 @@ func (s *SnapshotChecks) allWitnessed(c *snapshotCheck) bool {
 }
 
 // replicas returns the in-sync replicas on usable disks that hold an extent group.
-func (s *SnapshotChecks) replicas(v *metadata.View, id block.VolumeID, run block.RunIndex) []*metapb.Member {
-	disks := v.Run(id, run).GetDisks()
-	return slices.DeleteFunc(slices.Clone(v.Members(id)), func(m *metapb.Member) bool {
-		return m.GetState() != metapb.Member_IN || !slices.Contains(disks, m.GetDiskId()) || !s.Usable(v, query.Disk(v, m.GetDiskId()))
+func (s *SnapshotChecks) replicas(v *metadata.View, id block.VolumeID, group block.GroupIndex) []*metapb.Replica {
+	disks := v.ExtentGroup(id, group).GetDisks()
+	return slices.DeleteFunc(slices.Clone(v.ReplicaRecords(id)), func(m *metapb.Replica) bool {
+		return m.GetState() != metapb.Replica_IN || !slices.Contains(disks, m.GetDiskId()) || !s.Usable(v, query.Disk(v, m.GetDiskId()))
 	})
 }
 
 func (s *SnapshotChecks) run(ctx context.Context, c *snapshotCheck) {
-	for r := range s.View().Runs(c.id) {
-		run, v := block.RunIndex(r.GetIndex()), s.View()
-		state := s.checkRun(ctx, v, c, run)
-		if now := s.View(); !slices.Equal(now.Run(c.id, run).GetDisks(), v.Run(c.id, run).GetDisks()) { // it has just moved
-			state = s.checkRun(ctx, now, c, run)
+	for r := range s.View().ExtentGroups(c.id) {
+		group, v := block.GroupIndex(r.GetIndex()), s.View()
+		state := s.checkGroup(ctx, v, c, group)
+		if now := s.View(); !slices.Equal(now.ExtentGroup(c.id, group).GetDisks(), v.ExtentGroup(c.id, group).GetDisks()) { // it has just moved
+			state = s.checkGroup(ctx, now, c, group)
 		}
 		c.Unopened, c.Lost = state.Unopened, c.Lost || state.Lost
 		s.mu.Lock()
-		if c.Unopened != nil || run >= c.stuckAt {
-			c.stuck, c.stuckAt = c.Unopened, run
+		if c.Unopened != nil || group >= c.stuckAt {
+			c.stuck, c.stuckAt = c.Unopened, group
 		}
 		s.mu.Unlock()
 		if c.Unopened != nil {
@@ -173,32 +173,32 @@ func (s *SnapshotChecks) run(ctx context.Context, c *snapshotCheck) {
 	}
 }
 
-// checkRun looks for one intact replica of an extent group. It asks disks that have failed last, so
+// checkGroup looks for one intact replica of an extent group. It asks disks that have failed last, so
 // that a hung one costs only one timeout.
-func (s *SnapshotChecks) checkRun(ctx context.Context, v *metadata.View, c *snapshotCheck, run block.RunIndex) SnapshotState {
-	if s.witnessed(v, c, run) {
+func (s *SnapshotChecks) checkGroup(ctx context.Context, v *metadata.View, c *snapshotCheck, group block.GroupIndex) SnapshotState {
+	if s.witnessed(v, c, group) {
 		return SnapshotState{}
 	}
-	members := s.replicas(v, c.id, run)
-	if len(members) == 0 {
-		return SnapshotState{Unopened: fmt.Errorf("%w: extent group %d has no reachable in-sync replica", block.ErrUnavailable, run)}
+	replicas := s.replicas(v, c.id, group)
+	if len(replicas) == 0 {
+		return SnapshotState{Unopened: fmt.Errorf("%w: extent group %d has no reachable in-sync replica", block.ErrUnavailable, group)}
 	}
-	slices.SortStableFunc(members, func(a, b *metapb.Member) int { return c.failures[a.GetDiskId()] - c.failures[b.GetDiskId()] })
+	slices.SortStableFunc(replicas, func(a, b *metapb.Replica) int { return c.failures[a.GetDiskId()] - c.failures[b.GetDiskId()] })
 	var failures []error
-	for _, m := range members {
+	for _, m := range replicas {
 		disk := query.Disk(v, m.GetDiskId())
-		switch lost, err := s.checkReplica(ctx, v, c.id, run, m); {
+		switch lost, err := s.checkReplica(ctx, v, c.id, group, m); {
 		case err != nil:
 			c.failures[disk.GetId()]++
 			failures = append(failures, fmt.Errorf("node %q: %w", disk.GetNode(), err))
 		case !lost:
-			c.witnesses[run] = disk.GetId()
+			c.witnesses[group] = disk.GetId()
 			return SnapshotState{}
 		case c.Lost: // an intact replica would not change the result
 			return SnapshotState{Lost: true}
 		}
 	}
-	if len(failures) < len(members) {
+	if len(failures) < len(replicas) {
 		return SnapshotState{Lost: true}
 	}
 	return SnapshotState{Unopened: failures[max(0, slices.IndexFunc(failures, Unanswered))]}
@@ -210,14 +210,14 @@ func Unanswered(err error) bool {
 		func(e error) bool { return errors.Is(err, e) })
 }
 
-func (s *SnapshotChecks) checkReplica(ctx context.Context, v *metadata.View, id block.VolumeID, run block.RunIndex, m *metapb.Member) (lost bool, err error) {
+func (s *SnapshotChecks) checkReplica(ctx context.Context, v *metadata.View, id block.VolumeID, group block.GroupIndex, m *metapb.Replica) (lost bool, err error) {
 	image := &metapb.ImageRef{VolumeId: id.String()}
 	if !m.GetChosen() { // an operator has accepted that a chosen replica is outdated
 		image.AdmittedGeneration, image.Stamp = m.GetAdmittedGeneration(), m.GetStamp()
 	}
-	node, size := v.Node(query.Disk(v, m.GetDiskId()).GetNode()), v.Geometry().RunSize()
-	end := min((int64(run)+1)*size, v.Volume(id).GetSize())
-	for off := int64(run) * size; off < end; {
+	node, size := v.Node(query.Disk(v, m.GetDiskId()).GetNode()), v.Geometry().GroupSize()
+	end := min((int64(group)+1)*size, v.Volume(id).GetSize())
+	for off := int64(group) * size; off < end; {
 		length := min(block.MaxDiff, end-off)
 		step, cancel := context.WithTimeout(ctx, checkStepTimeout)
 		r, err := s.DiffImages(step, node, &metapb.DiffImagesRequest{

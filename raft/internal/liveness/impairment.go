@@ -106,9 +106,9 @@ func (t *Tracker) StaysLost(v *metadata.View, in *metapb.ReportDisksRequest, rep
 
 // PrimaryHangs reports whether a volume's primary has an in-sync replica on a hung disk of its own.
 func (o *Observations) PrimaryHangs(v *metadata.View, id block.VolumeID) bool {
-	return slices.ContainsFunc(v.Members(id), func(m *metapb.Member) bool {
+	return slices.ContainsFunc(v.ReplicaRecords(id), func(m *metapb.Replica) bool {
 		d := query.Disk(v, m.GetDiskId())
-		return m.GetState() == metapb.Member_IN && d.GetNode() == v.Grant(id).GetNode() && o.Latest(d).GetImpairment() == metapb.Disk_HUNG
+		return m.GetState() == metapb.Replica_IN && d.GetNode() == v.Grant(id).GetNode() && o.Latest(d).GetImpairment() == metapb.Disk_HUNG
 	})
 }
 

@@ -302,6 +302,6 @@ func (o *Observations) Latest(d *metapb.Disk) *metapb.Disk {
 }
 
 // Topology returns placement's view of the cluster, with the latest reports.
-func (o *Observations) Topology(v *metadata.View) placement.Cell {
-	return placement.Cell{Nodes: o.WithLiveness(v.Nodes()), Disks: o.Disks(v), Overcommit: v.Cluster().GetOvercommit()}
+func (o *Observations) Topology(v *metadata.View) placement.Cluster {
+	return placement.Cluster{Nodes: o.WithLiveness(v.Nodes()), Disks: o.Disks(v), Overcommit: v.Cluster().GetOvercommit()}
 }

@@ -140,11 +140,11 @@ func (u *Usage) Owned(v *metadata.View, volume, disk string) (bytes int64, known
 
 // wellFormed returns d, or nil if it breaks a rule that readers rely on.
 func wellFormed(d *metapb.ImageUsage) *metapb.ImageUsage {
-	if min(d.GetExclusive(), d.GetPinned(), d.GetUnshared()) < 0 || d.GetCharged() < d.GetExclusive() || len(d.GetRuns()) != len(d.GetRunCharged()) {
+	if min(d.GetExclusive(), d.GetPinned(), d.GetUnshared()) < 0 || d.GetCharged() < d.GetExclusive() || len(d.GetExtentGroups()) != len(d.GetGroupCharged()) {
 		return nil
 	}
-	for i, run := range d.GetRuns() {
-		if d.GetRunCharged()[i] < 0 || i > 0 && run <= d.GetRuns()[i-1] {
+	for i, group := range d.GetExtentGroups() {
+		if d.GetGroupCharged()[i] < 0 || i > 0 && group <= d.GetExtentGroups()[i-1] {
 			return nil
 		}
 	}

@@ -109,7 +109,7 @@ func (r *round) gatherFamily(f *family) *transfer {
 		for _, p := range v.layout {
 			for _, d := range p.disks {
 				if shares[d] = append(shares[d], p); !v.local.pins(d) { // it must not draw relatives after it
-					groups[d] += len(p.runs)
+					groups[d] += len(p.groups)
 				}
 			}
 		}
@@ -124,9 +124,9 @@ func (r *round) gatherFamily(f *family) *transfer {
 			if jobs[from] == nil {
 				jobs[from] = r.newJob(need{metapb.Move_BALANCE, freeSpace, from}, shares[from])
 			}
-			eligible := runSet{}
+			eligible := groupSet{}
 			for _, g := range r.admitted(jobs[from], to) {
-				eligible[g.run] = true
+				eligible[g.group] = true
 			}
 			if len(eligible) == 0 {
 				continue

@@ -46,7 +46,7 @@ func (r *round) relieveDeleted() {
 			if !f.retained || !d.reachable || d.used-d.leaving <= d.level(placement.HighWater) {
 				continue
 			}
-			if parts := f.share(d); f.idle() && len(f.recentDisks) == 0 && lastCopy(parts, d) {
+			if parts := f.share(d); f.idle() && len(f.recentDisks) == 0 && lastReplica(parts, d) {
 				if t := r.placeWhole(r.newJob(need{metapb.Move_RELIEF, freeSpace, d}, parts), ceiling); t != nil {
 					r.submit(t)
 				}
@@ -55,8 +55,8 @@ func (r *round) relieveDeleted() {
 	}
 }
 
-// lastCopy reports whether a disk has a live replica of a part, and no disk that stays has another.
-func lastCopy(parts []part, d *disk) bool {
+// lastReplica reports whether a disk has a live replica of a part, and no disk that stays has another.
+func lastReplica(parts []part, d *disk) bool {
 	return d != nil && slices.ContainsFunc(parts, func(p part) bool {
 		return p.live(d) && p.count(d, func(o *disk) bool { return p.live(o) && !placement.Leaves(o.Disk) }) == 0
 	})
@@ -64,7 +64,7 @@ func lastCopy(parts []part, d *disk) bool {
 
 // rescues reports whether a job takes a deleted volume's last replica off a disk that leaves.
 func (j *job) rescues() bool {
-	return j.family != nil && j.family.retained && j.reason < metapb.Move_POLICY && j.goal != dropReplica && lastCopy(j.parts, j.from)
+	return j.family != nil && j.family.retained && j.reason < metapb.Move_POLICY && j.goal != dropReplica && lastReplica(j.parts, j.from)
 }
 
 // yieldsTo returns the reclaimable bytes of a disk that may yield to a job.

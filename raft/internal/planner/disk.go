@@ -44,14 +44,14 @@ type class struct {
 
 // fileSystem is the space of one file system, in bytes.
 type fileSystem struct {
-	disks          []*disk
-	capacity, used int64
-	full           bool  // it reports the state FULL, or refuses a write
-	freeing        bool  // it is deleting reclaimed data
-	reclaimable    int64 // the part of used that yields to necessary moves
-	promised       int64 // reserved for other work than moves
-	firm           int64 // the part of reservedForOthers that no move may take
-	firmLeaving    int64 // the part of firm that moves away with its volumes
+	disks             []*disk
+	capacity, used    int64
+	full              bool  // it reports the state FULL, or refuses a write
+	freeing           bool  // it is deleting reclaimed data
+	reclaimable       int64 // the part of used that yields to necessary moves
+	reservedForOthers int64 // reserved for other work than moves
+	firm              int64 // the part of reservedForOthers that no move may take
+	firmLeaving       int64 // the part of firm that moves away with its volumes
 
 	arriving  int64 // planned, in flight or recently copied; used may include some
 	committed int64 // the part of arriving that is in flight, and that used cannot include yet
@@ -93,7 +93,7 @@ func (s *fileSystem) unpromised(limit float64) int64 {
 	if limit >= brim {
 		return s.level(limit) - s.firm
 	}
-	return s.level(limit) - s.promised
+	return s.level(limit) - s.reservedForOthers
 }
 
 func (s *fileSystem) aboveHighWater() bool {
@@ -152,14 +152,14 @@ func (d *disk) id() string {
 }
 
 func (r *round) loadDisks() {
-	nodes := make(map[string]*metapb.Node, len(r.Cell.Nodes))
-	for _, n := range r.Cell.Nodes {
+	nodes := make(map[string]*metapb.Node, len(r.Cluster.Nodes))
+	for _, n := range r.Cluster.Nodes {
 		nodes[n.Name] = n
 	}
 	type name struct{ node, id string }
 	spaces := map[name]*fileSystem{}
 	byID := func(a, b *metapb.Disk) int { return cmp.Compare(a.Id, b.Id) }
-	for _, reported := range slices.SortedFunc(slices.Values(r.Cell.Disks), byID) {
+	for _, reported := range slices.SortedFunc(slices.Values(r.Cluster.Disks), byID) {
 		d, node := r.disk(reported.Id), nodes[reported.Node]
 		d.Disk, d.class = reported, class{node.GetRack(), placement.DiskType(reported), reported.Reflink}
 		d.reachable = node.GetUp() && d.State != metapb.Disk_FAILED && d.Impairment != metapb.Disk_HUNG
@@ -172,7 +172,7 @@ func (r *round) loadDisks() {
 		d.capacity, d.used = max(d.capacity, d.Capacity), max(d.used, d.Capacity-d.Available)
 		if r.Balance != nil {
 			b := r.Balance(reported)
-			d.reclaimable, d.promised, d.firm, d.freeing = b.Reclaimable, b.Reserved, b.Firm, r.Freeing(reported)
+			d.reclaimable, d.reservedForOthers, d.firm, d.freeing = b.Reclaimable, b.Reserved, b.Firm, r.Freeing(reported)
 			r.anyReclaimable = r.anyReclaimable || b.Reclaimable > 0
 		}
 		d.full = d.full || d.State == metapb.Disk_FULL

@@ -30,7 +30,7 @@ func (f *family) sharesOn(c class) bool { return c.reflink || !f.needsReflink }
 
 // group is one extent group of all volumes of a job.
 type group struct {
-	run uint32
+	group uint32
 	footprint
 }
 
@@ -57,10 +57,10 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 			img := r.image(v, source)
 			e.guessed = e.guessed || img.detail == nil && (img.used == 0 || v.family.sharesOn(source.class) && len(v.family.volumes) > 1)
 			if r.Held != nil && v.Loading() {
-				e.growth += portion(r.Held(v.Id, source.Id), int64(len(p.runs)), img.groups)
+				e.growth += portion(r.Held(v.Id, source.Id), int64(len(p.groups)), img.groups)
 			}
-			for _, run := range p.runs {
-				g := group{run, img.footprint(run, r.span(v, run))}
+			for _, extentGroup := range p.groups {
+				g := group{extentGroup, img.footprint(extentGroup, r.span(v, extentGroup))}
 				e.groups = append(e.groups, g)
 				total.add(g.footprint)
 			}
@@ -107,10 +107,10 @@ func (p part) sizeReporter(from *disk) *disk {
 }
 
 func (e *estimate) mergeGroups() {
-	slices.SortFunc(e.groups, func(a, b group) int { return cmp.Compare(a.run, b.run) })
+	slices.SortFunc(e.groups, func(a, b group) int { return cmp.Compare(a.group, b.group) })
 	merged := e.groups[:1]
 	for _, g := range e.groups[1:] {
-		if last := &merged[len(merged)-1]; last.run == g.run {
+		if last := &merged[len(merged)-1]; last.group == g.group {
 			last.add(g.footprint)
 		} else {
 			merged = append(merged, g)
@@ -138,8 +138,8 @@ func portion(n, part, whole int64) int64 {
 }
 
 // span is the length of an extent group; a volume's last one may be short.
-func (r *round) span(v *volume, run uint32) int64 {
-	return max(min(r.runSize, v.WantedSize-int64(run)*r.runSize), 0)
+func (r *round) span(v *volume, group uint32) int64 {
+	return max(min(r.groupSize, v.WantedSize-int64(group)*r.groupSize), 0)
 }
 
 // image is the reported usage of a volume on one disk.
@@ -159,7 +159,7 @@ func (r *round) image(v *volume, d *disk) image {
 
 // footprint estimates one extent group. Bytes charged to relatives are spread like the image's own,
 // and those written since it was measured are spread evenly, like those of a logged snapshot.
-func (img image) footprint(run uint32, span int64) footprint {
+func (img image) footprint(group uint32, span int64) footprint {
 	if img.detail == nil {
 		if img.used > 0 {
 			span = min(span, img.used/img.groups)
@@ -167,10 +167,10 @@ func (img image) footprint(run uint32, span int64) footprint {
 		return footprint{span, span}
 	}
 	var charged int64
-	if runs := img.detail.Runs; len(runs) == 0 || len(runs) != len(img.detail.RunCharged) {
+	if groups := img.detail.ExtentGroups; len(groups) == 0 || len(groups) != len(img.detail.GroupCharged) {
 		charged = img.detail.Charged / img.groups
-	} else if i, found := slices.BinarySearch(runs, run); found {
-		charged = img.detail.RunCharged[i]
+	} else if i, found := slices.BinarySearch(groups, group); found {
+		charged = img.detail.GroupCharged[i]
 	}
 	rest := max(img.used-img.detail.Charged, 0)
 	if img.detail.Exclusive < img.detail.Charged && !img.detail.Logged {
@@ -184,19 +184,19 @@ type pricing struct {
 	round   *round
 	job     *job
 	to      *disk
-	present runSet // the groups that a relative has there, or is moving there
-	own     int64  // bytes of the job that are known to be shared with no relative
-	wary    bool   // the target has recently run out of room for the family
+	present groupSet // the groups that a relative has there, or is moving there
+	own     int64    // bytes of the job that are known to be shared with no relative
+	wary    bool     // the target has recently run out of room for the family
 }
 
 func (r *round) pricing(j *job, to *disk) pricing {
 	p := pricing{round: r, job: j, to: to}
 	_, p.wary = r.next.overflows[volumeDisk{j.family.id, to.Id}]
 	if !p.wary && j.goal != freeSpace && j.family.sharesOn(to.class) && len(j.family.volumes) > 1 {
-		p.present = runsOf(j.family.share(to))
+		p.present = groupsOf(j.family.share(to))
 		for _, t := range j.family.active {
 			if t.to == to {
-				maps.Copy(p.present, runsOf(t.parts))
+				maps.Copy(p.present, groupsOf(t.parts))
 			}
 		}
 	}
@@ -254,12 +254,12 @@ func (p pricing) now(g group) int64 { return p.stored(g) + p.job.growth/int64(le
 func (p pricing) stored(g group) int64 {
 	size := g.size(p.to)
 	switch {
-	case p.wary && p.job.waiting[g.run]: // or a large write could send the group back and forth
-		return max(size, p.round.span(p.job.writer, g.run))
+	case p.wary && p.job.waiting[g.group]: // or a large write could send the group back and forth
+		return max(size, p.round.span(p.job.writer, g.group))
 	case p.wary && p.job.goal != freeSpace:
 		return size + size/8
-	case p.present[g.run]:
-		return max(size-p.round.runSize, portion(size, p.own, p.job.shared))
+	case p.present[g.group]:
+		return max(size-p.round.groupSize, portion(size, p.own, p.job.shared))
 	}
 	return size
 }
@@ -270,7 +270,7 @@ func (p pricing) grown(g group) int64 {
 	if p.job.writer == nil {
 		return p.now(g)
 	}
-	return max(p.now(g), p.round.span(p.job.writer, g.run))
+	return max(p.now(g), p.round.span(p.job.writer, g.group))
 }
 
 // total is the room that the whole job needs.

@@ -64,7 +64,7 @@ func (r *round) loadHistory() {
 	}
 	for _, a := range h.active {
 		if v := r.volumeByID[a.Volume]; v != nil {
-			if done := a.progress(v, r.disk(a.From), r.disk(a.To)); done.Runs > 0 {
+			if done := a.progress(v, r.disk(a.From), r.disk(a.To)); done.ExtentGroups > 0 {
 				r.recall(movedData{done, r.Now, r.Now})
 			}
 		}
@@ -74,23 +74,23 @@ func (r *round) loadHistory() {
 // activeMove is a move as a round left it. Its Bytes include those of a replica to drop.
 type activeMove struct {
 	Work
-	groups []group // of its whole transfer
-	runs   []uint32
+	groups       []group // of its whole transfer
+	extentGroups []uint32
 }
 
 // progress returns the part of the move that the volume's layout shows as done.
 func (a activeMove) progress(v *volume, from, to *disk) Work {
-	listed := runSet{}.add(a.runs)
-	arrived := runsOf(slices.DeleteFunc(slices.Clone(v.layout), func(p part) bool { return p.on(from) || to != nil && !p.on(to) }))
+	listed := groupSet{}.add(a.extentGroups)
+	arrived := groupsOf(slices.DeleteFunc(slices.Clone(v.layout), func(p part) bool { return p.on(from) || to != nil && !p.on(to) }))
 	done := a.Work
-	done.Runs = 0
+	done.ExtentGroups = 0
 	var moved, total int64
 	for _, g := range a.groups {
-		if !listed[g.run] {
+		if !listed[g.group] {
 			continue
 		}
-		if total += g.shared; arrived[g.run] {
-			done.Runs, moved = done.Runs+1, moved+g.shared
+		if total += g.shared; arrived[g.group] {
+			done.ExtentGroups, moved = done.ExtentGroups+1, moved+g.shared
 		}
 	}
 	done.Bytes = portion(a.Bytes, moved, total)
@@ -102,7 +102,7 @@ func (r *round) recall(m movedData) {
 	if v == nil {
 		return
 	}
-	if from != nil && from.reachable && v.member(from).GetMovedGeneration() > 0 && r.Now-m.at < discardTimeout {
+	if from != nil && from.reachable && v.replica(from).GetMovedGeneration() > 0 && r.Now-m.at < discardTimeout {
 		m.discarded = r.Now
 	}
 	if r.Now-m.discarded >= reportLag {

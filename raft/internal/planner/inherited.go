@@ -18,9 +18,9 @@ func (r *round) addInherited(e *estimate, parts []part, from *disk) {
 			source := p.sizeReporter(from)
 			img := r.image(v, source)
 			inherited[source] = max(img.used-img.detail.GetCharged(), 0)
-			for _, run := range p.runs {
-				span := r.span(v, run)
-				room[run], sources[run] = room[run]+span-min(span, img.footprint(run, span).shared), source
+			for _, group := range p.groups {
+				span := r.span(v, group)
+				room[group], sources[group] = room[group]+span-min(span, img.footprint(group, span).shared), source
 			}
 		}
 		for _, bytes := range inherited {
@@ -33,13 +33,13 @@ func (r *round) addInherited(e *estimate, parts []part, from *disk) {
 	var total int64
 	stored := r.storedBy(parts[0].family, sources)
 	for _, g := range e.groups {
-		room[g.run] = min(room[g.run], max(stored[g.run]-g.shared, 0))
-		total += room[g.run]
+		room[g.group] = min(room[g.group], max(stored[g.group]-g.shared, 0))
+		total += room[g.group]
 	}
 	e.footprint = footprint{}
 	for i := range e.groups {
 		g := &e.groups[i]
-		g.shared += portion(min(limit, total), room[g.run], total)
+		g.shared += portion(min(limit, total), room[g.group], total)
 		g.unshared = max(g.unshared, g.shared)
 		e.add(g.footprint)
 	}
@@ -64,8 +64,8 @@ func (r *round) separated(parts []part, from *disk) (found []part) {
 	maps.Insert(moving, byVolume(parts))
 	for _, p := range parts {
 		next := moving[successors[p.volume]]
-		if logged(p) && (len(next) != 1 || !slices.Equal(next[0].runs, p.runs)) {
-			_, alone := runsOf(next).divide(p)
+		if logged(p) && (len(next) != 1 || !slices.Equal(next[0].groups, p.groups)) {
+			_, alone := groupsOf(next).divide(p)
 			found = append(found, alone...)
 		}
 	}
@@ -95,14 +95,14 @@ func (f *family) successors() map[*volume]*volume {
 // storedBy returns the bytes that a family has in some extent groups, each on one disk.
 func (r *round) storedBy(f *family, disks map[uint32]*disk) map[uint32]int64 {
 	byDisk, stored := map[*disk][]uint32{}, map[uint32]int64{}
-	for run, d := range disks {
-		byDisk[d] = append(byDisk[d], run)
+	for group, d := range disks {
+		byDisk[d] = append(byDisk[d], group)
 	}
-	for d, runs := range byDisk {
+	for d, groups := range byDisk {
 		for _, v := range f.volumes {
 			if img := r.image(v, d); img.groups > 0 {
-				for _, run := range runs {
-					stored[run] += img.footprint(run, r.span(v, run)).shared
+				for _, group := range groups {
+					stored[group] += img.footprint(group, r.span(v, group)).shared
 				}
 			}
 		}

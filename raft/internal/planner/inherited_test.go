@@ -20,15 +20,15 @@ func TestLoggedSnapshotsThatMoveWithoutTheirSource(t *testing.T) {
 	state, observed := w.input()
 	observed.Usage = func(volume, _ string) (int64, *metapb.ImageUsage) {
 		if volume == "v" {
-			return 100 * mib, &metapb.ImageUsage{Charged: 100 * mib, Runs: []uint32{0, 1}, RunCharged: []int64{40 * mib, 60 * mib}}
+			return 100 * mib, &metapb.ImageUsage{Charged: 100 * mib, ExtentGroups: []uint32{0, 1}, GroupCharged: []int64{40 * mib, 60 * mib}}
 		}
-		return 100 * mib, &metapb.ImageUsage{Charged: 10 * mib, Runs: []uint32{0}, RunCharged: []int64{10 * mib}, Logged: true}
+		return 100 * mib, &metapb.ImageUsage{Charged: 10 * mib, ExtentGroups: []uint32{0}, GroupCharged: []int64{10 * mib}, Logged: true}
 	}
 	r := newRound(state, observed)
 	from, to := r.disk("a1"), r.disk("a2")
 	for _, c := range []struct {
 		names       string
-		runs        []uint32
+		groups      []uint32
 		least, most int64
 	}{
 		{"v s1 s2 s3", []uint32{0, 1}, 130, 130},
@@ -40,10 +40,10 @@ func TestLoggedSnapshotsThatMoveWithoutTheirSource(t *testing.T) {
 		{"s2", []uint32{0}, 40, 64},
 		{"s2", []uint32{1}, 60, 60},
 	} {
-		parts, _ := runSet{}.add(c.runs).divide(r.families[0].share(from)...)
+		parts, _ := groupSet{}.add(c.groups).divide(r.families[0].share(from)...)
 		parts = slices.DeleteFunc(parts, func(p part) bool { return !slices.Contains(strings.Fields(c.names), p.Id) })
 		if got := r.measure(parts, from).size(to); got < c.least*mib || got > c.most*mib {
-			t.Errorf("groups %v of %s: %.1f MiB, want %d to %d", c.runs, c.names, float64(got)/mib, c.least, c.most)
+			t.Errorf("groups %v of %s: %.1f MiB, want %d to %d", c.groups, c.names, float64(got)/mib, c.least, c.most)
 		}
 	}
 }

@@ -37,8 +37,8 @@ type job struct {
 	parts  []part // those of a volume are adjacent
 
 	urgent  bool
-	writer  *volume // whose writes wait, if it is of this family
-	waiting runSet  // the groups that they wait for
+	writer  *volume  // whose writes wait, if it is of this family
+	waiting groupSet // the groups that they wait for
 }
 
 func (r *round) newJob(n need, parts []part) *job { return r.withParts(&job{need: n}, parts) }
@@ -141,10 +141,10 @@ func (j *job) suits(p part, d *disk) bool {
 
 // accepts reports whether the volume's primary can put more extent groups on a disk.
 func (v *volume) accepts(d *disk) bool {
-	if m := v.member(d); m != nil {
-		return m.State == metapb.Member_IN || v.groupsOn(d) == 0
+	if m := v.replica(d); m != nil {
+		return m.State == metapb.Replica_IN || v.groupsOn(d) == 0
 	}
-	return len(v.members) < query.MaxMembers
+	return len(v.replicas) < query.MaxDisksPerVolume
 }
 
 // admits reports whether a part may move to a disk, apart from sizes.
@@ -153,32 +153,32 @@ func (j *job) admits(p part, d *disk) bool {
 }
 
 // withinFile reports whether a disk can hold an image file that includes an extent group.
-func (r *round) withinFile(v *volume, run uint32, d *disk) bool {
-	return min((int64(run)+1)*r.runSize, v.WantedSize) <= placement.MaxFileSize(d.Disk)
+func (r *round) withinFile(v *volume, group uint32, d *disk) bool {
+	return min((int64(group)+1)*r.groupSize, v.WantedSize) <= placement.MaxFileSize(d.Disk)
 }
 
 // admitsAll reports whether a whole job may move to a disk that has the room.
 func (r *round) admitsAll(j *job, d *disk) bool {
 	return !slices.ContainsFunc(j.parts, func(p part) bool {
-		return !j.admits(p, d) || !r.withinFile(p.volume, p.runs[len(p.runs)-1], d)
+		return !j.admits(p, d) || !r.withinFile(p.volume, p.groups[len(p.groups)-1], d)
 	})
 }
 
 // admitted returns the groups of a job that may move to a disk for all volumes that have them:
 // those with waiting writes, then the highest, which a sequential writer has yet to fill.
 func (r *round) admitted(j *job, d *disk) []group {
-	barred := runSet{}
+	barred := groupSet{}
 	for _, p := range j.parts {
 		ok := j.admits(p, d)
-		for _, run := range p.runs {
-			if !ok || !r.withinFile(p.volume, run, d) {
-				barred[run] = true
+		for _, group := range p.groups {
+			if !ok || !r.withinFile(p.volume, group, d) {
+				barred[group] = true
 			}
 		}
 	}
-	groups := slices.DeleteFunc(slices.Clone(j.groups), func(g group) bool { return barred[g.run] })
+	groups := slices.DeleteFunc(slices.Clone(j.groups), func(g group) bool { return barred[g.group] })
 	slices.SortFunc(groups, func(a, b group) int {
-		return cmp.Or(query.TrueFirst(j.waiting[a.run], j.waiting[b.run]), cmp.Compare(b.run, a.run))
+		return cmp.Or(query.TrueFirst(j.waiting[a.group], j.waiting[b.group]), cmp.Compare(b.group, a.group))
 	})
 	return groups
 }

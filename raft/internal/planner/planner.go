@@ -29,7 +29,7 @@ type State interface {
 
 // Observed is what the leader knows beyond the replicated state. The planner modifies none of it.
 type Observed struct {
-	Cell placement.Cell // nodes with their liveness, and disks with their latest figures
+	Cluster placement.Cluster // nodes with their liveness, and disks with their latest figures
 	// Usage returns the bytes that an image takes, and how it shares them. Zero and nil mean that
 	// the figure has not been reported.
 	Usage func(volume, disk string) (used int64, detail *metapb.ImageUsage)
@@ -54,10 +54,10 @@ type Observed struct {
 
 // Waiting describes writes that a disk has refused for lack of space.
 type Waiting struct {
-	Volume block.VolumeID
-	Disk   string        // empty: no disk has room for a new extent group
-	Runs   []uint32      // the extent groups that the writes are for
-	At     time.Duration // of the last report
+	Volume       block.VolumeID
+	Disk         string        // empty: no disk has room for a new extent group
+	ExtentGroups []uint32      // the extent groups that the writes are for
+	At           time.Duration // of the last report
 }
 
 // Stall names a target disk towards which a volume's move has recently made no progress.
@@ -91,12 +91,12 @@ func (r Result) Settled() bool {
 
 // Work is a move of one volume.
 type Work struct {
-	Volume   block.VolumeID
-	From, To string // disk ids, as in metapb.Move
-	Reason   metapb.Move_Reason
-	Urgent   bool
-	Runs     int   // extent groups left
-	Bytes    int64 // estimated bytes left to copy
+	Volume       block.VolumeID
+	From, To     string // disk ids, as in metapb.Move
+	Reason       metapb.Move_Reason
+	Urgent       bool
+	ExtentGroups int   // extent groups left
+	Bytes        int64 // estimated bytes left to copy
 }
 
 // Problem is a layout that violates a volume's policy, or a necessary move that cannot start.

@@ -88,7 +88,7 @@ const (
 	targetImpaired
 	targetDown
 	targetFileTooLarge
-	tooManyMembers
+	tooManyDisks
 	noTarget
 )
 
@@ -96,7 +96,7 @@ func (r *round) hindrance(j *job, p part, d *disk) hindrance {
 	switch {
 	case d.Node == "", d.Drained, d.State == metapb.Disk_FAILED, d != j.from && !j.suits(p, d), d == j.from && !d.Lost:
 		return noTarget
-	case !r.withinFile(p.volume, p.runs[0], d):
+	case !r.withinFile(p.volume, p.groups[0], d):
 		return targetFileTooLarge
 	case d.Impaired() && d != j.from:
 		return targetImpaired
@@ -110,8 +110,8 @@ func (r *round) hindrance(j *job, p part, d *disk) hindrance {
 		return targetStalled
 	case p.accepts(d):
 		return targetFull
-	case p.member(d) == nil:
-		return tooManyMembers
+	case p.replica(d) == nil:
+		return tooManyDisks
 	}
 	return targetOutOfSync
 }
@@ -154,8 +154,8 @@ func (r *round) obstacle(j *job, p part) string {
 		return fmt.Sprintf("no %s can be reached: start node %s, or add one%s", wanted, nodes, giveUp)
 	case targetFileTooLarge:
 		return fmt.Sprintf("no %s can hold a file of %s: add a disk with XFS", wanted, block.FormatSize(p.WantedSize))
-	case tooManyMembers:
-		return fmt.Sprintf("it has used the maximum of %d disks: free space on those, or copy it to a new volume", query.MaxMembers)
+	case tooManyDisks:
+		return fmt.Sprintf("it has used the maximum of %d disks: free space on those, or copy it to a new volume", query.MaxDisksPerVolume)
 	}
 	return fmt.Sprintf("there is no %s: add a node or a disk%s", wanted, giveUp)
 }

@@ -138,12 +138,12 @@ func TestWritesReach85Percent(t *testing.T) {
 		}
 		for written := int64(0); written < usable*85/100; {
 			v := pick(random, w.volumes)
-			run := slices.IndexFunc(v.groups, func(g testGroup) bool { return len(g.chunks) <= groupSize/write })
-			if run < 0 {
+			group := slices.IndexFunc(v.groups, func(g testGroup) bool { return len(g.chunks) <= groupSize/write })
+			if group < 0 {
 				continue
 			}
-			w.awaitRoom(v, run, write, 100*written/usable)
-			v.groups[run].chunks, written = append(v.groups[run].chunks, new(int64(write))), written+write
+			w.awaitRoom(v, group, write, 100*written/usable)
+			v.groups[group].chunks, written = append(v.groups[group].chunks, new(int64(write))), written+write
 			if random.IntN(20) == 0 {
 				w.clone(fmt.Sprint("c", written), v).move = v.move
 			}
@@ -155,13 +155,13 @@ func TestWritesReach85Percent(t *testing.T) {
 }
 
 // awaitRoom reports full disks as a primary would, until a write fits.
-func (w *world) awaitRoom(v *testVolume, run int, size, percent int64) {
+func (w *world) awaitRoom(v *testVolume, group int, size, percent int64) {
 	for range 60 {
 		w.waiting = nil
 		used := w.measure().used
-		for _, d := range v.groups[run].disks {
+		for _, d := range v.groups[group].disks {
 			if used[d]+size > w.disks[d].Capacity {
-				w.wait(v, d, uint32(run))
+				w.wait(v, d, uint32(group))
 			}
 		}
 		if w.waiting == nil {

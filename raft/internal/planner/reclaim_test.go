@@ -60,7 +60,7 @@ func TestReclaimableSpace(t *testing.T) {
 			w.volume("v", "a1 b1", 60)
 			w.deleted("last", "c1", times(15, 62)...)
 			w.deleted("surplus", "d1", times(15, 64)...)
-			w.losses = map[string]space.Kind{"c1": space.LastCopy, "d1": space.SurplusReplica}
+			w.losses = map[string]space.Kind{"c1": space.LastReplica, "d1": space.SurplusReplica}
 			w.lose("a1")
 			w.expectShortages("d1:920")
 		}},

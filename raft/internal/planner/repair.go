@@ -71,7 +71,7 @@ func (p part) doubled() *disk {
 	for i, d := range p.disks {
 		for _, o := range p.disks[:i] {
 			if d.Node != "" && d.Node == o.Node {
-				return part{p.volume, []*disk{o, d}, p.runs}.leastValuable()
+				return part{p.volume, []*disk{o, d}, p.groups}.leastValuable()
 			}
 		}
 	}
@@ -80,7 +80,7 @@ func (p part) doubled() *disk {
 
 // crowded returns the part with only the replicas that share their rack.
 func (p part) crowded() part {
-	return part{p.volume, slices.DeleteFunc(slices.Clone(p.disks), func(d *disk) bool { return !p.inRack(d.rack, d) }), p.runs}
+	return part{p.volume, slices.DeleteFunc(slices.Clone(p.disks), func(d *disk) bool { return !p.inRack(d.rack, d) }), p.groups}
 }
 
 // surplus returns the replica to drop. It keeps a rack that the policy still needs, even if the
@@ -114,7 +114,7 @@ func (p part) leastValuable() *disk {
 // mayDrop reports whether enough live replicas would remain: the wanted number if the dropped one
 // is out, and otherwise all.
 func (p part) mayDrop(d *disk) bool {
-	if p.member(d).GetState() == metapb.Member_OUT {
+	if p.replica(d).GetState() == metapb.Replica_OUT {
 		return p.count(d, p.live) >= int(p.Wanted().Replicas)
 	}
 	return p.count(d, p.live) == len(p.disks)-1
@@ -139,7 +139,7 @@ func (r *round) repair() {
 
 // dropsLast reports whether a job is a drop that follows its family's new replicas. A volume has
 // one move, and its primary may hold a drop without a time limit.
-func (j *job) dropsLast() bool { return j.goal == dropReplica && j.family.copies }
+func (j *job) dropsLast() bool { return j.goal == dropReplica && j.family.needsReplica }
 
 // phase reviews the stored transfers that match, and then starts the jobs that do.
 func (r *round) phase(stored []*transfer, jobs []rankedJob, match func(*job) bool) {
@@ -186,7 +186,7 @@ func (r *round) repairJobs(deleted bool) (jobs []rankedJob) {
 						}
 					}
 					if byKind[k] == nil {
-						f.copies = f.copies || n.goal != dropReplica
+						f.needsReplica = f.needsReplica || n.goal != dropReplica
 						byKind[k] = &job{need: n, family: f}
 						jobs = append(jobs, rankedJob{job: byKind[k], restores: n.from == nil || !v.live(n.from)})
 					}
@@ -270,7 +270,7 @@ func (j *job) uncovered() []part {
 func without(parts []part, transferOf func(*volume) *transfer) (rest []part) {
 	for v, own := range byVolume(parts) {
 		if t := transferOf(v); t != nil {
-			_, own = runsOf(t.partsOf(v)).divide(own...)
+			_, own = groupsOf(t.partsOf(v)).divide(own...)
 		}
 		rest = append(rest, own...)
 	}

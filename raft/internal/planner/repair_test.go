@@ -123,7 +123,7 @@ func TestIneligibleTargets(t *testing.T) {
 		`of type "ssd"`:     func(_ *world, v *testVolume) { v.Policy.DiskType = "ssd" },
 		"must resync":       func(_ *world, v *testVolume) { v.extend("a1x b1", 1).out["a1x"] = true },
 		"maximum of 4096": func(_ *world, v *testVolume) {
-			v.former = slices.Repeat([]*metapb.Member{{DiskId: "z"}}, query.MaxMembers)
+			v.former = slices.Repeat([]*metapb.Replica{{DiskId: "z"}}, query.MaxDisksPerVolume)
 		},
 	} {
 		t.Run(obstacle, func(t *testing.T) {
@@ -370,8 +370,8 @@ func TestMovesNameTheVersionThatWasPlanned(t *testing.T) {
 
 func TestLargestCommandFits(t *testing.T) {
 	id := volumeID(0).String()
-	runs := slices.Repeat([]uint32{1<<17 - 1}, metadata.MaxPlannedRuns/metadata.MaxPlannedMoves)
-	move := &metapb.Move{FromDisk: id, ToDisk: id, Runs: runs, Reason: metapb.Move_RELIEF, Urgent: true, Bytes: block.MaxVolumeSize}
+	groups := slices.Repeat([]uint32{1<<17 - 1}, metadata.MaxPlannedExtentGroups/metadata.MaxPlannedMoves)
+	move := &metapb.Move{FromDisk: id, ToDisk: id, ExtentGroups: groups, Reason: metapb.Move_RELIEF, Urgent: true, Bytes: block.MaxVolumeSize}
 	var c command
 	for c.add(&metapb.VolumeMove{VolumeId: id, Move: move, Version: 1 << 63}) {
 	}

@@ -14,19 +14,19 @@ import (
 // and 150 for a move, these keep it below 1 MiB.
 type command struct {
 	changes []*metapb.VolumeMove
-	runs    int
+	groups  int
 }
 
 // add appends all of the changes, or none if they do not fit.
 func (c *command) add(changes ...*metapb.VolumeMove) bool {
-	runs := c.runs
+	groups := c.groups
 	for _, change := range changes {
-		runs += len(change.GetMove().GetRuns())
+		groups += len(change.GetMove().GetExtentGroups())
 	}
-	if len(c.changes)+len(changes) > metadata.MaxPlannedMoves || runs > metadata.MaxPlannedRuns {
+	if len(c.changes)+len(changes) > metadata.MaxPlannedMoves || groups > metadata.MaxPlannedExtentGroups {
 		return false
 	}
-	c.changes, c.runs = append(c.changes, changes...), runs
+	c.changes, c.groups = append(c.changes, changes...), groups
 	return true
 }
 
@@ -68,7 +68,7 @@ func (r *round) emit(t *transfer, c *command, out *Result) {
 	var changes []*metapb.VolumeMove
 	for w, parts := range t.work() {
 		move := t.moveOf(parts, t.toCopy(w).Bytes)
-		moves = append(moves, activeMove{w, t.groups, move.Runs})
+		moves = append(moves, activeMove{w, t.groups, move.ExtentGroups})
 		if move != parts[0].move {
 			// The choice of disks depends on the other replicas, which a move in progress can change
 			// before this command commits.
@@ -116,7 +116,7 @@ func (t *transfer) work() iter.Seq2[Work, []part] {
 			w := Work{Volume: v.id, From: t.from.id(), To: t.to.id(), Reason: t.reason, Urgent: t.urgent}
 			w.Bytes = portion(t.size(t.to), t.charged[i]+1, total)
 			for _, p := range parts {
-				w.Runs += len(p.runs)
+				w.ExtentGroups += len(p.groups)
 			}
 			if i++; !yield(w, parts) {
 				return
@@ -138,15 +138,15 @@ func (t *transfer) toCopy(w Work) Work {
 func (t *transfer) moveOf(parts []part, size int64) *metapb.Move {
 	move := &metapb.Move{FromDisk: t.from.id(), ToDisk: t.to.id(), Reason: t.reason, Urgent: t.urgent, Bytes: size}
 	for _, p := range slices.SortedStableFunc(slices.Values(parts), func(a, b part) int { return a.redundancy() - b.redundancy() }) {
-		move.Runs = append(move.Runs, p.runs...)
+		move.ExtentGroups = append(move.ExtentGroups, p.groups...)
 	}
 	stored := parts[0].move
-	if t.kept && len(stored.GetRuns()) == len(move.Runs) {
+	if t.kept && len(stored.GetExtentGroups()) == len(move.ExtentGroups) {
 		if stored.Urgent == t.urgent {
 			return stored
 		}
-		move.Runs, move.Bytes = slices.Clone(stored.Runs), stored.Bytes
+		move.ExtentGroups, move.Bytes = slices.Clone(stored.ExtentGroups), stored.Bytes
 	}
-	slices.SortStableFunc(move.Runs, func(a, b uint32) int { return query.TrueFirst(t.waiting[a], t.waiting[b]) })
+	slices.SortStableFunc(move.ExtentGroups, func(a, b uint32) int { return query.TrueFirst(t.waiting[a], t.waiting[b]) })
 	return move
 }

@@ -32,7 +32,7 @@ func (r *round) loadMoves() {
 					f.targets = append(f.targets, to)
 				}
 			}
-			parts, _ := runSet{}.add(v.move.Runs).divide(v.layout...)
+			parts, _ := groupSet{}.add(v.move.ExtentGroups).divide(v.layout...)
 			own[i].parts = append(own[i].parts, parts...)
 		}
 		if f.retained {
@@ -89,12 +89,12 @@ func (t *transfer) serves(p part) bool {
 
 // uncopied is the size of the groups that the target has no data of yet, from any relative.
 func (t *transfer) uncopied() (size int64) {
-	begun := runsOf(t.family.share(t.to))
+	begun := groupsOf(t.family.share(t.to))
 	for v := range byVolume(t.parts) {
-		begun[v.move.Runs[0]] = true
+		begun[v.move.ExtentGroups[0]] = true
 	}
 	for _, g := range t.groups {
-		if !begun[g.run] {
+		if !begun[g.group] {
 			size += g.size(t.to)
 		}
 	}
@@ -112,7 +112,7 @@ func (r *round) keepsTarget(t *transfer, uncopied int64) bool {
 	case t.guessed: // a new leader has no reports yet
 		uncopied = 0
 	case t.stalled(): // a target that overflows discards the group, so its reports may never show it
-		uncopied = t.size(t.to) + r.runSize
+		uncopied = t.size(t.to) + r.groupSize
 	}
 	needed := t.to.used + t.to.committed + uncopied + t.growth
 	switch {
@@ -139,7 +139,7 @@ func (r *round) addFollowers(t *transfer) {
 	behind := slices.DeleteFunc(t.family.share(t.from), func(p part) bool {
 		return p.move != nil || p.transfer != nil || !p.ready(t.need)
 	})
-	followers, _ := runsOf(append(t.family.share(t.to), t.parts...)).divide(behind...)
+	followers, _ := groupsOf(append(t.family.share(t.to), t.parts...)).divide(behind...)
 	if len(followers) == 0 {
 		return
 	}

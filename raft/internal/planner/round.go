@@ -11,8 +11,8 @@ import (
 // that they are deterministic.
 type round struct {
 	Observed
-	view    State
-	runSize int64
+	view      State
+	groupSize int64
 
 	disks       []*disk
 	diskByID    map[string]*disk
@@ -39,9 +39,9 @@ type round struct {
 
 func newRound(v State, o Observed) *round {
 	r := &round{
-		Observed: o, view: v, runSize: v.Geometry().RunSize(),
-		diskByID:    make(map[string]*disk, len(o.Cell.Disks)),
-		disksOfNode: make(map[string][]*disk, len(o.Cell.Nodes)),
+		Observed: o, view: v, groupSize: v.Geometry().GroupSize(),
+		diskByID:    make(map[string]*disk, len(o.Cluster.Disks)),
+		disksOfNode: make(map[string][]*disk, len(o.Cluster.Nodes)),
 		racks:       map[string]map[string]bool{},
 		volumeByID:  make(map[block.VolumeID]*volume, v.VolumeCount()),
 		shortages:   map[string]int64{},

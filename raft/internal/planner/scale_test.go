@@ -23,7 +23,7 @@ const (
 // fleet is a large cluster, about 70% full, with one disk on each node and one group in each volume.
 type fleet struct {
 	layouts
-	cluster placement.Cell
+	cluster placement.Cluster
 	disks   map[string]*metapb.Disk
 	usage   map[string]*metapb.ImageUsage // by volume
 }
@@ -53,9 +53,9 @@ func newFleet() *fleet {
 
 func setDisks(l *metadata.Layout, disks []string) {
 	slices.Sort(disks)
-	l.Sets, l.Members = []metadata.ReplicaSet{{Disks: disks, Runs: []uint32{0}}}, nil
+	l.Sets, l.Replicas = []metadata.ReplicaSet{{Disks: disks, ExtentGroups: []uint32{0}}}, nil
 	for _, d := range disks {
-		l.Members = append(l.Members, &metapb.Member{DiskId: d, State: metapb.Member_IN})
+		l.Replicas = append(l.Replicas, &metapb.Replica{DiskId: d, State: metapb.Replica_IN})
 	}
 }
 
@@ -70,7 +70,7 @@ func (f *fleet) addNodes(n int) {
 
 func (f *fleet) observed() Observed {
 	usage := func(volume, _ string) (int64, *metapb.ImageUsage) { return f.usage[volume].Charged, f.usage[volume] }
-	return Observed{Cell: f.cluster, Usage: usage, Now: time.Minute, History: History{valid: true}}
+	return Observed{Cluster: f.cluster, Usage: usage, Now: time.Minute, History: History{valid: true}}
 }
 
 // expand adds 10% more nodes, carries out the chosen work of each round until there is none, and
@@ -154,7 +154,7 @@ func (f *fleet) view(b *testing.B) *metadata.View {
 		apply(&metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{VolumeId: l.Volume.Id, Node: "n0"}}})
 		for _, c := range []*metapb.FencedCommand{
 			{Kind: &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{}}},
-			{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: l.Sets[0].Disks}}}}},
+			{Kind: &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Disks: l.Sets[0].Disks}}}}},
 		} {
 			c.Fence = &metapb.Fence{VolumeId: l.Volume.Id, Generation: 1, Version: s.View().Volume(l.ID).Version}
 			apply(&metapb.Command{Kind: &metapb.Command_Fenced{Fenced: c}})

@@ -29,7 +29,7 @@ func TestRelief(t *testing.T) {
 			w.fillTo(650, "a2")
 			w.step()
 			w.step()
-			v.former = []*metapb.Member{{DiskId: "a1", MovedGeneration: 1}}
+			v.former = []*metapb.Replica{{DiskId: "a1", MovedGeneration: 1}}
 			w.fillTo(920, "a1")
 			w.expectFinal("v [a2][0 1]; u [a1][0 1]")
 		}},
@@ -52,7 +52,7 @@ func TestRelief(t *testing.T) {
 		}},
 		{"is not kept urgent by an unrelated write", "a1 a2 b1", func(w *world) {
 			v, stuck := w.volume("v", "a1", 60), w.volume("stuck", "a2 b1", 60)
-			v.move = &metapb.Move{FromDisk: "a1", ToDisk: "a2", Runs: []uint32{0}, Reason: metapb.Move_RELIEF, Urgent: true}
+			v.move = &metapb.Move{FromDisk: "a1", ToDisk: "a2", ExtentGroups: []uint32{0}, Reason: metapb.Move_RELIEF, Urgent: true}
 			w.fillTo(1000, "b1")
 			w.wait(stuck, "b1", 0)
 			if w.plan(); v.move == nil || v.move.Urgent {

@@ -15,9 +15,9 @@ const offersPerPool = 8
 
 // offer is a disk that can take a job, or some of its groups.
 type offer struct {
-	to   *disk
-	size int64
-	runs runSet // nil: all
+	to     *disk
+	size   int64
+	groups groupSet // nil: all
 }
 
 // bestOffer returns the preferred offer among the family's own disks and the emptiest of each pool,
@@ -54,8 +54,8 @@ func (r *round) bestOffer(j *job, limit float64, ask func(*disk) (offer, bool)) 
 	if best.to == nil {
 		return nil
 	}
-	if best.runs != nil {
-		parts, _ := best.runs.divide(j.parts...)
+	if best.groups != nil {
+		parts, _ := best.groups.divide(j.parts...)
 		j = r.withParts(j, parts)
 	}
 	return &transfer{job: j, to: best.to}
@@ -90,7 +90,7 @@ func (j *job) compare(a, b offer) int {
 		by(func(o offer) bool { return slices.Contains(j.family.targets, o.to) }),
 		by(func(o offer) bool { return slices.Contains(j.family.disks, o.to) && (!j.urgent || fill(o) <= ceiling) }),
 		by(func(o offer) bool { return fill(o) <= lowWater }),
-		len(b.runs)-len(a.runs),
+		len(b.groups)-len(a.groups),
 		by(func(o offer) bool { return o.to.hasSlot(j, o.size) }),
 		cmp.Compare(fill(a), fill(b)),
 		a.to.number-b.to.number,
@@ -112,27 +112,27 @@ func (r *round) placeSome(j *job, enough int64) *transfer {
 		if !slices.ContainsFunc(j.groups, func(g group) bool { return price.now(g) <= d.room(j.limit()) }) {
 			return offer{}, false
 		}
-		o, useful := offer{to: d, runs: runSet{}}, false
+		o, useful := offer{to: d, groups: groupSet{}}, false
 		var freed, grown int64
 		for _, g := range r.admitted(j, d) {
-			if useful && freed >= enough && !j.waiting[g.run] {
+			if useful && freed >= enough && !j.waiting[g.group] {
 				break
 			}
 			// An urgent move goes beyond the ceiling only as far as it must.
 			if o.size+price.now(g) > d.room(j.limit()) || useful && j.urgent && grown+price.grown(g) > d.room(ceiling) {
 				continue
 			}
-			o.runs[g.run] = true
+			o.groups[g.group] = true
 			o.size, grown, freed = o.size+price.now(g), grown+price.grown(g), freed+g.shared
-			useful = useful || j.helps(g.run, freed)
+			useful = useful || j.helps(g.group, freed)
 		}
 		return o, useful
 	})
 }
 
 // helps reports whether moving a group, which frees some bytes, serves the job's goal.
-func (j *job) helps(run uint32, freed int64) bool {
-	return j.goal != freeSpace || j.waiting[run] || freed >= space.WorthFreeing(j.from.capacity)
+func (j *job) helps(group uint32, freed int64) bool {
+	return j.goal != freeSpace || j.waiting[group] || freed >= space.WorthFreeing(j.from.capacity)
 }
 
 // place finds a target for all of a job, or else for as much as it takes.

@@ -12,16 +12,16 @@ import (
 // volume is a volume with allocated extent groups, during a round.
 type volume struct {
 	*metapb.Volume
-	id      block.VolumeID
-	family  *family
-	members []*metapb.Member // by disk id
-	layout  []part           // one for each replica set
-	home    string           // the rack that should hold a replica, or all with access SAME_RACK
-	racks   map[string]bool  // that have undrained disks of its type
-	move    *metapb.Move     // stored
-	local   locality
-	stalls  []*disk
-	arrived []*disk // whose reports may lack groups that have just moved there
+	id       block.VolumeID
+	family   *family
+	replicas []*metapb.Replica // by disk id
+	layout   []part            // one for each replica set
+	home     string            // the rack that should hold a replica, or all with access SAME_RACK
+	racks    map[string]bool   // that have undrained disks of its type
+	move     *metapb.Move      // stored
+	local    locality
+	stalls   []*disk
+	arrived  []*disk // whose reports may lack groups that have just moved there
 
 	transfer *transfer // active in this round
 	queued   bool      // it has queued work, which work of lower priority must not overtake
@@ -30,8 +30,8 @@ type volume struct {
 // part is some extent groups of a volume that have the same replica set.
 type part struct {
 	*volume
-	disks []*disk
-	runs  []uint32 // ascending, not empty
+	disks  []*disk
+	groups []uint32 // ascending, not empty
 }
 
 // family is the volumes that may share blocks.
@@ -44,7 +44,7 @@ type family struct {
 	needsReflink bool     // it has clones, or snapshots are not logged
 	retained     bool     // it has only deleted volumes and their snapshots, apart from live relatives
 	yielded      []string // the ids of the disks that it has left since it was deleted
-	copies       bool     // it needs a replica added or replaced
+	needsReplica bool     // it needs a replica added or replaced
 	cloning      bool     // it has a pending clone
 	loading      bool     // a restore or an import will add data that no report shows yet
 	consumers    []string // the nodes that its volumes follow
@@ -64,10 +64,10 @@ func (r *round) loadVolumes() {
 			f = &family{id: k.id, retained: k.retained}
 			r.families, families[k] = append(r.families, f), f
 		}
-		v := &volume{Volume: l.Volume, id: l.ID, family: f, members: l.Members, move: l.Move, home: l.Volume.Rack}
+		v := &volume{Volume: l.Volume, id: l.ID, family: f, replicas: l.Replicas, move: l.Move, home: l.Volume.Rack}
 		v.racks = r.racks[v.Wanted().DiskType]
 		for _, set := range l.Sets {
-			p := part{v, make([]*disk, len(set.Disks)), set.Runs}
+			p := part{v, make([]*disk, len(set.Disks)), set.ExtentGroups}
 			for i, id := range set.Disks {
 				p.disks[i] = r.disk(id)
 			}
@@ -80,7 +80,7 @@ func (r *round) loadVolumes() {
 		r.loadLocality(v)
 		f.needsReflink = f.needsReflink || v.id != f.id && !v.Snapshot
 		f.loading = f.loading || v.Loading() && v.Standby().GetApplied() == nil
-		f.cloning = f.cloning || len(v.Cuts) > 0
+		f.cloning = f.cloning || len(v.PendingClones) > 0
 		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v
 	}
 	for _, s := range r.Stalled {
@@ -130,21 +130,23 @@ func (v *volume) allows(c class) bool {
 	return (wanted == "" || wanted == c.diskType) && (!v.restricted() || v.home == c.rack)
 }
 
-func (v *volume) member(d *disk) *metapb.Member {
-	i, found := slices.BinarySearchFunc(v.members, d.Id, func(m *metapb.Member, id string) int { return strings.Compare(m.DiskId, id) })
+func (v *volume) replica(d *disk) *metapb.Replica {
+	i, found := slices.BinarySearchFunc(v.replicas, d.Id, func(m *metapb.Replica, id string) int { return strings.Compare(m.DiskId, id) })
 	if !found {
 		return nil
 	}
-	return v.members[i]
+	return v.replicas[i]
 }
 
 // live reports whether the volume's replica on a disk is reachable and in sync.
-func (v *volume) live(d *disk) bool { return d.reachable && v.member(d).GetState() == metapb.Member_IN }
+func (v *volume) live(d *disk) bool {
+	return d.reachable && v.replica(d).GetState() == metapb.Replica_IN
+}
 
 func (v *volume) groupsOn(d *disk) (n int) {
 	for _, p := range v.layout {
 		if p.on(d) {
-			n += len(p.runs)
+			n += len(p.groups)
 		}
 	}
 	return n
@@ -152,8 +154,8 @@ func (v *volume) groupsOn(d *disk) (n int) {
 
 func (p part) on(d *disk) bool { return slices.Contains(p.disks, d) }
 
-func (p part) has(run uint32) bool {
-	_, found := slices.BinarySearch(p.runs, run)
+func (p part) has(group uint32) bool {
+	_, found := slices.BinarySearch(p.groups, group)
 	return found
 }
 
@@ -192,33 +194,33 @@ func (p part) source(preferred *disk) *disk {
 	return p.disks[max(slices.IndexFunc(p.disks, p.live), 0)]
 }
 
-// runSet is a set of extent groups.
-type runSet map[uint32]bool
+// groupSet is a set of extent groups.
+type groupSet map[uint32]bool
 
-func (s runSet) add(runs []uint32) runSet {
-	for _, run := range runs {
-		s[run] = true
+func (s groupSet) add(groups []uint32) groupSet {
+	for _, group := range groups {
+		s[group] = true
 	}
 	return s
 }
 
-func runsOf(parts []part) runSet {
-	s := runSet{}
+func groupsOf(parts []part) groupSet {
+	s := groupSet{}
 	for _, p := range parts {
-		s.add(p.runs)
+		s.add(p.groups)
 	}
 	return s
 }
 
 // divide splits parts into the extent groups that are in the set and the others.
-func (s runSet) divide(parts ...part) (in, out []part) {
+func (s groupSet) divide(parts ...part) (in, out []part) {
 	for _, p := range parts {
 		var inside, outside []uint32
-		for _, run := range p.runs {
-			if s[run] {
-				inside = append(inside, run)
+		for _, group := range p.groups {
+			if s[group] {
+				inside = append(inside, group)
 			} else {
-				outside = append(outside, run)
+				outside = append(outside, group)
 			}
 		}
 		if inside != nil {

@@ -14,7 +14,7 @@ func (r *round) loadWaiting() {
 	order := func(a, b Waiting) int { return cmp.Or(a.Volume.Compare(b.Volume.UUID), cmp.Compare(a.Disk, b.Disk)) }
 	for _, w := range slices.SortedFunc(slices.Values(r.Waiting), order) {
 		if n := len(merged); n > 0 && order(merged[n-1], w) == 0 {
-			merged[n-1].Runs = slices.Concat(merged[n-1].Runs, w.Runs)
+			merged[n-1].ExtentGroups = slices.Concat(merged[n-1].ExtentGroups, w.ExtentGroups)
 		} else {
 			merged = append(merged, w)
 		}
@@ -22,7 +22,7 @@ func (r *round) loadWaiting() {
 	r.Waiting = merged
 	for _, w := range r.Waiting {
 		v, d := r.volumeByID[w.Volume], r.diskByID[w.Disk]
-		if d == nil || v != nil && v.hasLeft(d, w.Runs) {
+		if d == nil || v != nil && v.hasLeft(d, w.ExtentGroups) {
 			continue
 		}
 		d.full, d.used, d.reclaimable = true, d.capacity, 0 // reclaiming has not helped
@@ -33,9 +33,9 @@ func (r *round) loadWaiting() {
 }
 
 // hasLeft reports whether there are groups, and all of them are on other disks by now.
-func (v *volume) hasLeft(d *disk, runs []uint32) bool {
-	return len(runs) > 0 && v.move.GetToDisk() != d.Id && !slices.ContainsFunc(runs, func(run uint32) bool {
-		return !slices.ContainsFunc(v.layout, func(p part) bool { return p.has(run) && !p.on(d) })
+func (v *volume) hasLeft(d *disk, groups []uint32) bool {
+	return len(groups) > 0 && v.move.GetToDisk() != d.Id && !slices.ContainsFunc(groups, func(group uint32) bool {
+		return !slices.ContainsFunc(v.layout, func(p part) bool { return p.has(group) && !p.on(d) })
 	})
 }
 
@@ -52,7 +52,7 @@ func (r *round) unblockWrites() {
 		remedy := metapb.ReportFullResponse_NONE
 		switch {
 		case r.view.Volume(w.Volume) == nil:
-		case w.Disk == "" && r.unblockAllocation(w), d != nil && r.unblockDisk(v, d, w.Runs):
+		case w.Disk == "" && r.unblockAllocation(w), d != nil && r.unblockDisk(v, d, w.ExtentGroups):
 			remedy = metapb.ReportFullResponse_MOVE
 		case v != nil && d != nil && v.canSpare(d):
 			remedy = metapb.ReportFullResponse_MARK_OUT
@@ -72,8 +72,8 @@ func (r *round) awaited(t *transfer) bool {
 
 // unblockDisk reports whether moves will let a volume's writes to a full disk go on. v is nil if
 // the volume has no extent groups yet.
-func (r *round) unblockDisk(v *volume, d *disk, runs []uint32) bool {
-	if v != nil && v.hasLeft(d, runs) {
+func (r *round) unblockDisk(v *volume, d *disk, groups []uint32) bool {
+	if v != nil && v.hasLeft(d, groups) {
 		return true
 	}
 	if v == nil || v.groupsOn(d) == 0 {
@@ -82,7 +82,7 @@ func (r *round) unblockDisk(v *volume, d *disk, runs []uint32) bool {
 	r.keepDepartures(d, true)
 	if t := v.transfer; t != nil && t.from == d && !t.stalled() {
 		if t.waiting == nil {
-			t.waiting = runSet{}.add(runs)
+			t.waiting = groupSet{}.add(groups)
 		}
 		return true
 	}
@@ -94,7 +94,7 @@ func (r *round) unblockDisk(v *volume, d *disk, runs []uint32) bool {
 		return r.freeUrgently(d, v.family)
 	}
 	j := r.newJob(need{metapb.Move_RELIEF, freeSpace, d}, parts)
-	j.urgent, j.writer, j.waiting = true, v, runSet{}.add(runs)
+	j.urgent, j.writer, j.waiting = true, v, groupSet{}.add(groups)
 	t := r.place(j)
 	if t == nil && (r.freeUrgently(d, v.family) || r.makeRoomFor(j)) {
 		return true
@@ -145,7 +145,7 @@ func (r *round) unblockAllocation(w Waiting) bool {
 	withRoom := map[string]bool{} // by node
 	for _, d := range r.disks {
 		switch {
-		case d.State == metapb.Disk_FAILED, !v.allows(d.class), len(w.Runs) > 0 && !r.withinFile(v, slices.Min(w.Runs), d):
+		case d.State == metapb.Disk_FAILED, !v.allows(d.class), len(w.ExtentGroups) > 0 && !r.withinFile(v, slices.Min(w.ExtentGroups), d):
 		case !d.full && d.capacity-d.used >= r.view.Geometry().ExtentSize:
 			withRoom[d.Node] = true
 		case d.pool != nil:

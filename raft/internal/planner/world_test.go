@@ -89,7 +89,7 @@ type testVolume struct {
 	id, family block.VolumeID
 	groups     []testGroup
 	out        map[string]bool
-	former     []*metapb.Member // without data
+	former     []*metapb.Replica // without data
 	move       *metapb.Move
 
 	attachments []*metapb.Attachment
@@ -152,9 +152,9 @@ func (w *world) clone(name string, source *testVolume) *testVolume {
 }
 
 // overwrite ends the sharing of a group.
-func (v *testVolume) overwrite(run int) {
-	for i, c := range v.groups[run].chunks {
-		v.groups[run].chunks[i] = new(*c)
+func (v *testVolume) overwrite(group int) {
+	for i, c := range v.groups[group].chunks {
+		v.groups[group].chunks[i] = new(*c)
 	}
 }
 
@@ -172,16 +172,16 @@ func (w *world) fillTo(used int64, disks string) {
 	}
 }
 
-func (w *world) wait(v *testVolume, disk string, runs ...uint32) {
-	w.waiting = append(w.waiting, Waiting{v.id, disk, runs, w.now})
+func (w *world) wait(v *testVolume, disk string, groups ...uint32) {
+	w.waiting = append(w.waiting, Waiting{v.id, disk, groups, w.now})
 }
 
-func (w *world) eachChunk(visit func(v *testVolume, run uint32, disk string, chunk *int64)) {
+func (w *world) eachChunk(visit func(v *testVolume, group uint32, disk string, chunk *int64)) {
 	for _, v := range w.volumes {
-		for run, g := range v.groups {
+		for group, g := range v.groups {
 			for _, d := range g.disks {
 				for _, c := range g.chunks {
-					visit(v, uint32(run), d, c)
+					visit(v, uint32(group), d, c)
 				}
 			}
 		}
@@ -203,13 +203,13 @@ func (w *world) measure() report {
 			r.used[d] += *c
 		}
 	})
-	w.eachChunk(func(v *testVolume, run uint32, d string, c *int64) {
+	w.eachChunk(func(v *testVolume, group uint32, d string, c *int64) {
 		key, charged := [2]string{v.Id, d}, *c/owners[stored{d, c}]
 		u := cmp.Or(r.details[key], &metapb.ImageUsage{})
-		if n := len(u.Runs); n == 0 || u.Runs[n-1] != run {
-			u.Runs, u.RunCharged = append(u.Runs, run), append(u.RunCharged, 0)
+		if n := len(u.ExtentGroups); n == 0 || u.ExtentGroups[n-1] != group {
+			u.ExtentGroups, u.GroupCharged = append(u.ExtentGroups, group), append(u.GroupCharged, 0)
 		}
-		u.RunCharged[len(u.Runs)-1] += charged
+		u.GroupCharged[len(u.ExtentGroups)-1] += charged
 		if u.Charged += charged; charged == *c {
 			u.Exclusive += charged
 		}
@@ -222,32 +222,32 @@ func (w *world) measure() report {
 }
 
 func (v *testVolume) layout() metadata.Layout {
-	l := metadata.Layout{ID: v.id, Family: v.family, Volume: v.Volume, Move: v.move, Members: slices.Clone(v.former)}
-	sets, members := map[string]int{}, map[string]bool{}
-	for run, g := range v.groups {
+	l := metadata.Layout{ID: v.id, Family: v.family, Volume: v.Volume, Move: v.move, Replicas: slices.Clone(v.former)}
+	sets, replicas := map[string]int{}, map[string]bool{}
+	for group, g := range v.groups {
 		key := strings.Join(slices.Sorted(slices.Values(g.disks)), " ")
 		if _, ok := sets[key]; !ok {
 			sets[key], l.Sets = len(l.Sets), append(l.Sets, metadata.ReplicaSet{Disks: g.disks})
 		}
-		l.Sets[sets[key]].Runs = append(l.Sets[sets[key]].Runs, uint32(run))
+		l.Sets[sets[key]].ExtentGroups = append(l.Sets[sets[key]].ExtentGroups, uint32(group))
 		for _, d := range g.disks {
-			members[d] = true
+			replicas[d] = true
 		}
 	}
-	for d := range members {
-		m := &metapb.Member{DiskId: d, State: metapb.Member_IN}
+	for d := range replicas {
+		m := &metapb.Replica{DiskId: d, State: metapb.Replica_IN}
 		if v.out[d] {
-			m.State = metapb.Member_OUT
+			m.State = metapb.Replica_OUT
 		}
-		l.Members = append(l.Members, m)
+		l.Replicas = append(l.Replicas, m)
 	}
-	slices.SortFunc(l.Members, func(a, b *metapb.Member) int { return cmp.Compare(a.DiskId, b.DiskId) })
+	slices.SortFunc(l.Replicas, func(a, b *metapb.Replica) int { return cmp.Compare(a.DiskId, b.DiskId) })
 	return l
 }
 
 // input returns the planner's arguments, with nodes and disks in random order.
 func (w *world) input() (State, Observed) {
-	s := &layouts{extent: groupSize / block.ExtentsPerRun, index: uint64(w.now), paused: w.paused}
+	s := &layouts{extent: groupSize / block.ExtentsPerGroup, index: uint64(w.now), paused: w.paused}
 	s.attached = map[block.VolumeID][]*metapb.Attachment{}
 	for _, v := range w.volumes {
 		s.all, s.attached[v.id] = append(s.all, v.layout()), v.attachments
@@ -255,13 +255,13 @@ func (w *world) input() (State, Observed) {
 	reports := append(w.reports, w.measure())
 	reported := func(disk string) report { return reports[max(len(reports)-1-w.lag[disk], 0)] }
 	o := Observed{Waiting: w.waiting, Stalled: w.stalled, Now: w.now, History: w.history, StayedSince: int64(w.now - localityAfter)}
-	o.Cell.Nodes = slices.Collect(maps.Values(w.nodes))
+	o.Cluster.Nodes = slices.Collect(maps.Values(w.nodes))
 	for id, d := range w.disks {
 		d = proto.CloneOf(d)
 		if d.Available = d.Capacity - reported(id).used[id]; d.Available < d.Capacity/100 {
 			d.State = metapb.Disk_FULL
 		}
-		o.Cell.Disks = append(o.Cell.Disks, d)
+		o.Cluster.Disks = append(o.Cluster.Disks, d)
 	}
 	o.Usage = func(volume, disk string) (int64, *metapb.ImageUsage) {
 		r, key := reported(disk), [2]string{volume, disk}
@@ -288,7 +288,7 @@ func (w *world) plan() {
 // stalls if its target has no room.
 func (w *world) advance(v *testVolume) {
 	m := proto.CloneOf(v.move)
-	g := &v.groups[m.Runs[0]]
+	g := &v.groups[m.ExtentGroups[0]]
 	was := g.disks
 	g.disks = slices.Clone(was)
 	switch i := slices.Index(was, m.FromDisk); {
@@ -307,7 +307,7 @@ func (w *world) advance(v *testVolume) {
 		g.disks, w.stalled = was, append(w.stalled, Stall{v.id, to.Id})
 		return
 	}
-	if m.Runs, v.move = m.Runs[1:], m; len(m.Runs) == 0 {
+	if m.ExtentGroups, v.move = m.ExtentGroups[1:], m; len(m.ExtentGroups) == 0 {
 		v.move = nil
 	}
 }
@@ -353,7 +353,7 @@ func (w *world) moves() string {
 	var list []string
 	for _, v := range w.volumes {
 		if m := v.move; m != nil {
-			list = append(list, fmt.Sprintf("%s %s>%s %v %s%s", v.Name, m.FromDisk, m.ToDisk, m.Runs, m.Reason, map[bool]string{true: "!"}[m.Urgent]))
+			list = append(list, fmt.Sprintf("%s %s>%s %v %s%s", v.Name, m.FromDisk, m.ToDisk, m.ExtentGroups, m.Reason, map[bool]string{true: "!"}[m.Urgent]))
 		}
 	}
 	return strings.Join(list, "; ")
@@ -365,7 +365,7 @@ func (w *world) placements() string {
 	for _, v := range w.volumes {
 		text := v.Name
 		for _, set := range v.layout().Sets {
-			text += fmt.Sprintf(" %v%v", slices.Sorted(slices.Values(set.Disks)), set.Runs)
+			text += fmt.Sprintf(" %v%v", slices.Sorted(slices.Values(set.Disks)), set.ExtentGroups)
 		}
 		list = append(list, text)
 	}

@@ -30,6 +30,6 @@ func AwaitsSuccessor(v *metadata.View, d *metapb.Disk) bool {
 // LacksDisk reports whether a disk that a volume uses, or could use, has failed or is being swapped.
 func LacksDisk(v *metadata.View, id block.VolumeID) bool {
 	failed := func(d *metapb.Disk) bool { return d.GetState() == metapb.Disk_FAILED }
-	return slices.ContainsFunc(v.Copies(id), func(m *metapb.Member) bool { return failed(Disk(v, m.GetDiskId())) }) ||
+	return slices.ContainsFunc(v.Replicas(id), func(m *metapb.Replica) bool { return failed(Disk(v, m.GetDiskId())) }) ||
 		slices.ContainsFunc(v.Disks(), func(d *metapb.Disk) bool { return failed(d) && d.GetNode() != "" || AwaitsSuccessor(v, d) })
 }

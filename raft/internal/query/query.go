@@ -80,8 +80,8 @@ func NodesWithDisks(v *metadata.View) map[string]bool {
 func OutOfSync(v *metadata.View) map[string]int64 {
 	replicas := map[string]int64{}
 	for vol := range v.Degraded() {
-		for _, m := range v.Copies(ID(vol.GetId())) {
-			if m.GetState() == metapb.Member_OUT && Live(v, vol) {
+		for _, m := range v.Replicas(ID(vol.GetId())) {
+			if m.GetState() == metapb.Replica_OUT && Live(v, vol) {
 				replicas[Disk(v, m.GetDiskId()).GetNode()]++
 			}
 		}
@@ -92,12 +92,12 @@ func OutOfSync(v *metadata.View) map[string]int64 {
 // InSyncDisks yields each extent group of a volume with the disks of its reachable in-sync replicas.
 func InSyncDisks(v *metadata.View, id block.VolumeID, reachable func(disk string) bool) iter.Seq2[uint32, []string] {
 	counts := map[string]bool{} // each disk is asked once, however many groups there are
-	for _, m := range v.Members(id) {
-		counts[m.GetDiskId()] = m.GetState() == metapb.Member_IN && !m.GetRolledBack() && reachable(m.GetDiskId())
+	for _, m := range v.ReplicaRecords(id) {
+		counts[m.GetDiskId()] = m.GetState() == metapb.Replica_IN && !m.GetRolledBack() && reachable(m.GetDiskId())
 	}
 	return func(yield func(uint32, []string) bool) {
-		for run := range v.Runs(id) {
-			if !yield(run.GetIndex(), slices.DeleteFunc(run.GetDisks(), func(d string) bool { return !counts[d] })) {
+		for group := range v.ExtentGroups(id) {
+			if !yield(group.GetIndex(), slices.DeleteFunc(group.GetDisks(), func(d string) bool { return !counts[d] })) {
 				return
 			}
 		}
@@ -130,40 +130,40 @@ func LocalConsumer(v *metapb.Volume, attachments []*metapb.Attachment) *metapb.A
 	return attachments[0]
 }
 
-// MaxMembers bounds the disks of a volume. From then on, placement uses only these disks.
-const MaxMembers = 4096
+// MaxDisksPerVolume bounds the disks of a volume. From then on, placement uses only these disks.
+const MaxDisksPerVolume = 4096
 
 // PlacementRequest builds a placement request for disks that each have room for the given bytes.
 func PlacementRequest(v *metadata.View, id block.VolumeID, bytes int64) placement.Request {
 	grant := v.Grant(id)
 	return placement.Request{
 		Volume: id, Policy: v.Volume(id).Wanted(), ExtentSize: bytes, Near: grant.GetNode(), Rack: v.RackOf(id),
-		Members: v.Members(id), Generation: grant.GetGeneration(),
+		Replicas: v.ReplicaRecords(id), Generation: grant.GetGeneration(),
 	}
 }
 
-// WithinMemberLimit is c without the disks that a volume with these replicas may not spread to.
-func WithinMemberLimit(c placement.Cell, members []*metapb.Member) placement.Cell {
-	if len(members) < MaxMembers {
+// WithinDiskLimit is c without the disks that a volume with these replicas may not spread to.
+func WithinDiskLimit(c placement.Cluster, replicas []*metapb.Replica) placement.Cluster {
+	if len(replicas) < MaxDisksPerVolume {
 		return c
 	}
-	isMember := make(map[string]bool, len(members))
-	for _, m := range members {
-		isMember[m.GetDiskId()] = true
+	isReplica := make(map[string]bool, len(replicas))
+	for _, m := range replicas {
+		isReplica[m.GetDiskId()] = true
 	}
-	c.Disks = slices.DeleteFunc(slices.Clone(c.Disks), func(d *metapb.Disk) bool { return !isMember[d.GetId()] })
+	c.Disks = slices.DeleteFunc(slices.Clone(c.Disks), func(d *metapb.Disk) bool { return !isReplica[d.GetId()] })
 	return c
 }
 
 // CanReplace reports whether a disk with room for a whole extent group could replace one of the
 // group's drained or lost disks. It tells whether a drain or a rebuild could start, before the
 // planner has a reason to try.
-func CanReplace(c placement.Cell, v *metadata.View, id block.VolumeID, run *metapb.Run) bool {
-	whole := v.Cluster().GetExtentSize() * block.ExtentsPerRun
-	left := v.Volume(id).GetWantedSize() - int64(run.GetIndex())*whole // the last one may be short
+func CanReplace(c placement.Cluster, v *metadata.View, id block.VolumeID, group *metapb.ExtentGroup) bool {
+	whole := v.Cluster().GetExtentSize() * block.ExtentsPerGroup
+	left := v.Volume(id).GetWantedSize() - int64(group.GetIndex())*whole // the last one may be short
 	q := PlacementRequest(v, id, min(whole, left))
-	q.FileSize = FileSizeFor(v, run.GetIndex(), v.Volume(id).GetWantedSize())
-	return WithinMemberLimit(c, q.Members).CanReplace(q, run)
+	q.FileSize = FileSizeFor(v, group.GetIndex(), v.Volume(id).GetWantedSize())
+	return WithinDiskLimit(c, q.Replicas).CanReplace(q, group)
 }
 
 // CheckDrain refuses a drain that could never finish: a live volume on these disks has more
@@ -185,13 +185,13 @@ func CheckDrain(v *metadata.View, disks []string) error {
 				rack = v.RackOf(id)
 				where = fmt.Sprintf(" in rack %q", rack)
 			}
-			size := FileSizeFor(v, lastRunOn(v, id, disk).GetIndex(), vol.GetWantedSize())
+			size := FileSizeFor(v, lastGroupOn(v, id, disk).GetIndex(), vol.GetWantedSize())
 			needs := demand{vol.Wanted().GetReplicas(), rack, vol.Wanted().GetDiskType(), size}
 			if met[needs] {
 				continue
 			}
 			met[needs] = true
-			left := placement.Cell{Nodes: nodes, Disks: remaining}
+			left := placement.Cluster{Nodes: nodes, Disks: remaining}
 			if diskType := vol.Wanted().GetDiskType(); diskType != "" {
 				left.Disks = slices.DeleteFunc(slices.Clone(remaining), func(d *metapb.Disk) bool { return !placement.OfType(d, vol.Wanted()) })
 				where = fmt.Sprintf(" of type %q%s", diskType, where)
@@ -210,8 +210,8 @@ func CheckDrain(v *metadata.View, disks []string) error {
 }
 
 // FileSizeFor is how long an image file must be to hold an extent group of a volume of size bytes.
-func FileSizeFor(v *metadata.View, run uint32, size int64) int64 {
-	return min((int64(run)+1)*v.Geometry().RunSize(), size)
+func FileSizeFor(v *metadata.View, group uint32, size int64) int64 {
+	return min((int64(group)+1)*v.Geometry().GroupSize(), size)
 }
 
 // RequiredRack is the rack that all replicas of a volume must be in; empty: any.
@@ -224,26 +224,26 @@ func RequiredRack(vol *metapb.Volume) string {
 
 // CheckFileSize refuses a volume whose wanted size is beyond the largest file of the disks.
 func CheckFileSize(v *metadata.View, vol *metapb.Volume) error {
-	return placement.Cell{Nodes: v.Nodes(), Disks: v.Disks()}.CheckFileSize(vol.Wanted(), RequiredRack(vol), vol.GetWantedSize())
+	return placement.Cluster{Nodes: v.Nodes(), Disks: v.Disks()}.CheckFileSize(vol.Wanted(), RequiredRack(vol), vol.GetWantedSize())
 }
 
-// CheckLastRun refuses growth to size bytes if the volume's last extent group, which grows where it is,
+// CheckLastExtentGroup refuses growth to size bytes if the volume's last extent group, which grows where it is,
 // would pass the largest file of one of its disks.
-func CheckLastRun(v *metadata.View, id block.VolumeID, size int64) error {
+func CheckLastExtentGroup(v *metadata.View, id block.VolumeID, size int64) error {
 	now := v.Volume(id).GetSize()
 	if size <= now {
 		return nil
 	}
-	run := v.Run(id, v.Geometry().Run(now-1))
-	return checkDisks(v, run.GetDisks(), FileSizeFor(v, run.GetIndex(), size))
+	group := v.ExtentGroup(id, v.Geometry().ExtentGroup(now-1))
+	return checkDisks(v, group.GetDisks(), FileSizeFor(v, group.GetIndex(), size))
 }
 
 // CheckSourceDisks refuses a snapshot or clone of size bytes that a disk of its source cannot hold:
 // each in-sync replica creates the new image file at its full size.
 func CheckSourceDisks(v *metadata.View, source block.VolumeID, size int64) error {
 	var disks []string
-	for _, m := range v.Copies(source) {
-		if m.GetState() == metapb.Member_IN {
+	for _, m := range v.Replicas(source) {
+		if m.GetState() == metapb.Replica_IN {
 			disks = append(disks, m.GetDiskId())
 		}
 	}
@@ -262,11 +262,11 @@ func checkDisks(v *metadata.View, disks []string, size int64) error {
 	return nil
 }
 
-// lastRunOn is the highest extent group of a volume on a disk, which needs the largest file; nil: none.
-func lastRunOn(v *metadata.View, id block.VolumeID, disk string) (last *metapb.Run) {
-	for run := range v.Runs(id) {
-		if slices.Contains(run.GetDisks(), disk) {
-			last = run
+// lastGroupOn is the highest extent group of a volume on a disk, which needs the largest file; nil: none.
+func lastGroupOn(v *metadata.View, id block.VolumeID, disk string) (last *metapb.ExtentGroup) {
+	for group := range v.ExtentGroups(id) {
+		if slices.Contains(group.GetDisks(), disk) {
+			last = group
 		}
 	}
 	return last

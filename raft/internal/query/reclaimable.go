@@ -31,7 +31,7 @@ func NoReplica(vol *metapb.Volume) string {
 func Remaining(v *metadata.View, keep func(*metapb.Disk) bool) map[string]metadata.Content {
 	remaining := map[string]metadata.Content{}
 	for disk, all := range v.Contents(keep) {
-		left := metadata.Content{Runs: all.Runs}
+		left := metadata.Content{ExtentGroups: all.ExtentGroups}
 		works := func(id string) bool {
 			return id != disk && Disk(v, id).GetState() != metapb.Disk_FAILED && !Disk(v, id).GetLost()
 		}
@@ -41,20 +41,20 @@ func Remaining(v *metadata.View, keep func(*metapb.Disk) bool) map[string]metada
 				continue
 			}
 			movable := false
-			for run := range v.Runs(id) {
+			for group := range v.ExtentGroups(id) {
 				switch {
-				case !slices.Contains(run.GetDisks(), disk):
-				case slices.ContainsFunc(run.GetDisks(), works):
+				case !slices.Contains(group.GetDisks(), disk):
+				case slices.ContainsFunc(group.GetDisks(), works):
 					movable = true
 				default:
-					left.Runs--
+					left.ExtentGroups--
 				}
 			}
 			if movable {
 				left.Volumes = append(left.Volumes, id)
 			}
 		}
-		if left.Runs > 0 {
+		if left.ExtentGroups > 0 {
 			remaining[disk] = left
 		}
 	}

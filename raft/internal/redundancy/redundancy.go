@@ -24,7 +24,7 @@ func Without(v *metadata.View, guarded func(*metadata.View, *metapb.Volume) bool
 		lost[d.GetId()], kept[d.GetId()] = taken(d), !taken(d) && usable(d)
 	}
 	affected := v.Select(metadata.Position{}, 0, func(vol *metapb.Volume) bool {
-		return slices.ContainsFunc(v.Members(query.ID(vol.GetId())), func(m *metapb.Member) bool { return lost[m.GetDiskId()] }) && guarded(v, vol)
+		return slices.ContainsFunc(v.ReplicaRecords(query.ID(vol.GetId())), func(m *metapb.Replica) bool { return lost[m.GetDiskId()] }) && guarded(v, vol)
 	})
 	slices.SortStableFunc(affected, func(a, b *metapb.Volume) int { return query.TrueFirst(!a.GetSnapshot(), !b.GetSnapshot()) })
 	for _, vol := range affected {
@@ -42,8 +42,8 @@ func Without(v *metadata.View, guarded func(*metadata.View, *metapb.Volume) bool
 // fewestLeft returns the fewest replicas that remain of any extent group that loses one.
 func fewestLeft(l metadata.Layout, lost, kept map[string]bool) int {
 	loses, remains := map[string]bool{}, map[string]bool{}
-	for _, m := range l.Members {
-		if id := m.GetDiskId(); m.GetState() == metapb.Member_IN {
+	for _, m := range l.Replicas {
+		if id := m.GetDiskId(); m.GetState() == metapb.Replica_IN {
 			loses[id], remains[id] = lost[id], kept[id] && !m.GetRolledBack()
 		}
 	}

@@ -25,9 +25,9 @@ func TestWithout(t *testing.T) {
 		{"n3", "n0", "{[] []}"},
 	} {
 		f := statetest.NewFleet(t, 5, 10, time.Unix(1e9, 0))
-		for _, m := range f.View().Members(statetest.VolumeID(3)) {
+		for _, m := range f.View().ReplicaRecords(statetest.VolumeID(3)) {
 			if query.Disk(f.View(), m.GetDiskId()).GetNode() == c.out {
-				f.Fenced(3, &metapb.FencedCommand{Kind: &metapb.FencedCommand_Leave{Leave: &metapb.Leave{DiskId: m.GetDiskId()}}})
+				f.Fenced(3, &metapb.FencedCommand{Kind: &metapb.FencedCommand_MarkOut{MarkOut: &metapb.MarkOut{DiskId: m.GetDiskId()}}})
 			}
 		}
 		risk := Without(f.View(), query.Live,

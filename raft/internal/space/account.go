@@ -44,13 +44,13 @@ type Pending struct {
 // Account is the leader's knowledge of space at one moment. It is immutable.
 type Account struct {
 	*Survey
-	topology placement.Cell
+	topology placement.Cluster
 	held     []reservation
 	freeing  map[fileSystem]int64
 }
 
 // New returns the account of a cluster whose disks have their latest reports in topology.
-func New(s *Survey, topology placement.Cell, p Pending) *Account {
+func New(s *Survey, topology placement.Cluster, p Pending) *Account {
 	a := &Account{Survey: s, topology: topology, freeing: map[fileSystem]int64{}}
 	for id, need := range p.Needs {
 		if vol := s.view.Volume(query.ID(id)); vol != nil {

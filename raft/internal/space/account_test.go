@@ -23,7 +23,7 @@ func accountOf(v *metadata.View, disks []*metapb.Disk, reports ...*metapb.Report
 		usage.Apply(v, r)
 	}
 	s := NewSurvey(v, &usage, func(*metadata.View, *metapb.Disk) bool { return true })
-	return New(s, placement.Cell{Nodes: v.Nodes(), Disks: disks}, Pending{})
+	return New(s, placement.Cluster{Nodes: v.Nodes(), Disks: disks}, Pending{})
 }
 
 func TestShownPartsAddUpToTheCapacity(t *testing.T) {
@@ -59,7 +59,7 @@ func TestDeletedVolumeIsNotInTheWay(t *testing.T) {
 			t.Errorf("a load of %s: %v", block.FormatSize(size), err)
 		}
 	}
-	if d := a.ForPlacement(a.topology, writer, []block.RunIndex{0}).Disks[0]; placement.AboveHighWater(d) {
+	if d := a.ForPlacement(a.topology, writer, []block.GroupIndex{0}).Disks[0]; placement.AboveHighWater(d) {
 		t.Error("a volume would leave its disks because of a deleted one")
 	}
 }
@@ -103,7 +103,7 @@ func TestAdmissionAgreesWithPlacement(t *testing.T) {
 	a := accountOf(s.View(), s.View().Disks())
 	for replicas, want := range map[uint32]int{1: 1, 2: 2} {
 		vol := &metapb.Volume{Id: statetest.VolumeID(0).String(), WantedSize: 150 << 20, Policy: &metapb.Policy{Replicas: replicas, Preallocate: new(true)}}
-		if good := slices.DeleteFunc(a.ForPlacement(a.topology, vol, []block.RunIndex{0}).Disks, placement.AboveHighWater); len(good) != want {
+		if good := slices.DeleteFunc(a.ForPlacement(a.topology, vol, []block.GroupIndex{0}).Disks, placement.AboveHighWater); len(good) != want {
 			t.Errorf("%d disks qualify for %d replicas, want %d", len(good), replicas, want)
 		}
 	}

@@ -30,7 +30,7 @@ func (a *Account) fit(vol *metapb.Volume, need Need) error {
 		return nil
 	}
 	p, rack := vol.Wanted(), query.RequiredRack(vol)
-	first := a.view.RunCount(query.ID(vol.GetId())) == 0
+	first := a.view.ExtentGroupCount(query.ID(vol.GetId())) == 0
 	rooms := a.rooms(p, rack, copyLevel, func(d *metapb.Disk) int64 {
 		if b := a.Of(d); first && b.Capacity-b.Live < a.view.Geometry().ExtentSize { // placement skips it
 			return -b.Capacity
@@ -83,7 +83,7 @@ func (a *Account) Capacity(p *metapb.Policy, rack string) int64 {
 
 // largest returns the most bytes for each replica that fit in some rooms, beside the unplaced
 // reservations of all volumes but one. An extent group cannot be split among disks.
-func (a *Account) largest(rooms placement.Cell, p *metapb.Policy, rack, without string) int64 {
+func (a *Account) largest(rooms placement.Cluster, p *metapb.Policy, rack, without string) int64 {
 	replicas, best := int(p.GetReplicas()), map[string]int64{} // the largest room of each node
 	for _, d := range rooms.Disks {
 		if d.GetState() != metapb.Disk_FAILED {
@@ -98,7 +98,7 @@ func (a *Account) largest(rooms placement.Cell, p *metapb.Policy, rack, without 
 	}
 	slices.Sort(sizes)
 	fits := rooms.Capacity(a.unplaced(p, without), rack, replicas).Available
-	if group := sizes[len(sizes)-replicas]; group < a.view.Geometry().RunSize() {
+	if group := sizes[len(sizes)-replicas]; group < a.view.Geometry().GroupSize() {
 		return min(fits, group/block.LockGrain*block.LockGrain)
 	}
 	return fits
@@ -130,17 +130,17 @@ func (a *Account) room(d *metapb.Disk, level float64) int64 {
 // rooms returns an input of the capacity formula in which a disk's capacity is its room below a
 // level, plus a correction, and nothing is overcommitted. Like placement, it avoids the disks that
 // are not ready while enough others are, unless the correction says that the volume uses them.
-func (a *Account) rooms(p *metapb.Policy, rack string, level float64, correction func(*metapb.Disk) int64) placement.Cell {
-	cell := placement.Cell{Nodes: a.topology.Nodes, Overcommit: 1}
+func (a *Account) rooms(p *metapb.Policy, rack string, level float64, correction func(*metapb.Disk) int64) placement.Cluster {
+	cluster := placement.Cluster{Nodes: a.topology.Nodes, Overcommit: 1}
 	enough := a.enoughNodes(p, rack, func(*metapb.Disk) bool { return true })
 	for _, d := range a.topology.Disks {
 		if placement.OfType(d, p) && !placement.Leaves(d) && (!enough || a.ready(d, p) || correction(d) > 0) {
 			room := proto.CloneOf(d)
 			room.Capacity = max(0, a.room(d, level)+correction(d))
-			cell.Disks = append(cell.Disks, room)
+			cluster.Disks = append(cluster.Disks, room)
 		}
 	}
-	return cell
+	return cluster
 }
 
 // ready reports whether a disk is among the first choices for new extent groups of a policy.
@@ -163,16 +163,16 @@ func (a *Account) enoughNodes(p *metapb.Policy, rack string, suits func(*metapb.
 
 // ForPlacement returns some disks as the placement of a volume's new extent groups should see
 // them: with their reservations taken, and with the groups if the volume will fill those.
-func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []block.RunIndex) placement.Cell {
+func (a *Account) ForPlacement(cluster placement.Cluster, vol *metapb.Volume, groups []block.GroupIndex) placement.Cluster {
 	var batch int64
-	for _, run := range runs {
-		batch += runBytes(a.view, vol, run)
+	for _, group := range groups {
+		batch += groupBytes(a.view, vol, group)
 	}
 	if !vol.Preallocated() {
 		batch = min(batch, a.heldBy(vol.GetId()).Unplaced)
 	}
 	level := fill.HighWater
-	first, balance := batch > 0 && a.view.RunCount(query.ID(vol.GetId())) == 0, a.BesideMoves
+	first, balance := batch > 0 && a.view.ExtentGroupCount(query.ID(vol.GetId())) == 0, a.BesideMoves
 	if first { // as in its admission
 		balance = a.Of
 	}
@@ -180,8 +180,8 @@ func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []b
 	for first && level < copyLevel && !a.enoughNodes(vol.Wanted(), query.RequiredRack(vol), fits) {
 		level = min(copyLevel, level+fill.Margin/2) // so that only the emptiest disks qualify
 	}
-	disks := make([]*metapb.Disk, len(cell.Disks))
-	for i, d := range cell.Disks {
+	disks := make([]*metapb.Disk, len(cluster.Disks))
+	for i, d := range cluster.Disks {
 		b := balance(d)
 		// One extent stays, so that a write is never refused for space that is still free.
 		available := max(d.Available-b.Reserved-batch, min(d.Available, a.view.Geometry().ExtentSize))
@@ -193,6 +193,6 @@ func (a *Account) ForPlacement(cell placement.Cell, vol *metapb.Volume, runs []b
 			disks[i].Available = available
 		}
 	}
-	cell.Disks = disks
-	return cell
+	cluster.Disks = disks
+	return cluster
 }

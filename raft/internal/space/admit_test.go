@@ -138,7 +138,7 @@ func TestDiscardFreesWhatARunningBackupKeeps(t *testing.T) {
 func TestRestoreNeedsRoomWhereItsVolumeIsMoving(t *testing.T) {
 	f := statetest.NewFleet(t, 4, 1, time.Unix(1e9, 0))
 	vol, from, to := f.View().VolumeByName("v0"), f.Reports[0].Disks[0].Id, f.Reports[3].Disks[0].Id
-	move := &metapb.VolumeMove{VolumeId: vol.Id, Move: &metapb.Move{FromDisk: from, ToDisk: to, Runs: []uint32{1}, Reason: metapb.Move_REBUILD}}
+	move := &metapb.VolumeMove{VolumeId: vol.Id, Move: &metapb.Move{FromDisk: from, ToDisk: to, ExtentGroups: []uint32{1}, Reason: metapb.Move_REBUILD}}
 	f.Commit(&metapb.Command{Kind: &metapb.Command_PlanMoves{PlanMoves: &metapb.PlanMoves{Moves: []*metapb.VolumeMove{move}}}})
 	if need := (Writes{0: 1, 1: 2}).NeedWithMove(f.View(), vol); need.Disks[from] != 3 || need.Disks[to] != 2 {
 		t.Errorf("it needs %d bytes on the source and %d on the target", need.Disks[from], need.Disks[to])

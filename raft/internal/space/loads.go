@@ -45,7 +45,7 @@ func (a *Account) heldBy(volume string) Need {
 }
 
 // Writes are the bytes that a load adds to each replica, by extent group.
-type Writes map[block.RunIndex]int64
+type Writes map[block.GroupIndex]int64
 
 // Total returns the bytes for one replica.
 func (w Writes) Total() (total int64) {
@@ -58,11 +58,11 @@ func (w Writes) Total() (total int64) {
 // Need returns the space that the writes take on a volume's present disks.
 func (w Writes) Need(v *metadata.View, vol *metapb.Volume) (need Need) {
 	for index, bytes := range w {
-		run := v.Run(query.ID(vol.GetId()), index)
-		for _, disk := range run.GetDisks() {
+		group := v.ExtentGroup(query.ID(vol.GetId()), index)
+		for _, disk := range group.GetDisks() {
 			need.Add(disk, bytes)
 		}
-		if run == nil && !vol.Preallocated() { // whose reservation covers the group
+		if group == nil && !vol.Preallocated() { // whose reservation covers the group
 			need.Unplaced += bytes
 		}
 	}
@@ -73,8 +73,8 @@ func (w Writes) Need(v *metadata.View, vol *metapb.Volume) (need Need) {
 func (w Writes) NeedWithMove(v *metadata.View, vol *metapb.Volume) Need {
 	need := w.Need(v, vol)
 	if move := v.Layout(query.ID(vol.GetId())).Move; move.GetToDisk() != "" {
-		for _, run := range move.GetRuns() {
-			need.Add(move.GetToDisk(), w[block.RunIndex(run)])
+		for _, group := range move.GetExtentGroups() {
+			need.Add(move.GetToDisk(), w[block.GroupIndex(group)])
 		}
 	}
 	return need
@@ -170,7 +170,7 @@ func (a *Account) AdmitReplacement(vol *metapb.Volume, bytes int64) (Need, error
 func (s *Survey) discardable(vol *metapb.Volume) (freed Need, kept bool) {
 	id := query.ID(vol.GetId())
 	relatives := slices.DeleteFunc(s.view.Relatives(id), s.view.Reclaimable)
-	for _, m := range s.view.Members(id) {
+	for _, m := range s.view.ReplicaRecords(id) {
 		disk := m.GetDiskId()
 		bytes, exclusive := s.usage.Charged(vol.GetId(), disk), s.usage.Detail(vol.GetId(), disk).GetExclusive()
 		for _, relative := range relatives {
@@ -181,7 +181,7 @@ func (s *Survey) discardable(vol *metapb.Volume) (freed Need, kept bool) {
 				continue
 			}
 			used := s.usage.Used(image, disk)
-			if r := s.view.Volume(relative); used == 0 && r.GetSource().GetVolumeId() == vol.GetId() && includesDisk(s.view.Copies(relative), disk) {
+			if r := s.view.Volume(relative); used == 0 && r.GetSource().GetVolumeId() == vol.GetId() && includesDisk(s.view.Replicas(relative), disk) {
 				bytes, exclusive, kept = 0, 0, true // it is newer than the report
 				break
 			}
@@ -201,7 +201,7 @@ func goesWithContent(v *metadata.View, vol *metapb.Volume, id block.VolumeID) bo
 	lasts := func(a *metapb.Attachment) bool {
 		return !a.GetRevoking() && (ofRestore || a.GetNode() != metadata.BackupConsumer)
 	}
-	return (ofRestore || ofBackup) && len(s.GetCuts()) == 0 && !slices.ContainsFunc(v.Attachments(id), lasts)
+	return (ofRestore || ofBackup) && len(s.GetPendingClones()) == 0 && !slices.ContainsFunc(v.Attachments(id), lasts)
 }
 
 // LaterSnapshots returns the snapshots of the same volume that follow one, oldest first.
@@ -219,13 +219,13 @@ func RevertNeed(v *metadata.View, usage Usage, snapshot *metapb.Volume, later []
 	source := snapshot.GetSource().GetVolumeId()
 	last := v.Volume(query.ID(source)).GetRevert()
 	discarded := last.GetSnapshotName() == "" && last.GetRequestedAt() > snapshot.GetSource().GetTakenAt()
-	for _, m := range v.Copies(query.ID(snapshot.GetId())) {
+	for _, m := range v.Replicas(query.ID(snapshot.GetId())) {
 		disk := m.GetDiskId()
-		if m.GetState() != metapb.Member_IN || query.Disk(v, disk).GetReflink() {
+		if m.GetState() != metapb.Replica_IN || query.Disk(v, disk).GetReflink() {
 			continue
 		}
 		whole := usage.Used(snapshot.GetId(), disk)
-		if discarded || !last.GetPending() && !includesDisk(v.Copies(query.ID(source)), disk) {
+		if discarded || !last.GetPending() && !includesDisk(v.Replicas(query.ID(source)), disk) {
 			need.Add(disk, whole-usage.Detail(source, disk).GetExclusive())
 			continue
 		}
@@ -245,6 +245,6 @@ func (s *Survey) reserveReverts() {
 	}
 }
 
-func includesDisk(members []*metapb.Member, disk string) bool {
-	return slices.ContainsFunc(members, func(m *metapb.Member) bool { return m.GetDiskId() == disk })
+func includesDisk(replicas []*metapb.Replica, disk string) bool {
+	return slices.ContainsFunc(replicas, func(m *metapb.Replica) bool { return m.GetDiskId() == disk })
 }

@@ -22,8 +22,8 @@ const (
 	SurplusReplica
 	// BackupSnapshot only spares the next backup from reading the whole volume.
 	BackupSnapshot
-	// LastCopy is a replica without which a deleted volume cannot be undeleted. It is purged.
-	LastCopy
+	// LastReplica is a replica without which a deleted volume cannot be undeleted. It is purged.
+	LastReplica
 )
 
 func (k Kind) String() string {
@@ -132,7 +132,7 @@ func (f finder) add(it Item) {
 }
 
 func (f finder) addSnapshot(vol *metapb.Volume) {
-	for _, m := range f.view.Copies(query.ID(vol.GetId())) {
+	for _, m := range f.view.Replicas(query.ID(vol.GetId())) {
 		f.add(f.snapshotItem(vol, m.GetDiskId()))
 	}
 }
@@ -152,7 +152,7 @@ func (f finder) addDeleted(vol *metapb.Volume, images []string) {
 		case temporary:
 			it.Kind = TemporaryClone
 		case last:
-			it.Kind = LastCopy
+			it.Kind = LastReplica
 		}
 		it.Bytes, it.lent = f.gain(it)
 		f.add(it)
@@ -162,8 +162,8 @@ func (f finder) addDeleted(vol *metapb.Volume, images []string) {
 // addStranded adds the replicas that a deleted volume has dropped, after its others have become
 // unusable. Only a primary discards their data, so now only a purge frees it.
 func (f finder) addStranded(vol *metapb.Volume, images []string, replicas map[string]bool) {
-	for _, m := range f.view.Members(query.ID(vol.GetId())) {
-		it := Item{Kind: LastCopy, Volume: vol, Disk: m.GetDiskId(), Images: images}
+	for _, m := range f.view.ReplicaRecords(query.ID(vol.GetId())) {
+		it := Item{Kind: LastReplica, Volume: vol, Disk: m.GetDiskId(), Images: images}
 		if _, replica := replicas[it.Disk]; !replica && m.GetMovedGeneration() > 0 {
 			it.Bytes, it.lent = f.gain(it)
 			f.add(it)
@@ -189,8 +189,8 @@ func (s *Survey) needed(volumes []string, usable func(disk string) bool) map[str
 	needed := map[string]bool{}
 	for _, id := range volumes {
 		l, good := s.view.Layout(query.ID(id)), map[string]bool{}
-		for _, m := range l.Members {
-			good[m.GetDiskId()] = m.GetState() == metapb.Member_IN && !m.GetRolledBack() && usable(m.GetDiskId())
+		for _, m := range l.Replicas {
+			good[m.GetDiskId()] = m.GetState() == metapb.Replica_IN && !m.GetRolledBack() && usable(m.GetDiskId())
 		}
 		for _, set := range l.Sets {
 			for _, disk := range set.Disks {

@@ -56,7 +56,7 @@ func (s *Survey) findReservations() {
 	for vol := range s.view.Preallocated() {
 		need := s.Unreserved(vol)
 		s.reserve(vol, need, forReplica)
-		for _, m := range s.view.Copies(query.ID(vol.GetId())) {
+		for _, m := range s.view.Replicas(query.ID(vol.GetId())) {
 			// A primary places no extent group while one of its disks is above the high-water mark.
 			if need.Unplaced > 0 || need.Disks[m.GetDiskId()] > 0 {
 				s.preallocating[s.fileSystems[m.GetDiskId()]] = true
@@ -100,8 +100,8 @@ func Shares(v *metadata.View, vol *metapb.Volume) Need {
 	all := Need{Unplaced: vol.GetWantedSize()}
 	for _, set := range v.Layout(query.ID(vol.GetId())).Sets {
 		var size int64
-		for _, run := range set.Runs {
-			size += runBytes(v, vol, block.RunIndex(run))
+		for _, group := range set.ExtentGroups {
+			size += groupBytes(v, vol, block.GroupIndex(group))
 		}
 		all.Unplaced -= size
 		for _, disk := range set.Disks {
@@ -111,9 +111,9 @@ func Shares(v *metadata.View, vol *metapb.Volume) Need {
 	return all
 }
 
-func runBytes(v *metadata.View, vol *metapb.Volume, run block.RunIndex) int64 {
-	size := v.Geometry().RunSize()
-	return min(size, vol.GetWantedSize()-int64(run)*size)
+func groupBytes(v *metadata.View, vol *metapb.Volume, group block.GroupIndex) int64 {
+	size := v.Geometry().GroupSize()
+	return min(size, vol.GetWantedSize()-int64(group)*size)
 }
 
 // Unreserved returns what the preallocation of a volume will still take. It omits disks that have
@@ -177,9 +177,9 @@ func (s *Survey) resyncNeed(vol *metapb.Volume) (need Need) {
 	if len(s.view.Layout(id).Sets) != 1 {
 		return need
 	}
-	replicas, least := s.view.Copies(id), int64(math.MaxInt64)
+	replicas, least := s.view.Replicas(id), int64(math.MaxInt64)
 	for _, m := range replicas {
-		if m.GetState() == metapb.Member_IN {
+		if m.GetState() == metapb.Replica_IN {
 			least = min(least, s.usage.Charged(vol.GetId(), m.GetDiskId()))
 		}
 	}
@@ -196,8 +196,8 @@ func (s *Survey) resyncNeed(vol *metapb.Volume) (need Need) {
 func CloneNeed(v *metadata.View, usage Usage, clone *metapb.Volume) (need Need) {
 	source := clone.GetSource().GetVolumeId()
 	need.Source = source
-	for _, m := range v.Copies(query.ID(source)) {
-		if disk := m.GetDiskId(); !clone.GetSnapshot() && m.GetState() == metapb.Member_IN && !query.Disk(v, disk).GetReflink() {
+	for _, m := range v.Replicas(query.ID(source)) {
+		if disk := m.GetDiskId(); !clone.GetSnapshot() && m.GetState() == metapb.Replica_IN && !query.Disk(v, disk).GetReflink() {
 			like := source
 			if vol := v.Volume(query.ID(source)); vol.GetSnapshot() && usage.Detail(source, disk) == nil { // it is too new
 				like = vol.GetSource().GetVolumeId()
@@ -210,19 +210,19 @@ func CloneNeed(v *metadata.View, usage Usage, clone *metapb.Volume) (need Need) 
 
 // unplaced returns the reservations without a disk that may compete with a policy, except those of
 // one volume.
-func (a *Account) unplaced(p *metapb.Policy, without string) placement.Promises {
-	promised := placement.Promises{Racks: map[string]placement.Demand{}}
+func (a *Account) unplaced(p *metapb.Policy, without string) placement.Provisioned {
+	provisioned := placement.Provisioned{Racks: map[string]placement.Demand{}}
 	for _, r := range slices.Concat(a.reservations, a.held) {
 		theirs, ours := r.volume.Wanted().GetDiskType(), p.GetDiskType()
 		switch rack, replicas := query.RequiredRack(r.volume), r.volume.Wanted().GetReplicas(); {
 		case r.volume.GetId() == without, theirs != "" && ours != "" && theirs != ours:
 		case rack == "":
-			promised.Free[replicas] += r.Unplaced
+			provisioned.Free[replicas] += r.Unplaced
 		default:
-			demand := promised.Racks[rack]
+			demand := provisioned.Racks[rack]
 			demand[replicas] += r.Unplaced
-			promised.Racks[rack] = demand
+			provisioned.Racks[rack] = demand
 		}
 	}
-	return promised
+	return provisioned
 }

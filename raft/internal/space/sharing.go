@@ -100,7 +100,7 @@ func (f finder) sharingOf(id block.VolumeID) sharing {
 	newest := map[image]int64{} // older snapshots reach the source's blocks only through the newest
 	for _, relative := range slices.DeleteFunc(f.view.Relatives(id), f.view.Reclaimable) {
 		vol := f.view.Volume(relative)
-		for _, m := range f.view.Copies(relative) {
+		for _, m := range f.view.Replicas(relative) {
 			disk := m.GetDiskId()
 			used, detail := f.usage.Used(vol.GetId(), disk), f.usage.Detail(vol.GetId(), disk)
 			if detail.GetLogged() {
@@ -129,7 +129,7 @@ func (f finder) addPinned(pinned map[string]int64, oldestFirst []*metapb.Volume)
 	read := map[string]bool{}
 	for _, s := range oldestFirst {
 		id := query.ID(s.GetId())
-		for _, m := range f.view.Copies(id) {
+		for _, m := range f.view.Replicas(id) {
 			disk := m.GetDiskId()
 			if read[disk] = read[disk] || !f.view.Reclaimable(id); read[disk] {
 				pinned[disk] += f.usage.Detail(s.GetId(), disk).GetPinned()

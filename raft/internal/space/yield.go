@@ -27,10 +27,10 @@ func (a *Account) Routine(d *metapb.Disk) []Item {
 		most    Kind
 	}{
 		{true, fill.HighWater, SurplusReplica},
-		{a.preallocating[fs], fill.HighWater, LastCopy},
-		{a.preallocating[fs], fill.HighWater + fill.Margin, LastCopy},
-		{a.Of(d).Reserved > 0, copyLevel, LastCopy},
-		{true, fill.Limit, LastCopy},
+		{a.preallocating[fs], fill.HighWater, LastReplica},
+		{a.preallocating[fs], fill.HighWater + fill.Margin, LastReplica},
+		{a.Of(d).Reserved > 0, copyLevel, LastReplica},
+		{true, fill.Limit, LastReplica},
 	} {
 		if excess := expected - fill.Bytes(d.GetCapacity(), rule.level); rule.applies && excess > 0 {
 			if items := chooseBy(upTo(a.offered(d), rule.most), excess, func(it Item) int64 { return it.Bytes + it.lent }); len(items) > 0 {

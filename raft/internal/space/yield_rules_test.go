@@ -22,7 +22,7 @@ type yieldCase struct {
 func newYieldCase(t *testing.T) *yieldCase {
 	c := &yieldCase{Fleet: statetest.NewFleet(t, 3, 5, time.Unix(1e9, 0)), id: statetest.VolumeID(4)}
 	c.Commit(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: c.id.String(), PurgeAt: math.MaxInt64}}})
-	for _, m := range c.View().Copies(c.id) {
+	for _, m := range c.View().Replicas(c.id) {
 		c.disks = append(c.disks, query.Disk(c.View(), m.GetDiskId()))
 	}
 	all := c.View().Disks()
@@ -46,8 +46,8 @@ func TestYieldRulesPreferTheFullerDisk(t *testing.T) {
 		"the other is fuller":       {SurplusReplica, SurplusReplica, 0, 1, 1 << 30, false, true},
 		"it is as full":             {SurplusReplica, SurplusReplica, 0, 1, 0, false, false},
 		"it is unusable":            {SurplusReplica, SurplusReplica, 0, 1, 1 << 30, true, false},
-		"it has a last copy":        {SurplusReplica, LastCopy, 0, 1, 1 << 30, false, false},
-		"a last copy was chosen":    {LastCopy, SurplusReplica, 0, 1, 1 << 30, false, false},
+		"it has a last copy":        {SurplusReplica, LastReplica, 0, 1, 1 << 30, false, false},
+		"a last copy was chosen":    {LastReplica, SurplusReplica, 0, 1, 1 << 30, false, false},
 		"it has other groups":       {SurplusReplica, SurplusReplica, 0, 3, 1 << 30, false, false},
 		"the chosen one has others": {SurplusReplica, SurplusReplica, 3, 1, 1 << 30, false, false},
 	} {
@@ -98,7 +98,7 @@ func TestYieldRulesForAnEvacuation(t *testing.T) {
 		row.others(c.disks[1])
 		row.others(c.disks[2])
 		d.Lost, d.Node, a.usable[d.Id] = true, "", false
-		a.items[a.fileSystems[d.Id]] = []Item{c.item(LastCopy, 0), c.item(SurplusReplica, 1)} // as if both shared a file system
+		a.items[a.fileSystems[d.Id]] = []Item{c.item(LastReplica, 0), c.item(SurplusReplica, 1)} // as if both shared a file system
 		if got := a.Obstructing(d, []block.VolumeID{c.id}); len(got) != row.yields {
 			t.Errorf("%s: these yield: %v", name, got)
 		}
@@ -107,7 +107,7 @@ func TestYieldRulesForAnEvacuation(t *testing.T) {
 
 func TestYieldRulesOfAnItem(t *testing.T) {
 	c := newYieldCase(t)
-	for kind, disks := range map[Kind]int{SurplusReplica: 1, LastCopy: 3} {
+	for kind, disks := range map[Kind]int{SurplusReplica: 1, LastReplica: 3} {
 		it := c.item(kind, 0)
 		if got := c.account().FreedWith(it); len(got) != disks {
 			t.Errorf("a %v frees %v", kind, got)
@@ -123,8 +123,8 @@ func TestYieldRulesNeedADiskForAnyImage(t *testing.T) {
 	c := newYieldCase(t)
 	other := statetest.VolumeID(5)
 	c.AddClone(3, 5, true)
-	disk := c.View().Copies(other)[0].GetDiskId()
-	for _, m := range c.View().Members(statetest.VolumeID(3)) {
+	disk := c.View().Replicas(other)[0].GetDiskId()
+	for _, m := range c.View().ReplicaRecords(statetest.VolumeID(3)) {
 		m.RolledBack = m.DiskId != disk
 	}
 	if !c.account().needed([]string{statetest.VolumeID(3).String(), other.String()}, func(string) bool { return true })[disk] {
@@ -161,7 +161,7 @@ func TestYieldRulesForTemporaryClones(t *testing.T) {
 
 func TestYieldRulesLowerAPreallocationByWhatIsLent(t *testing.T) {
 	c := newYieldCase(t)
-	a, it := c.account(), c.item(LastCopy, 0)
+	a, it := c.account(), c.item(LastReplica, 0)
 	a.reserve(it.Volume, Need{Disks: map[string]int64{it.Disk: 5}}, forReplica)
 	it.lent = 3
 	if (finder{Survey: a.Survey}).add(it); a.Certain(c.disks[0]).Reserved != 2 {
@@ -190,7 +190,7 @@ func TestRoomOfAnUnusableDisk(t *testing.T) {
 func TestYieldRulesLendOnlyToASoleClone(t *testing.T) {
 	for _, clones := range [][]int{{5}, {5, 6}} {
 		f, source := statetest.NewFleet(t, 3, 5, time.Unix(1e9, 0)), statetest.VolumeID(4)
-		disk := f.View().Copies(source)[0].GetDiskId()
+		disk := f.View().Replicas(source)[0].GetDiskId()
 		for _, i := range clones {
 			f.AddClone(4, i, false)
 		}

@@ -14,7 +14,7 @@ import (
 func TestDeletedVolumeYieldsOneReplicaToADrain(t *testing.T) {
 	f, id := statetest.NewFleet(t, 3, 5, time.Unix(1e9, 0)), statetest.VolumeID(4)
 	f.Commit(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String(), PurgeAt: math.MaxInt64}}})
-	d := query.Disk(f.View(), f.View().Copies(id)[0].GetDiskId())
+	d := query.Disk(f.View(), f.View().Replicas(id)[0].GetDiskId())
 	d.Drained = true
 	items := accountOf(f.View(), f.View().Disks(), f.Reports...).Obstructing(d, []block.VolumeID{id})
 	if len(items) == 0 || items[0].Kind != SurplusReplica {
@@ -26,7 +26,7 @@ func TestDeletedVolumeYieldsOneReplicaToADrain(t *testing.T) {
 func TestReplicaIsNotSpareIfTheOthersLeave(t *testing.T) {
 	f, id := statetest.NewFleet(t, 3, 5, time.Unix(1e9, 0)), statetest.VolumeID(4)
 	f.Commit(&metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: id.String(), PurgeAt: math.MaxInt64}}})
-	disk := func(i int) *metapb.Disk { return query.Disk(f.View(), f.View().Copies(id)[i].GetDiskId()) }
+	disk := func(i int) *metapb.Disk { return query.Disk(f.View(), f.View().Replicas(id)[i].GetDiskId()) }
 	spare := func() int64 { return accountOf(f.View(), f.View().Disks(), f.Reports...).Spare(disk(0)) }
 	if disk(1).Drained = true; spare() == 0 {
 		t.Error("the replica is needed, although another one stays")

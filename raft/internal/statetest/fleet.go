@@ -12,11 +12,11 @@ import (
 )
 
 const (
-	racks         = 10
-	disksPerNode  = 4
-	replicas      = 3
-	runsPerVolume = 4
-	volumeSize    = runsPerVolume * block.ExtentsPerRun * block.DefaultExtentSize
+	racks           = 10
+	disksPerNode    = 4
+	replicas        = 3
+	groupsPerVolume = 4
+	volumeSize      = groupsPerVolume * block.ExtentsPerGroup * block.DefaultExtentSize
 )
 
 // Fleet is a healthy, balanced cluster whose disks are half full. Of every ten volumes, four are
@@ -115,11 +115,11 @@ func (f *Fleet) write(i int) {
 	grant := &metapb.GrantPrimary{VolumeId: VolumeID(i).String(), Node: nodes[0].Node, Process: nodes[0].Process}
 	f.Commit(&metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: grant}})
 	f.Fenced(i, &metapb.FencedCommand{Kind: &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{}}})
-	c, disks := &metapb.CommitRuns{}, f.addImages(i, i)
-	for index := range uint32(runsPerVolume) {
-		c.Runs = append(c.Runs, &metapb.Run{Index: index, Disks: disks})
+	c, disks := &metapb.CommitExtentGroups{}, f.addImages(i, i)
+	for index := range uint32(groupsPerVolume) {
+		c.ExtentGroups = append(c.ExtentGroups, &metapb.ExtentGroup{Index: index, Disks: disks})
 	}
-	f.Fenced(i, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: c}})
+	f.Fenced(i, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: c}})
 }
 
 // AddClone makes volume i a clone or a snapshot of a written volume.
@@ -128,8 +128,8 @@ func (f *Fleet) AddClone(source, i int, snapshot bool) {
 	c := &metapb.CreateVolume{Id: VolumeID(i).String(), Name: fmt.Sprint("v", i), Size: volumeSize, Policy: from.Policy, Source: from.Id, Snapshot: snapshot}
 	f.Commit(&metapb.Command{Time: from.CreatedAt, Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 	id := VolumeID(i).String()
-	f.Fenced(source, &metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: id, Generation: 1}}})
-	f.Fenced(source, &metapb.FencedCommand{Kind: &metapb.FencedCommand_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: id}}})
+	f.Fenced(source, &metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: id, Generation: 1}}})
+	f.Fenced(source, &metapb.FencedCommand{Kind: &metapb.FencedCommand_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: id}}})
 	f.addImages(i, source)
 }
 

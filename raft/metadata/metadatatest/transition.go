@@ -30,7 +30,7 @@ func CheckTransition(from, to *metadata.View) error {
 	}
 	for _, vol := range to.Volumes(metadata.Position{}, 0) {
 		old, now := read(from, vol.Id), read(to, vol.Id)
-		if err := cmp.Or(checkChange(old, now), checkNewRuns(old, now)); err != nil {
+		if err := cmp.Or(checkChange(old, now), checkNewExtentGroups(old, now)); err != nil {
 			return err
 		}
 	}
@@ -98,7 +98,7 @@ func checkChange(old, now *volume) error {
 	case now.Revert.GetFromVersion() != old.Revert.GetFromVersion():
 		return checkRevert(old, now)
 	}
-	err := cmp.Or(checkVolume(old, now), checkAttachments(old, now), checkMembers(old, now), checkIntegrity(old, now), checkLoad(old, now))
+	err := cmp.Or(checkVolume(old, now), checkAttachments(old, now), checkReplicas(old, now), checkIntegrity(old, now), checkLoad(old, now))
 	if err == nil && !old.pending() { // each attempt replaces a pending clone's runs
 		err = checkMoves(old, now)
 	}
@@ -111,7 +111,7 @@ func checkOpening(old, now *volume) error {
 	case now.Version <= old.Version, now.CacheEpoch < old.CacheEpoch, now.Size < old.Size, now.generation() <= old.generation(),
 		now.Revert.GetGeneration() < old.Revert.GetGeneration():
 		return broken("volume %q went backwards when it opened: %v to %v", old.Name, old.Volume, now.Volume)
-	case len(now.runs) > 0 && now.Format != metapb.Volume_DONE, now.Loading() && !now.Load.Suspended:
+	case len(now.extentGroups) > 0 && now.Format != metapb.Volume_DONE, now.Loading() && !now.Load.Suspended:
 		return broken("volume %q opened, and may be formatted or loaded again", old.Name)
 	}
 	return nil
@@ -127,11 +127,11 @@ func checkRevert(old, now *volume) error {
 	case now.Name != old.Name, now.Rack != old.Rack, resized, now.WantedSize != now.Size,
 		!proto.Equal(now.Source, old.Source), !proto.Equal(now.Wanted(), old.Wanted()):
 		return broken("a revert changed volume %v to %v", old.Volume, now.Volume)
-	case now.Revert.Generation <= old.generation(), now.CacheEpoch <= old.CacheEpoch, len(now.runs) > 0:
+	case now.Revert.Generation <= old.generation(), now.CacheEpoch <= old.CacheEpoch, len(now.extentGroups) > 0:
 		return broken("a revert of volume %q kept its generation, cache epoch or runs", old.Name)
 	}
-	for _, m := range old.members {
-		if next := now.member(m.DiskId); next.GetState() != metapb.Member_OUT || next.GetMovedGeneration() == 0 || next.AdmittedGeneration < now.Revert.Generation {
+	for _, m := range old.replicas {
+		if next := now.replica(m.DiskId); next.GetState() != metapb.Replica_OUT || next.GetMovedGeneration() == 0 || next.AdmittedGeneration < now.Revert.Generation {
 			return broken("a revert of volume %q left no leftover record for disk %s", old.Name, m.DiskId)
 		}
 	}
@@ -149,10 +149,10 @@ func checkVolume(old, now *volume) error {
 	case now.Snapshot != old.Snapshot, now.Source.GetVolumeId() != old.Source.GetVolumeId(), now.pending() && !old.pending(),
 		!old.pending() && now.Source.GetTakenAt() != old.Source.GetTakenAt():
 		return broken("the source of volume %q changed from %v to %v", old.Name, old.Source, now.Source)
-	case old.Wanted().Durability == metapb.Policy_FLUSH && now.Policy.Durability == metapb.Policy_WRITE_THROUGH && len(old.runs) > 0 && !old.Snapshot:
+	case old.Wanted().Durability == metapb.Policy_FLUSH && now.Policy.Durability == metapb.Policy_WRITE_THROUGH && len(old.extentGroups) > 0 && !old.Snapshot:
 		return broken("volume %q became write-through without its primary", old.Name)
-	case now.Format < old.Format, now.Format != old.Format && now.Format == metapb.Volume_STARTED && len(old.runs) > 0:
-		return broken("the format of volume %q went from %s to %s with %d runs", old.Name, old.Format, now.Format, len(old.runs))
+	case now.Format < old.Format, now.Format != old.Format && now.Format == metapb.Volume_STARTED && len(old.extentGroups) > 0:
+		return broken("the format of volume %q went from %s to %s with %d runs", old.Name, old.Format, now.Format, len(old.extentGroups))
 	case now.Version < old.Version, now.CacheEpoch < old.CacheEpoch, now.Size < old.Size, now.WantedSize < old.WantedSize,
 		now.generation() < old.generation():
 		return broken("volume %q went backwards: %v to %v", old.Name, old.Volume, now.Volume)
@@ -177,17 +177,17 @@ func checkAttachments(old, now *volume) error {
 	return nil
 }
 
-func checkMembers(old, now *volume) error {
+func checkReplicas(old, now *volume) error {
 	declaredLost := now.CacheEpoch > old.CacheEpoch && fenced(old, now)
-	for _, m := range old.members {
-		switch next := now.member(m.DiskId); {
+	for _, m := range old.replicas {
+		switch next := now.replica(m.DiskId); {
 		case next == nil && m.MovedGeneration == 0 && !old.hasDataOn(m.DiskId) && now.generation() > old.generation():
 		case next == nil:
 			return broken("disk %s is no longer a member of volume %q", m.DiskId, old.Name)
 		case next.Stamp < m.Stamp && !old.pending():
 			return broken("the stamp of member %s of volume %q went from %d to %d", m.DiskId, old.Name, m.Stamp, next.Stamp)
 		case next.AdmittedGeneration < m.AdmittedGeneration,
-			m.State == metapb.Member_OUT && next.State == metapb.Member_IN && !now.admitted(m.DiskId) && !declaredLost:
+			m.State == metapb.Replica_OUT && next.State == metapb.Replica_IN && !now.admitted(m.DiskId) && !declaredLost:
 			return broken("member %s of volume %q went from %s, admitted in %d, to %s in %d",
 				m.DiskId, old.Name, m.State, m.AdmittedGeneration, next.State, next.AdmittedGeneration)
 		case next.MovedGeneration < m.MovedGeneration && (next.MovedGeneration > 0 || !now.admitted(m.DiskId)),
@@ -208,7 +208,7 @@ func checkIntegrity(old, now *volume) error {
 	switch scrubbed := is.GetLast().GetId() > was.GetLast().GetId(); {
 	case is.GetScrubs() < was.GetScrubs(), is.GetLast().GetId() < was.GetLast().GetId():
 		return broken("the scrubs of volume %q went backwards: %v to %v", old.Name, was, is)
-	case is.GetComplete() && !was.GetComplete() && !scrubbed && len(now.runs) > 0:
+	case is.GetComplete() && !was.GetComplete() && !scrubbed && len(now.extentGroups) > 0:
 		return broken("the checksums of volume %q became complete without a scrub", old.Name)
 	}
 	return nil
@@ -240,9 +240,9 @@ func checkLoad(old, now *volume) error {
 // A deleted volume needs only one.
 func checkMoves(old, now *volume) error {
 	moves := 0
-	for _, index := range slices.Sorted(maps.Keys(old.runs)) {
-		was := old.runs[index]
-		is, allocated := now.runs[index]
+	for _, index := range slices.Sorted(maps.Keys(old.extentGroups)) {
+		was := old.extentGroups[index]
+		is, allocated := now.extentGroups[index]
 		if slices.Equal(is, was) {
 			continue
 		}
@@ -251,7 +251,7 @@ func checkMoves(old, now *volume) error {
 			return broken("run %d of volume %q is no longer allocated, or more than one disk changed", index, old.Name)
 		}
 		for _, disk := range was {
-			if left := now.member(disk); !slices.Contains(is, disk) && left.GetMovedGeneration() != now.generation() {
+			if left := now.replica(disk); !slices.Contains(is, disk) && left.GetMovedGeneration() != now.generation() {
 				return broken("run %d of volume %q moved from %v without a leftover record", index, old.Name, left)
 			}
 		}
@@ -301,14 +301,14 @@ func count(disks []string, match func(string) bool) (n int) {
 	return n
 }
 
-// checkNewRuns checks that new runs are on distinct nodes. Older runs need not be, because a disk
+// checkNewExtentGroups checks that new runs are on distinct nodes. Older runs need not be, because a disk
 // can be moved to a node that has another replica.
-func checkNewRuns(old, now *volume) error {
+func checkNewExtentGroups(old, now *volume) error {
 	if old.GetRecovery() != nil || now.pending() { // it gets its runs from the disks, or from its source
 		return nil
 	}
-	for index, disks := range now.runs {
-		if old.runs[index] == nil && slices.ContainsFunc(disks, func(disk string) bool { return !now.aloneOnNode(disks, disk) }) {
+	for index, disks := range now.extentGroups {
+		if old.extentGroups[index] == nil && slices.ContainsFunc(disks, func(disk string) bool { return !now.aloneOnNode(disks, disk) }) {
 			return broken("run %d of volume %q was allocated on one node twice, or on none", index, now.Name)
 		}
 	}

@@ -13,12 +13,12 @@ import (
 // volume is what one state has of a volume. If the state lacks it, only view is set.
 type volume struct {
 	*metapb.Volume
-	view        *metadata.View
-	grant       *metapb.Grant
-	move        *metapb.Move
-	members     []*metapb.Member
-	attachments []*metapb.Attachment
-	runs        map[uint32][]string // the disks of each
+	view         *metadata.View
+	grant        *metapb.Grant
+	move         *metapb.Move
+	replicas     []*metapb.Replica
+	attachments  []*metapb.Attachment
+	extentGroups map[uint32][]string // the disks of each
 }
 
 func volumeID(text string) block.VolumeID {
@@ -30,10 +30,10 @@ func read(view *metadata.View, text string) *volume {
 	id := volumeID(text)
 	v := &volume{
 		Volume: view.Volume(id), view: view, grant: view.Grant(id), move: view.Move(id),
-		members: view.Members(id), attachments: view.Attachments(id), runs: make(map[uint32][]string, view.RunCount(id)),
+		replicas: view.ReplicaRecords(id), attachments: view.Attachments(id), extentGroups: make(map[uint32][]string, view.ExtentGroupCount(id)),
 	}
-	for run := range view.Runs(id) {
-		v.runs[run.Index] = run.Disks
+	for group := range view.ExtentGroups(id) {
+		v.extentGroups[group.Index] = group.Disks
 	}
 	return v
 }
@@ -58,23 +58,23 @@ func (v *volume) attachment(id string) *metapb.Attachment {
 	return nil
 }
 
-func (v *volume) member(disk string) *metapb.Member {
-	if i := slices.IndexFunc(v.members, func(m *metapb.Member) bool { return m.DiskId == disk }); i >= 0 {
-		return v.members[i]
+func (v *volume) replica(disk string) *metapb.Replica {
+	if i := slices.IndexFunc(v.replicas, func(m *metapb.Replica) bool { return m.DiskId == disk }); i >= 0 {
+		return v.replicas[i]
 	}
 	return nil
 }
 
-func (v *volume) inSync(disk string) bool  { return v.member(disk).GetState() == metapb.Member_IN }
-func (v *volume) trusted(disk string) bool { return v.inSync(disk) && !v.member(disk).RolledBack }
+func (v *volume) inSync(disk string) bool  { return v.replica(disk).GetState() == metapb.Replica_IN }
+func (v *volume) trusted(disk string) bool { return v.inSync(disk) && !v.replica(disk).RolledBack }
 
 // admitted reports whether a disk is in sync, and admitted in the current generation.
 func (v *volume) admitted(disk string) bool {
-	return v.inSync(disk) && v.member(disk).AdmittedGeneration == v.generation()
+	return v.inSync(disk) && v.replica(disk).AdmittedGeneration == v.generation()
 }
 
 func (v *volume) hasDataOn(disk string) bool {
-	for _, disks := range v.runs {
+	for _, disks := range v.extentGroups {
 		if slices.Contains(disks, disk) {
 			return true
 		}
@@ -95,8 +95,8 @@ func (v *volume) aloneOnNode(disks []string, disk string) bool {
 // same reports whether two states of a volume are equal in all that needs a new version.
 func (v *volume) same(o *volume) bool {
 	return (v.Volume == o.Volume || proto.Equal(versioned(v.Volume), versioned(o.Volume))) &&
-		proto.Equal(v.grant, o.grant) && proto.Equal(v.move, o.move) && len(v.runs) == len(o.runs) &&
-		slices.EqualFunc(v.members, o.members, func(a, b *metapb.Member) bool { return proto.Equal(unstamped(a), unstamped(b)) }) &&
+		proto.Equal(v.grant, o.grant) && proto.Equal(v.move, o.move) && len(v.extentGroups) == len(o.extentGroups) &&
+		slices.EqualFunc(v.replicas, o.replicas, func(a, b *metapb.Replica) bool { return proto.Equal(unstamped(a), unstamped(b)) }) &&
 		slices.EqualFunc(v.attachments, o.attachments, func(a, b *metapb.Attachment) bool { return proto.Equal(a, b) })
 }
 
@@ -106,7 +106,7 @@ func versioned(v *metapb.Volume) *metapb.Volume {
 	return v
 }
 
-func unstamped(m *metapb.Member) *metapb.Member {
+func unstamped(m *metapb.Replica) *metapb.Replica {
 	m = proto.CloneOf(m)
 	m.Stamp, m.RolledBack = 0, false
 	return m

@@ -26,19 +26,19 @@ type Planner struct {
 }
 
 // Plan runs one round, and returns the changes to commit, or nil.
-func (p *Planner) Plan(v *metadata.View, topology placement.Cell, now time.Duration) *metapb.PlanMoves {
+func (p *Planner) Plan(v *metadata.View, topology placement.Cluster, now time.Duration) *metapb.PlanMoves {
 	result := planner.Plan(v, p.observe(topology, now))
 	p.history = result.History
 	return result.Changes
 }
 
 // ReportFull answers like the call of that name. The writes count as waiting for two seconds.
-func (p *Planner) ReportFull(v *metadata.View, topology placement.Cell, now time.Duration, in *metapb.ReportFullRequest) metapb.ReportFullResponse_Remedy {
+func (p *Planner) ReportFull(v *metadata.View, topology placement.Cluster, now time.Duration, in *metapb.ReportFullRequest) metapb.ReportFullResponse_Remedy {
 	id, err := metapb.ParseVolumeID("volume id", in.GetVolumeId())
 	if err != nil {
 		return metapb.ReportFullResponse_NONE
 	}
-	w := planner.Waiting{Volume: id, Disk: in.GetDiskId(), Runs: in.GetRuns(), At: now}
+	w := planner.Waiting{Volume: id, Disk: in.GetDiskId(), ExtentGroups: in.GetExtentGroups(), At: now}
 	p.reports = append(p.reports, w)
 	return planner.Remedy(v, p.observe(topology, now), w)
 }
@@ -52,13 +52,13 @@ func (p *Planner) Stall(now time.Duration, volume block.VolumeID, disk string) {
 }
 
 // MayMarkOut reports whether the leader accepts a MarkOut for a replica whose disk is full.
-func (p *Planner) MayMarkOut(v *metadata.View, topology placement.Cell, now time.Duration, volume block.VolumeID, disk string) bool {
+func (p *Planner) MayMarkOut(v *metadata.View, topology placement.Cluster, now time.Duration, volume block.VolumeID, disk string) bool {
 	return planner.Remedy(v, p.observe(topology, now), planner.Waiting{Volume: volume, Disk: disk}) == metapb.ReportFullResponse_MARK_OUT
 }
 
-func (p *Planner) observe(topology placement.Cell, now time.Duration) planner.Observed {
+func (p *Planner) observe(topology placement.Cluster, now time.Duration) planner.Observed {
 	p.reports = slices.DeleteFunc(p.reports, func(w planner.Waiting) bool { return w.At+leader.WaitingFor <= now })
-	o := planner.Observed{Cell: topology, Usage: p.Usage, Now: now, History: p.history, Waiting: p.reports}
+	o := planner.Observed{Cluster: topology, Usage: p.Usage, Now: now, History: p.history, Waiting: p.reports}
 	maps.DeleteFunc(p.stalls, func(_ planner.Stall, expires time.Duration) bool { return expires <= now })
 	o.Stalled = slices.Collect(maps.Keys(p.stalls))
 	return o

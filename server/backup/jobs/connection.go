@@ -61,7 +61,7 @@ type nearby struct {
 func (n nearby) Attach(ctx context.Context, in *metapb.AttachRequest, options ...grpc.CallOption) (*metapb.AttachResponse, error) {
 	r, err := n.Client.Attach(ctx, in, options...)
 	list := r.GetEndpoints()
-	if i := slices.IndexFunc(list, func(e *metapb.Endpoint) bool { return e.GetNode() == n.node && !e.GetAway() }); i > 0 {
+	if i := slices.IndexFunc(list, func(e *metapb.Endpoint) bool { return e.GetNode() == n.node && !e.GetUnreachable() }); i > 0 {
 		r.Endpoints = slices.Concat(list[i:i+1], list[:i], list[i+1:])
 	}
 	return r, err

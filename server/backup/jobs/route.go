@@ -120,8 +120,8 @@ func volumeOf(v *metadata.View, id string) *metapb.Volume {
 func holders(v *metadata.View, vol *metapb.Volume) (names []string) {
 	id, _ := metapb.ParseVolumeID("volume id", vol.GetId())
 	for _, disk := range v.Disks() {
-		if disk.GetState() != metapb.Disk_FAILED && slices.ContainsFunc(v.Members(id), func(m *metapb.Member) bool {
-			return m.GetDiskId() == disk.GetId() && m.GetState() == metapb.Member_IN
+		if disk.GetState() != metapb.Disk_FAILED && slices.ContainsFunc(v.ReplicaRecords(id), func(m *metapb.Replica) bool {
+			return m.GetDiskId() == disk.GetId() && m.GetState() == metapb.Replica_IN
 		}) {
 			names = append(names, disk.GetNode())
 		}

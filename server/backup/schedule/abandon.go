@@ -12,8 +12,8 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// pendingPatience is how long a pending snapshot waits in any case. It covers a failover.
-const pendingPatience = 10 * time.Second
+// pendingTimeout is how long a pending snapshot waits in any case. It covers a failover.
+const pendingTimeout = 10 * time.Second
 
 // abandonStuck abandons the jobs whose snapshot is not worth waiting for. The sweep then deletes
 // that, which frees its volume, its group and its disks. The jobs cannot do this themselves, because
@@ -33,7 +33,7 @@ func (r *runner) abandonStuck(ctx context.Context, v *metadata.View, now time.Ti
 	for s := range v.Pending() {
 		kind, source, group := s.GetSchedules().GetMadeBy(), volumeOf(v, s.GetSource().GetVolumeId()), s.GetSource().GetGroup().GetName()
 		running, key := source.GetSchedules().Of(kind).GetRunning(), jobKey{kind, source.GetId()}
-		if running.GetSnapshotId() != s.GetId() || now.Sub(time.Unix(0, running.GetStartedAt())).Abs() < pendingPatience {
+		if running.GetSnapshotId() != s.GetId() || now.Sub(time.Unix(0, running.GetStartedAt())).Abs() < pendingTimeout {
 			continue
 		}
 		if group == "" {

@@ -32,7 +32,7 @@ func TestBackupOfLostData(t *testing.T) {
 	} {
 		w := newWorld(t)
 		id, disk := w.addServed(1<<30, &metapb.Policy{}), w.state.View().Disks()[0]
-		w.asPrimary(id, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: []string{disk.Id}}}}}})
+		w.asPrimary(id, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Disks: []string{disk.Id}}}}}})
 		vol := volumeOf(w.state.View(), id) // it stands in for its own snapshot
 		vol.Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Running: &metapb.ScheduledJob{SnapshotId: id, StartedAt: 5}}}
 		row.change(vol)

@@ -22,7 +22,7 @@ func awaitedClones(v *metadata.View, id string) (clones []*metapb.Volume) {
 		members = v.Group(group.GetName())
 	}
 	for _, member := range members {
-		queue := volumeOf(v, member.GetSource().GetVolumeId()).GetCuts()
+		queue := volumeOf(v, member.GetSource().GetVolumeId()).GetPendingClones()
 		for _, clone := range queue[:slices.Index(queue, member.GetId())+1] {
 			clones = append(clones, volumeOf(v, clone))
 		}

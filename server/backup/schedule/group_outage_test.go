@@ -136,7 +136,7 @@ func TestPendingGroupIsAbandoned(t *testing.T) {
 					synctest.Wait()
 				}
 			}
-			rounds(0, time.Hour, pendingPatience)
+			rounds(0, time.Hour, pendingTimeout)
 			w.wantEvents(metadata.BackupFailed, 0)
 			change(w, volumeOf(w.state.View(), last))
 			rounds(roundEvery, roundEvery)

@@ -57,7 +57,7 @@ func TestWaitForASnapshotFollowsTheWorkAhead(t *testing.T) {
 		"group":     {gib: 2400, attempts: 1, grouped: true, hours: 20},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			w, policy, take := newWorld(t), &metapb.Policy{SnapshotSchedule: "24h"}, &metapb.TakeCut{Generation: c.attempts}
+			w, policy, take := newWorld(t), &metapb.Policy{SnapshotSchedule: "24h"}, &metapb.TakeClone{Generation: c.attempts}
 			if c.grouped {
 				policy.ScheduleGroup, take.Attempt = "g", 1
 				w.addServed(c.gib<<30, policy)
@@ -70,8 +70,8 @@ func TestWaitForASnapshotFollowsTheWorkAhead(t *testing.T) {
 				}}})
 			}
 			w.runner.Metadata = endlessClones{w, sync.OnceFunc(func() {
-				if take.VolumeId = volumeOf(w.state.View(), id).GetCuts()[0]; c.attempts > 0 {
-					w.asPrimary(id, &metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeCut{TakeCut: take}})
+				if take.VolumeId = volumeOf(w.state.View(), id).GetPendingClones()[0]; c.attempts > 0 {
+					w.asPrimary(id, &metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeClone{TakeClone: take}})
 				}
 			})}
 			w.pass(0)

@@ -102,7 +102,7 @@ func TestAbandonmentRules(t *testing.T) {
 				w.addServed(1<<30, &metapb.Policy{BackupSchedule: "1h", ScheduleGroup: "app"})
 			}
 			w.runner.Metadata = endlessClones{w, func() {}}
-			for _, d := range []time.Duration{time.Hour, pendingPatience} {
+			for _, d := range []time.Duration{time.Hour, pendingTimeout} {
 				w.runner.round(t.Context())
 				synctest.Wait()
 				w.skip(d)

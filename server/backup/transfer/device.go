@@ -52,7 +52,7 @@ func (c Cluster) open(ctx context.Context, volumeID, consumer string, readOnly b
 	for _, e := range r.GetEndpoints() {
 		targets = append(targets, nbd.Target{Network: "tcp", Address: e.GetNbdAddress(), Export: strings.TrimPrefix(apiclient.ExportPath(r), "/"), TLS: c.TLS})
 	}
-	config := nbd.Config{Timeout: replyTimeout, Patience: outageTimeout}
+	config := nbd.Config{Timeout: replyTimeout, RetryTimeout: outageTimeout}
 	d.reconnect = func(ctx context.Context) (connection, error) { return nbd.Follow(ctx, targets, config) }
 	if len(targets) == 0 {
 		err = fmt.Errorf("%w: no server can serve it now: check `gabion node list`", block.ErrUnavailable)

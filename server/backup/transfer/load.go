@@ -71,7 +71,7 @@ func (c Cluster) begin(ctx context.Context, seen *metapb.Volume) (*loader, *meta
 		return l, nil, takenOver(seen)
 	}
 	l.name = r.GetVolume().GetLoad().GetLoader()
-	l.blank = r.GetBornExtents() == 0 && !r.GetVolume().GetOverwrite().GetRunning()
+	l.blank = r.GetAllocatedExtents() == 0 && !r.GetVolume().GetOverwrite().GetRunning()
 	if r.GetVolume().GetOverwrite().GetRunning() && !discarding(r.GetVolume()) {
 		l.snapshotSize = r.GetVolume().GetSize()
 	}

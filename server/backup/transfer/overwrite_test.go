@@ -79,7 +79,7 @@ func TestNothingIsDiscardedForABackupThatExpiresDuringItsCheck(t *testing.T) {
 }
 
 func TestADiscardReadsEverythingUnlessNothingCanBeLost(t *testing.T) {
-	onDisk, removed := []*metapb.Place{{}, {Node: "n1", Away: true}}, []*metapb.Place{{}}
+	onDisk, removed := []*metapb.Place{{}, {Node: "n1", Unreachable: true}}, []*metapb.Place{{}}
 	discarded := &metapb.Volume{Overwrite: &metapb.Overwrite{Running: true, Discarded: true}}
 	for name, c := range map[string]struct {
 		volume          *metapb.GetVolumeResponse

@@ -23,9 +23,9 @@ const (
 	// renewEvery is the period of a reservation's renewals, and spacePoll that of a wait for space.
 	renewEvery = 5 * time.Second
 	spacePoll  = 250 * time.Millisecond
-	// acceptedPatience is how long an accepted load waits for space that has been taken since. A
+	// acceptedTimeout is how long an accepted load waits for space that has been taken since. A
 	// snapshot that is in use or not yet measured may soon become reclaimable.
-	acceptedPatience = 20 * time.Second
+	acceptedTimeout = 20 * time.Second
 	// longestWait bounds the wait for discarded content to be freed, so that a job does not stall.
 	longestWait = 10 * time.Minute
 	// sampleSize is the most data that an estimate reads, unless it would skip more than
@@ -40,13 +40,13 @@ type estimator func(*backup.Estimate) error
 // reservation is the disk space of one load; see "Space" in DESIGN.md. Only spend and the result of
 // renewing may be called concurrently.
 type reservation struct {
-	api      metapb.MetadataClient
-	volume   *metapb.Volume
-	check    metapb.ReserveSpaceRequest_Check
-	patience time.Duration // how long a refusal must last
-	runSize  int64         // 0: nothing is reserved or limited
-	sized    bool          // its size was known in advance
-	prepaid  bool          // a preallocation has reserved the space
+	api       metapb.MetadataClient
+	volume    *metapb.Volume
+	check     metapb.ReserveSpaceRequest_Check
+	timeout   time.Duration // how long a refusal must last
+	groupSize int64         // 0: nothing is reserved or limited
+	sized     bool          // its size was known in advance
+	prepaid   bool          // a preallocation has reserved the space
 
 	mu       sync.Mutex
 	left     map[int64]int64 // by extent group
@@ -69,7 +69,7 @@ type spending struct {
 // newReservation returns an empty reservation. With an error, it is one that does nothing.
 func (c Cluster) newReservation(ctx context.Context, v *metapb.Volume, check metapb.ReserveSpaceRequest_Check) (*reservation, error) {
 	out, err := call(ctx, c.API.ReserveSpace, &metapb.ReserveSpaceRequest{VolumeId: v.GetId(), Check: check})
-	return &reservation{api: c.API, volume: v, check: check, patience: reportLag, runSize: out.GetRunSize()}, err
+	return &reservation{api: c.API, volume: v, check: check, timeout: reportLag, groupSize: out.GetGroupSize()}, err
 }
 
 // reserve gives an attached volume the space for its load. estimate is nil if the size is unknown.
@@ -84,7 +84,7 @@ func (d *device) reserve(ctx context.Context, estimate estimator) (err error) {
 	d.space, err = d.cluster.newReservation(ctx, v, metapb.ReserveSpaceRequest_CHECK_UNSPECIFIED)
 	r := d.space
 	if r.prepaid, r.accepted = prepaid, inPlace; discarding(v) { // the disks are freeing the old content
-		r.patience = min(outageTimeout+CloneTime(v.GetSize()), longestWait)
+		r.timeout = min(outageTimeout+CloneTime(v.GetSize()), longestWait)
 	}
 	if err != nil || prepaid || estimate == nil {
 		return err
@@ -99,7 +99,7 @@ func (d *device) reserve(ctx context.Context, estimate estimator) (err error) {
 
 // admit requests an upper bound from free space alone, and otherwise what a reading of the data finds.
 func (r *reservation) admit(ctx context.Context, estimate estimator) error {
-	bound := &backup.Estimate{Unit: r.runSize}
+	bound := &backup.Estimate{Unit: r.groupSize}
 	if err := estimate(bound); err != nil {
 		return err
 	}
@@ -117,7 +117,7 @@ func (r *reservation) admit(ctx context.Context, estimate estimator) error {
 func sampleEvery(bytes int64) int64 { return min(sparsestSample, 1+bytes/sampleSize) }
 
 func (r *reservation) admitSample(ctx context.Context, estimate estimator, every int64) error {
-	sample := &backup.Estimate{Unit: r.runSize, Every: every}
+	sample := &backup.Estimate{Unit: r.groupSize, Every: every}
 	if err := estimate(sample); err != nil {
 		return err
 	}
@@ -126,33 +126,33 @@ func (r *reservation) admitSample(ctx context.Context, estimate estimator, every
 }
 
 // request reserves what is left, and at least some bytes in one extent group.
-func (r *reservation) request(ctx context.Context, run, bytes int64) (*metapb.ReserveSpaceResponse, error) {
+func (r *reservation) request(ctx context.Context, group, bytes int64) (*metapb.ReserveSpaceResponse, error) {
 	if r.prepaid {
 		bytes = 0
 	}
 	in := &metapb.ReserveSpaceRequest{
 		VolumeId: r.volume.GetId(), Check: r.check, FreeOnly: r.loose, Accepted: r.accepted,
-		Runs: []uint32{uint32(run)}, RunBytes: []int64{max(bytes, r.left[run])},
+		ExtentGroups: []uint32{uint32(group)}, GroupBytes: []int64{max(bytes, r.left[group])},
 	}
 	for _, other := range slices.Sorted(maps.Keys(r.left)) {
-		if other != run && r.left[other] > 0 {
-			in.Runs, in.RunBytes = append(in.Runs, uint32(other)), append(in.RunBytes, r.left[other])
+		if other != group && r.left[other] > 0 {
+			in.ExtentGroups, in.GroupBytes = append(in.ExtentGroups, uint32(other)), append(in.GroupBytes, r.left[other])
 		}
 	}
 	return call(ctx, r.api.ReserveSpace, in)
 }
 
 // await renews the reservation, and returns when an extent group has room for some bytes.
-func (r *reservation) await(ctx context.Context, run, bytes int64) error {
+func (r *reservation) await(ctx context.Context, group, bytes int64) error {
 	if r.refusal != nil {
 		return r.refusal
 	}
 	if r.accepted {
-		r.patience = max(r.patience, acceptedPatience)
+		r.timeout = max(r.timeout, acceptedTimeout)
 	}
-	for deadline := time.Now().Add(r.patience); ; {
+	for deadline := time.Now().Add(r.timeout); ; {
 		late := time.Now().After(deadline)
-		out, err := r.request(ctx, run, bytes)
+		out, err := r.request(ctx, group, bytes)
 		switch refused := errors.Is(err, block.ErrNoSpace); {
 		case refused && r.loose: // the real need may still fit
 			r.left, r.loose, r.accepted = nil, false, false
@@ -162,11 +162,11 @@ func (r *reservation) await(ctx context.Context, run, bytes int64) error {
 			return err
 		case out.GetFreeing():
 			keepAlive(ctx)
-			deadline, late = time.Now().Add(r.patience), false
+			deadline, late = time.Now().Add(r.timeout), false
 		case out.Free == nil || bytes == 0:
 			return nil
 		case r.fits(bytes, out.GetFree()):
-			r.free[run] = out.GetFree()
+			r.free[group] = out.GetFree()
 			return nil
 		default:
 			err = fmt.Errorf("%w: one of its disks is nearly full: free space there, or enlarge the disk", block.ErrNoSpace)
@@ -192,26 +192,26 @@ func (r *reservation) fits(bytes, free int64) bool {
 
 // spend calls write once the disks have room for the bytes that it takes at an offset.
 func (r *reservation) spend(ctx context.Context, offset, bytes int64, write func() error) error {
-	if r.runSize == 0 || bytes == 0 {
+	if r.groupSize == 0 || bytes == 0 {
 		return write()
 	}
 	r.mu.Lock()
-	unlock, run := sync.OnceFunc(r.mu.Unlock), offset/r.runSize
+	unlock, group := sync.OnceFunc(r.mu.Unlock), offset/r.groupSize
 	defer unlock()
 	if time.Since(r.freeAt) >= freeLasts {
 		r.free, r.freeAt = map[int64]int64{}, time.Now()
 	}
-	if !r.fits(bytes, r.free[run]) {
-		delete(r.free, run)
-		if err := r.await(ctx, run, bytes); err != nil {
+	if !r.fits(bytes, r.free[group]) {
+		delete(r.free, group)
+		if err := r.await(ctx, group, bytes); err != nil {
 			return err
 		}
 	}
-	if r.left[run] > 0 {
-		r.left[run] -= bytes
+	if r.left[group] > 0 {
+		r.left[group] -= bytes
 	}
 	r.recent, r.lagging, r.spent = append(r.recent, spending{time.Now(), bytes}), r.lagging+bytes, r.spent+bytes
-	if r.free[run] > 0 { // otherwise this write chooses the disks, which the next one must know
+	if r.free[group] > 0 { // otherwise this write chooses the disks, which the next one must know
 		unlock()
 	}
 	return write()
@@ -230,23 +230,23 @@ func (r *reservation) renewing(ctx context.Context, report backup.ProgressFunc) 
 
 // renew gives up what was reserved below an offset.
 func (r *reservation) renew(ctx context.Context, offset int64) error {
-	if r.runSize == 0 || time.Now().Before(r.renewAt) {
+	if r.groupSize == 0 || time.Now().Before(r.renewAt) {
 		return nil
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.renewAt = time.Now().Add(renewEvery)
-	maps.DeleteFunc(r.left, func(run, _ int64) bool { return run < offset/r.runSize })
+	maps.DeleteFunc(r.left, func(group, _ int64) bool { return group < offset/r.groupSize })
 	return r.await(ctx, 0, 0)
 }
 
 // barelyBegun reports whether a lack of space counts as a refusal of the load. Its admission may have
 // used figures that lacked the last few seconds.
-func (r *reservation) barelyBegun() bool { return r.spent < r.runSize && (r.sized || r.spent == 0) }
+func (r *reservation) barelyBegun() bool { return r.spent < r.groupSize && (r.sized || r.spent == 0) }
 
 // release ends the reservation.
 func (r *reservation) release(ctx context.Context) {
-	if r.runSize > 0 {
+	if r.groupSize > 0 {
 		ctx, cancel := cleanupContext(ctx)
 		defer cancel()
 		_, _ = r.api.ReserveSpace(ctx, &metapb.ReserveSpaceRequest{VolumeId: r.volume.GetId()}) // it also expires

@@ -35,7 +35,7 @@ func (d *lateDisk) ReserveSpace(_ context.Context, in *metapb.ReserveSpaceReques
 		}
 	}
 	d.held = 0
-	for _, bytes := range in.GetRunBytes() {
+	for _, bytes := range in.GetGroupBytes() {
 		d.held += bytes / pieceSize
 	}
 	switch {
@@ -44,7 +44,7 @@ func (d *lateDisk) ReserveSpace(_ context.Context, in *metapb.ReserveSpaceReques
 	case d.held > free && d.freedAt.IsZero():
 		d.freedAt = time.Now().Add(time.Minute)
 	}
-	return &metapb.ReserveSpaceResponse{RunSize: 1 << 30, Free: new(free * pieceSize), Freeing: d.held > free}, nil
+	return &metapb.ReserveSpaceResponse{GroupSize: 1 << 30, Free: new(free * pieceSize), Freeing: d.held > free}, nil
 }
 
 // The disk has 100 free pieces.

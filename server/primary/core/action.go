@@ -2,7 +2,7 @@ package core
 
 import (
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Action is work that a Core asks of its driver. Each action's comment names the Core method that
@@ -11,122 +11,122 @@ import (
 type Action interface{ action() }
 
 // SealReplica finds a replica's Handle and seals it. The result goes to Sealed.
-type SealCopy struct {
-	Copy   *Copy
-	Volume VolumeInfo
-	Seal   block.Seal
-	Chosen bool // an operator chose this replica: fill its missing extents with zeros
+type SealReplica struct {
+	Replica *Replica
+	Volume  VolumeInfo
+	Seal    block.Seal
+	Chosen  bool // an operator chose this replica: fill its missing extents with zeros
 }
 
 // AskLease requests a read lease with Handle.GrantLease. The result goes to LeaseGranted.
-type AskPromise struct{ Copy *Copy }
+type AskLease struct{ Replica *Replica }
 
 // EndLease releases a read lease with Handle.EndLease.
-type EndPromise struct{ Member member.Replica }
+type EndLease struct{ Handle replicaio.Replica }
 
 // SyncReplica calls Handle.Sync. The result goes to Synced.
-type SyncCopy struct{ Copy *Copy }
+type SyncReplica struct{ Replica *Replica }
 
 // AllocateGroups allocates extent groups with Handle.Allocate. The result goes to Allocated.
-type BirthRuns struct {
-	Copy *Copy
-	Runs []block.RunIndex
+type AllocateGroups struct {
+	Replica      *Replica
+	ExtentGroups []block.GroupIndex
 }
 
 // GrowReplica calls Handle.Grow. The result goes to Grown.
-type GrowCopy struct {
-	Copy *Copy
-	Size int64
+type GrowReplica struct {
+	Replica *Replica
+	Size    int64
 }
 
 // ClearDirtyBits clears dirty bits with Handle.ClearDirtyBits. The result goes to Cleared.
-type ClearMarks struct {
-	Copy  *Copy
-	Upto  block.Sequence
-	Equal bool
+type ClearDirtyBits struct {
+	Replica *Replica
+	Upto    block.Sequence
+	Equal   bool
 	// Expire means that the volume is being written, and implies Equal. The driver should then call
-	// ExpireMarks instead.
+	// ExpireDirtyBits instead.
 	Expire bool
 }
 
 // RestoreGroups recreates missing extents with Handle.Restore. The result goes to Restored.
-type RestoreRuns struct {
-	Copy *Copy
-	Runs []block.RunIndex
+type RestoreGroups struct {
+	Replica      *Replica
+	ExtentGroups []block.GroupIndex
 }
 
 // ArriveGroup allocates a migration's target with Handle.Arrive. The result goes to Arrived.
-type ArriveRun struct {
-	Copy *Copy
-	Run  block.RunIndex
+type ArriveGroup struct {
+	Replica     *Replica
+	ExtentGroup block.GroupIndex
 }
 
 // SettleGroups cleans up after migrations with Handle.Settle. The result goes to Settled.
-type SettleRuns struct {
-	Copy       *Copy
-	Here, Gone []block.RunIndex
+type SettleGroups struct {
+	Replica    *Replica
+	Here, Gone []block.GroupIndex
 }
 
 // StartClone starts a snapshot or clone with Handle.StartClone. The result goes to CloneStarted.
-type CutCopy struct {
-	Copy   *Copy
-	Member member.Replica
-	Cut    block.Cut
+type StartClone struct {
+	Replica *Replica
+	Handle  replicaio.Replica
+	Clone   block.Clone
 }
 
 // AwaitClone completes a clone with Handle.FinishClone. The result goes to CloneFinished.
-type FinishCopy struct {
-	Copy   *Copy
-	Member member.Replica
-	Volume block.VolumeID
+type AwaitClone struct {
+	Replica *Replica
+	Handle  replicaio.Replica
+	Volume  block.VolumeID
 }
 
 // AbortClone aborts a clone with Handle.AbortClone.
-type EndCut struct {
-	Member member.Replica
+type AbortClone struct {
+	Handle replicaio.Replica
 	Volume block.VolumeID
 }
 
-// ReadMarks reads the union of several replicas' dirty bits. The result goes to Marked.
-type ReadMarks struct {
-	For *Copy // the replica that resyncs; nil for a reconciliation
-	Of  []*Copy
+// ReadDirtyBits reads the union of several replicas' dirty bits. The result goes to DirtyBitsRead.
+type ReadDirtyBits struct {
+	For *Replica // the replica that resyncs; nil for a reconciliation
+	Of  []*Replica
 }
 
 // RepairRange repairs a range: it compares From and To, and writes the blocks that differ to To with
 // the given sequence number. The result goes to RangeRepaired.
-type Equalise struct {
+type RepairRange struct {
 	Op             *Op
 	Offset, Length int64
 	Sequence       block.Sequence
-	From, To       *Copy
+	From, To       *Replica
 	All            bool // write the blocks that are equal too, which sets their dirty bits on To
 	Paced          bool // it waited for its turn; see AskTurn
 	MayBeSlow      bool // it should yield to clients as far as possible
 }
 
-// AbortSeal cancels a SealCopy that makes no progress. Its result still goes to Sealed.
+// AbortSeal cancels a SealReplica that makes no progress. Its result still goes to Sealed.
 type AbortSeal struct {
-	Copy   *Copy
-	Reason error
+	Replica *Replica
+	Reason  error
 }
 
 // HangUp closes the link to a remote replica, which fails its outstanding calls.
-type HangUp struct{ Member member.Replica }
+type HangUp struct{ Handle replicaio.Replica }
 
 // Place calls Metadata.PlaceRuns. The result goes to Placed.
-type Place struct{ Runs []block.RunIndex }
+type Place struct{ ExtentGroups []block.GroupIndex }
 
 // Replace calls Metadata.ReplaceDisk once a migration slot is free. The result goes to Replaced.
-type Replace struct{ Run block.RunIndex }
+type Replace struct{ ExtentGroup block.GroupIndex }
 
 // MoveOver frees the migration slot that Replace took.
 type MoveOver struct{}
 
 // ReportFull calls Metadata.ReportFull. The result goes to FullReported.
 type ReportFull struct {
-	Disk block.DiskID
-	Runs []block.RunIndex
+	Disk         block.DiskID
+	ExtentGroups []block.GroupIndex
 }
 
 // Send proposes a metadata command. The result goes to Proposed.
@@ -157,30 +157,30 @@ type Report struct{ Event Event }
 // Retire announces that the core has ended for good.
 type Retire struct{ Reason error }
 
-func (SealCopy) action()    {}
-func (AskPromise) action()  {}
-func (EndPromise) action()  {}
-func (SyncCopy) action()    {}
-func (BirthRuns) action()   {}
-func (GrowCopy) action()    {}
-func (ClearMarks) action()  {}
-func (RestoreRuns) action() {}
-func (ArriveRun) action()   {}
-func (SettleRuns) action()  {}
-func (CutCopy) action()     {}
-func (FinishCopy) action()  {}
-func (EndCut) action()      {}
-func (Replace) action()     {}
-func (MoveOver) action()    {}
-func (ReadMarks) action()   {}
-func (Equalise) action()    {}
-func (HangUp) action()      {}
-func (AbortSeal) action()   {}
-func (Place) action()       {}
-func (Send) action()        {}
-func (ReadMap) action()     {}
-func (CloseConn) action()   {}
-func (Answer) action()      {}
-func (Report) action()      {}
-func (Retire) action()      {}
-func (ReportFull) action()  {}
+func (SealReplica) action()    {}
+func (AskLease) action()       {}
+func (EndLease) action()       {}
+func (SyncReplica) action()    {}
+func (AllocateGroups) action() {}
+func (GrowReplica) action()    {}
+func (ClearDirtyBits) action() {}
+func (RestoreGroups) action()  {}
+func (ArriveGroup) action()    {}
+func (SettleGroups) action()   {}
+func (StartClone) action()     {}
+func (AwaitClone) action()     {}
+func (AbortClone) action()     {}
+func (Replace) action()        {}
+func (MoveOver) action()       {}
+func (ReadDirtyBits) action()  {}
+func (RepairRange) action()    {}
+func (HangUp) action()         {}
+func (AbortSeal) action()      {}
+func (Place) action()          {}
+func (Send) action()           {}
+func (ReadMap) action()        {}
+func (CloseConn) action()      {}
+func (Answer) action()         {}
+func (Report) action()         {}
+func (Retire) action()         {}
+func (ReportFull) action()     {}

@@ -19,7 +19,7 @@ func (c *Core) WakesUp() bool {
 // the metadata service or for a replica that cannot be marked out.
 func (c *Core) Stuck() bool {
 	return c.Running() == 0 && (c.count[opSpace] > 0 || c.allocation.deferred || c.reads.deferred ||
-		slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.leaveRefused || cp.strandedFor > 0 }))
+		slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.markOutRefused || rep.strandedFor > 0 }))
 }
 
 // Pause blocks requests that have not started, until Resume.
@@ -42,7 +42,9 @@ func (c *Core) Ticks() int { return c.ticks }
 
 // SealQueued says that a replica's seal entered or left the queue. Time spent there is no sign of a
 // hung disk.
-func (c *Core) SealQueued(cp *Copy, queued bool) { cp.seal.queued, cp.seal.tick = queued, c.ticks }
+func (c *Core) SealQueued(rep *Replica, queued bool) {
+	rep.seal.queued, rep.seal.tick = queued, c.ticks
+}
 
 // MapReadAdmitted says that ReadMap is sent only now. The confirmed grant counts from here:
 // otherwise it would expire in a long queue, every time.

@@ -19,8 +19,8 @@ const (
 // burst describes the extent groups that writes have allocated in quick succession.
 type burst struct {
 	until           time.Duration // when it ends, unless another extent group is allocated
-	lowest, highest block.RunIndex
-	last            block.RunIndex
+	lowest, highest block.GroupIndex
+	last            block.GroupIndex
 	// jumps counts the extent groups that lay before their predecessor by more than a quarter of the burst's
 	// span. About two in seven random writes do. Ascending writes do not, even if slightly reordered.
 	jumps int
@@ -28,15 +28,15 @@ type burst struct {
 }
 
 // add records an extent group that was allocated for a write.
-func (b *burst) add(run block.RunIndex, now time.Duration) {
+func (b *burst) add(group block.GroupIndex, now time.Duration) {
 	if now >= b.until {
-		*b = burst{lowest: run, highest: run, last: run}
+		*b = burst{lowest: group, highest: group, last: group}
 	}
-	b.lowest, b.highest = min(b.lowest, run), max(b.highest, run)
-	if run+(b.highest-b.lowest)/4 < b.last {
+	b.lowest, b.highest = min(b.lowest, group), max(b.highest, group)
+	if group+(b.highest-b.lowest)/4 < b.last {
 		b.jumps++
 	}
-	b.last, b.until = run, now+burstGap
+	b.last, b.until = group, now+burstGap
 }
 
 // allowance returns how many more extent groups may be allocated ahead.
@@ -49,19 +49,19 @@ func (b *burst) allowance(now time.Duration) int {
 
 // groupsAhead chooses the unallocated extent groups that join the batch, from within the burst's span.
 // They follow the batch's first group, so the remaining gaps stay scattered and writes to them still jump.
-func (b *allocation) runsAhead(c *Core) (runs []block.RunIndex) {
+func (b *allocation) groupsAhead(c *Core) (groups []block.GroupIndex) {
 	burst, batch := &b.burst, b.batch
-	limit := min(burst.allowance(c.clock.tick), MaxRunsPerBirth-len(batch))
+	limit := min(burst.allowance(c.clock.tick), MaxGroupsPerAllocation-len(batch))
 	if limit == 0 || c.info.Preallocate || !b.mayAllocateAhead(c) {
 		return nil
 	}
 	span, first := burst.highest-burst.lowest+1, max(batch[0], burst.lowest)-burst.lowest
-	for i := block.RunIndex(0); i < span && len(runs) < limit; i++ {
-		if run := burst.lowest + (first+i)%span; c.runs.at(run) == unallocated {
-			runs = append(runs, run)
+	for i := block.GroupIndex(0); i < span && len(groups) < limit; i++ {
+		if group := burst.lowest + (first+i)%span; c.groups.at(group) == unallocated {
+			groups = append(groups, group)
 		}
 	}
-	return runs
+	return groups
 }
 
 // mayAllocateAhead reports whether the volume is healthy and has no work that more extent groups would
@@ -69,23 +69,23 @@ func (b *allocation) runsAhead(c *Core) (runs []block.RunIndex) {
 func (b *allocation) mayAllocateAhead(c *Core) bool {
 	return c.Active() && !c.shortage.on && len(c.cloning.wanted) == 0 &&
 		c.migration.phase == migrationIdle && !c.migration.due &&
-		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.runs > 0 && !takesRunsAhead(cp) })
+		!slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.groups > 0 && !takesGroupsAhead(rep) })
 }
 
-func takesRunsAhead(cp *Copy) bool { return cp.inSync() && isComplete(cp) && !cp.room.full }
+func takesGroupsAhead(rep *Replica) bool { return rep.inSync() && isComplete(rep) && !rep.room.full }
 
 // reviewPlacement returns the placed extent groups to allocate. It drops those ahead unless the whole
 // batch is on healthy replicas of the volume, whose leases will cover them while the commit is pending.
-func (b *allocation) reviewPlacement(c *Core, runs []Run) []Run {
+func (b *allocation) reviewPlacement(c *Core, groups []ExtentGroup) []ExtentGroup {
 	unfit := func(disk block.DiskID) bool {
-		return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.Disk == disk && takesRunsAhead(cp) })
+		return !slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.Disk == disk && takesGroupsAhead(rep) })
 	}
 	if len(b.ahead) == 0 ||
-		b.mayAllocateAhead(c) && !slices.ContainsFunc(runs, func(r Run) bool { return slices.ContainsFunc(r.Disks, unfit) }) {
-		return runs
+		b.mayAllocateAhead(c) && !slices.ContainsFunc(groups, func(r ExtentGroup) bool { return slices.ContainsFunc(r.Disks, unfit) }) {
+		return groups
 	}
 	b.ahead = nil
-	return slices.DeleteFunc(runs, func(r Run) bool { return !slices.Contains(b.batch, r.Index) })
+	return slices.DeleteFunc(groups, func(r ExtentGroup) bool { return !slices.Contains(b.batch, r.Index) })
 }
 
 // proposesAhead reports whether extent groups may be committed that no request waits for.
@@ -94,12 +94,12 @@ func (b *allocation) proposesAhead() bool { return b.phase == allocProposed && l
 // extendBurst adds the committed batch to the burst.
 func (b *allocation) extendBurst(c *Core) {
 	b.burst.ahead += len(b.ahead)
-	for _, run := range b.batch {
-		b.burst.add(run, c.clock.tick)
+	for _, group := range b.batch {
+		b.burst.add(group, c.clock.tick)
 	}
 	if len(b.ahead) > 0 {
 		// Writes may have asked for some of the extent groups meanwhile.
-		b.wanted = slices.DeleteFunc(b.wanted, func(r block.RunIndex) bool { return c.runs.at(r) != wanted })
+		b.wanted = slices.DeleteFunc(b.wanted, func(r block.GroupIndex) bool { return c.groups.at(r) != wanted })
 		b.ahead = nil
 		c.wake(opBlocked)
 	}

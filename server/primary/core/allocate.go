@@ -12,16 +12,16 @@ import (
 // groups, seal new disks, allocate on every disk, and commit. A group is committed only when it is
 // durable on every in-sync replica of the group.
 type allocation struct {
-	wanted       []block.RunIndex // in order of demand, not in a batch yet
+	wanted       []block.GroupIndex // in order of demand, not in a batch yet
 	phase        allocPhase
-	batch        []block.RunIndex // the wanted extent groups that are being allocated
-	ahead        []block.RunIndex // allocated with them; not wanted in the group table until written to
+	batch        []block.GroupIndex // the wanted extent groups that are being allocated
+	ahead        []block.GroupIndex // allocated with them; not wanted in the group table until written to
 	burst        burst
-	placed       []Run
-	replicas     []*Copy      // the distinct replicas in placed
-	participants []*Copy      // those of them that allocate now
-	left         int          // outstanding BirthRuns
-	err          error        // from a failed BirthRuns
+	placed       []ExtentGroup
+	replicas     []*Replica   // the distinct replicas in placed
+	participants []*Replica   // those of them that allocate now
+	left         int          // outstanding AllocateGroups
+	err          error        // from a failed AllocateGroups
 	deferred     bool         // the next batch waits for a retry
 	full         bool         // the last batch found no room
 	fullDisk     block.DiskID // the disk that caused err; zero if the placement failed
@@ -37,8 +37,8 @@ type allocation struct {
 var errMissedAllocation = errors.New("an extent group was allocated while the replica was reconnecting")
 
 // without reports whether the current batch places extent groups on a replica without allocating them there.
-func (b *allocation) without(cp *Copy) bool {
-	return b.phase >= allocRunning && slices.Contains(b.replicas, cp) && !slices.Contains(b.participants, cp)
+func (b *allocation) without(rep *Replica) bool {
+	return b.phase >= allocRunning && slices.Contains(b.replicas, rep) && !slices.Contains(b.participants, rep)
 }
 
 type allocPhase uint8
@@ -47,17 +47,17 @@ const (
 	allocIdle     allocPhase = iota
 	allocPlacing             // Place is under way
 	allocSealing             // new replicas are being sealed
-	allocRunning             // BirthRuns are under way
+	allocRunning             // AllocateGroups are under way
 	allocDurable             // to be committed
-	allocProposed            // CommitRuns is under way, or in doubt
+	allocProposed            // CommitExtentGroups is under way, or in doubt
 )
 
 // want requests the allocation of the unallocated extent groups in [off, end).
 func (b *allocation) want(c *Core, off, end int64) {
-	for run := block.RunIndex(off >> c.runs.shift); run <= block.RunIndex((end-1)>>c.runs.shift); run++ {
-		if c.runs.at(run) == unallocated {
-			c.runs.put(run, wanted)
-			b.wanted = append(b.wanted, run)
+	for group := block.GroupIndex(off >> c.groups.shift); group <= block.GroupIndex((end-1)>>c.groups.shift); group++ {
+		if c.groups.at(group) == unallocated {
+			c.groups.put(group, wanted)
+			b.wanted = append(b.wanted, group)
 		}
 	}
 }
@@ -67,15 +67,15 @@ func (b *allocation) advance(c *Core) {
 	case allocIdle:
 		b.wantPreallocation(c)
 		if len(b.wanted) > 0 && !b.deferred && c.takeover.committed && c.leases.mayAllocate(c) {
-			n := min(len(b.wanted), MaxRunsPerBirth)
+			n := min(len(b.wanted), MaxGroupsPerAllocation)
 			if b.singly > 0 {
 				n, b.singly = 1, b.singly-1
 			}
 			b.batch = append(b.batch[:0], b.wanted[:n]...)
 			b.wanted = slices.Delete(b.wanted, 0, n)
 			b.phase, b.fullDisk = allocPlacing, block.DiskID{}
-			b.ahead = b.runsAhead(c)
-			c.act(Place{Runs: slices.Concat(b.batch, b.ahead)})
+			b.ahead = b.groupsAhead(c)
+			c.act(Place{ExtentGroups: slices.Concat(b.batch, b.ahead)})
 		}
 	case allocSealing:
 		b.start(c)
@@ -83,14 +83,14 @@ func (b *allocation) advance(c *Core) {
 }
 
 // Placed takes the result of Place.
-func (c *Core) Placed(runs []Run, err error) {
+func (c *Core) Placed(groups []ExtentGroup, err error) {
 	b := &c.allocation
 	if c.over != nil {
 		return
 	}
 	switch {
 	case err == nil:
-		err = checkPlacement(slices.Concat(b.batch, b.ahead), runs)
+		err = checkPlacement(slices.Concat(b.batch, b.ahead), groups)
 	case errors.Is(err, block.ErrStale), errors.Is(err, block.ErrNotFound):
 		c.reads.want()
 	}
@@ -98,13 +98,13 @@ func (c *Core) Placed(runs []Run, err error) {
 		c.allocation.failed(c, err)
 		return
 	}
-	b.placed, b.replicas = c.allocation.reviewPlacement(c, runs), b.replicas[:0]
+	b.placed, b.replicas = c.allocation.reviewPlacement(c, groups), b.replicas[:0]
 	for _, r := range b.placed {
 		for _, d := range r.Disks {
-			if cp := c.replicaOn(d); !slices.Contains(b.replicas, cp) {
-				cp.wanted = true
-				cp.deferred = false
-				b.replicas = append(b.replicas, cp)
+			if rep := c.replicaOn(d); !slices.Contains(b.replicas, rep) {
+				rep.wanted = true
+				rep.deferred = false
+				b.replicas = append(b.replicas, rep)
 			}
 		}
 	}
@@ -113,13 +113,13 @@ func (c *Core) Placed(runs []Run, err error) {
 }
 
 // checkPlacement checks that exactly the extent groups of the batch were placed.
-func checkPlacement(batch []block.RunIndex, runs []Run) error {
-	if len(runs) != len(batch) {
-		return fmt.Errorf("%w: the placement covers %d of %d extent groups", block.ErrInvalid, len(runs), len(batch))
+func checkPlacement(batch []block.GroupIndex, groups []ExtentGroup) error {
+	if len(groups) != len(batch) {
+		return fmt.Errorf("%w: the placement covers %d of %d extent groups", block.ErrInvalid, len(groups), len(batch))
 	}
-	for _, r := range runs {
+	for _, r := range groups {
 		if !slices.Contains(batch, r.Index) || len(r.Disks) == 0 {
-			return errNoMembers
+			return errNoReplicas
 		}
 	}
 	return nil
@@ -129,21 +129,21 @@ func checkPlacement(batch []block.RunIndex, runs []Run) error {
 // new and unreachable, gets the extent groups when it resyncs. If too few replicas remain, the batch
 // fails and is placed again.
 func (b *allocation) start(c *Core) {
-	var participants []*Copy
-	for _, cp := range b.replicas {
+	var participants []*Replica
+	for _, rep := range b.replicas {
 		switch {
-		case cp.state == replicaSealed && !cp.hasLayout(1): // no record may name a disk that has none itself
+		case rep.state == replicaSealed && !rep.hasLayout(1): // no record may name a disk that has none itself
 			return
-		case cp.state == replicaLive, cp.state == replicaResyncing, cp.state == replicaSealed && !cp.inSync():
-			participants = append(participants, cp)
-		case cp.commitPending: // wait until it is known whether it is marked in
+		case rep.state == replicaLive, rep.state == replicaResyncing, rep.state == replicaSealed && !rep.inSync():
+			participants = append(participants, rep)
+		case rep.commitPending: // wait until it is known whether it is marked in
 			return
-		case cp.recorded && !cp.inSync(): // marked out; its resync creates the extent groups
-		case cp.state != replicaUnreachable || !cp.deferred || cp.inSync() && !cp.leaveRefused &&
-			c.runs.coveredElsewhere(cp, isComplete):
+		case rep.recorded && !rep.inSync(): // marked out; its resync creates the extent groups
+		case rep.state != replicaUnreachable || !rep.deferred || rep.inSync() && !rep.markOutRefused &&
+			c.groups.coveredElsewhere(rep, isComplete):
 			return // a seal, a Takeover or a MarkOut comes first
-		case cp.inSync() || len(b.replicas) < 2:
-			b.failed(c, fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, cp.Disk, cp.problem))
+		case rep.inSync() || len(b.replicas) < 2:
+			b.failed(c, fmt.Errorf("%w: disk %s: %s", block.ErrUnavailable, rep.Disk, rep.problem))
 			return
 		}
 	}
@@ -154,25 +154,25 @@ func (b *allocation) start(c *Core) {
 		}
 	}
 	b.phase, b.left, b.err, b.participants = allocRunning, len(participants), nil, participants
-	for _, cp := range participants {
-		var runs []block.RunIndex
+	for _, rep := range participants {
+		var groups []block.GroupIndex
 		for _, r := range b.placed {
-			if slices.Contains(r.Disks, cp.Disk) {
-				runs = append(runs, r.Index)
+			if slices.Contains(r.Disks, rep.Disk) {
+				groups = append(groups, r.Index)
 			}
 		}
-		cp.allocate = call{running: true, life: cp.life}
-		cp.busy++
-		c.act(BirthRuns{Copy: cp, Runs: runs})
+		rep.allocate = call{running: true, life: rep.life}
+		rep.busy++
+		c.act(AllocateGroups{Replica: rep, ExtentGroups: groups})
 	}
 }
 
 // minParticipants returns how many disks must allocate an extent group before it is committed: the
 // policy's minimum, or fewer if the metadata service has already allowed that by marking replicas out.
-func (b *allocation) minParticipants(c *Core, r Run) int {
+func (b *allocation) minParticipants(c *Core, r ExtentGroup) int {
 	n := 0
 	for _, d := range r.Disks {
-		if cp := c.replicaOn(d); !cp.recorded || cp.inSync() {
+		if rep := c.replicaOn(d); !rep.recorded || rep.inSync() {
 			n++
 		}
 	}
@@ -181,14 +181,14 @@ func (b *allocation) minParticipants(c *Core, r Run) int {
 
 // dropParticipant drops a failed replica from the batch, if it is not required and enough others
 // remain. A disk that is only full must leave two, as when it is marked out.
-func (b *allocation) dropParticipant(c *Core, cp *Copy, cause error) bool {
-	left := slices.DeleteFunc(slices.Clone(b.participants), func(o *Copy) bool { return o == cp })
-	newAndFull := !cp.recorded && errors.Is(cause, block.ErrNoSpace)
-	tooFew := func(r Run) bool {
+func (b *allocation) dropParticipant(c *Core, rep *Replica, cause error) bool {
+	left := slices.DeleteFunc(slices.Clone(b.participants), func(o *Replica) bool { return o == rep })
+	newAndFull := !rep.recorded && errors.Is(cause, block.ErrNoSpace)
+	tooFew := func(r ExtentGroup) bool {
 		n := count(left, r)
 		return n < b.minParticipants(c, r) || newAndFull && n < 2
 	}
-	if cp.required() || slices.ContainsFunc(b.placed, tooFew) {
+	if rep.required() || slices.ContainsFunc(b.placed, tooFew) {
 		return false
 	}
 	b.participants = left
@@ -196,9 +196,9 @@ func (b *allocation) dropParticipant(c *Core, cp *Copy, cause error) bool {
 }
 
 // count returns how many of the replicas an extent group is placed on.
-func count(replicas []*Copy, r Run) (n int) {
-	for _, cp := range replicas {
-		if slices.Contains(r.Disks, cp.Disk) {
+func count(replicas []*Replica, r ExtentGroup) (n int) {
+	for _, rep := range replicas {
+		if slices.Contains(r.Disks, rep.Disk) {
 			n++
 		}
 	}
@@ -206,16 +206,16 @@ func count(replicas []*Copy, r Run) (n int) {
 }
 
 // Allocated takes the result of AllocateGroups.
-func (c *Core) Born(cp *Copy, err error) {
+func (c *Core) Allocated(rep *Replica, err error) {
 	b := &c.allocation
 	refused := errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrPrecondition)
 	if errors.Is(err, block.ErrTooLarge) || refused && len(b.ahead) > 0 { // the replica stays in service
-		c.answered(cp, &cp.allocate, "allocate", nil)
+		c.answered(rep, &rep.allocate, "allocate", nil)
 		b.err = err
-	} else if !c.answered(cp, &cp.allocate, "allocate", err) && !c.allocation.dropParticipant(c, cp, err) && b.err == nil {
-		b.err, b.fullDisk = err, cp.Disk
+	} else if !c.answered(rep, &rep.allocate, "allocate", err) && !c.allocation.dropParticipant(c, rep, err) && b.err == nil {
+		b.err, b.fullDisk = err, rep.Disk
 		if err == nil {
-			b.err = fmt.Errorf("%w: disk %s became unreachable", block.ErrUnavailable, cp.Disk)
+			b.err = fmt.Errorf("%w: disk %s became unreachable", block.ErrUnavailable, rep.Disk)
 		}
 	}
 	if b.left--; b.left > 0 || c.over != nil {
@@ -230,33 +230,33 @@ func (c *Core) Born(cp *Copy, err error) {
 
 // command builds the command that commits the batch. Disks that are new to the volume are
 // marked in if they allocated the extent groups, and out otherwise.
-func (b *allocation) command(c *Core) CommitRuns {
-	cmd := CommitRuns{Runs: b.placed}
-	for _, cp := range b.replicas {
+func (b *allocation) command(c *Core) CommitExtentGroups {
+	cmd := CommitExtentGroups{ExtentGroups: b.placed}
+	for _, rep := range b.replicas {
 		switch {
-		case cp.recorded:
-		case slices.Contains(b.participants, cp):
-			cmd.Members = append(cmd.Members,
-				Membership{Disk: cp.Disk, In: true, Incarnation: cp.seal.Incarnation, Admitted: c.generation})
+		case rep.recorded:
+		case slices.Contains(b.participants, rep):
+			cmd.Replicas = append(cmd.Replicas,
+				ReplicaRecord{Disk: rep.Disk, In: true, Incarnation: rep.seal.Incarnation, Admitted: c.generation})
 		default:
-			cmd.Members = append(cmd.Members, Membership{Disk: cp.Disk})
+			cmd.Replicas = append(cmd.Replicas, ReplicaRecord{Disk: rep.Disk})
 		}
 	}
 	return cmd
 }
 
-// committed applies a committed CommitRuns and unblocks the requests that waited for it.
-func (b *allocation) committed(c *Core, cmd CommitRuns) {
-	for _, m := range cmd.Members {
+// committed applies a committed CommitExtentGroups and unblocks the requests that waited for it.
+func (b *allocation) committed(c *Core, cmd CommitExtentGroups) {
+	for _, m := range cmd.Replicas {
 		c.addReplica(c.replicaOn(m.Disk), m)
 	}
-	for _, cp := range b.replicas {
-		if !slices.Contains(b.participants, cp) {
-			c.reseal(cp)
+	for _, rep := range b.replicas {
+		if !slices.Contains(b.participants, rep) {
+			c.reseal(rep)
 		}
 	}
-	for _, r := range cmd.Runs {
-		c.commitRun(r)
+	for _, r := range cmd.ExtentGroups {
+		c.commitGroup(r)
 	}
 	b.phase, b.full, b.problem = allocIdle, false, ""
 	b.preallocation.notBefore = 0
@@ -266,31 +266,31 @@ func (b *allocation) committed(c *Core, cmd CommitRuns) {
 
 // addReplica records a disk that is new to the volume. It needs no initial sync, because it holds
 // no acknowledged data from earlier.
-func (c *Core) addReplica(cp *Copy, m Membership) {
-	cp.record(m)
-	if m.In && cp.state == replicaSealed && cp.seal.Incarnation == m.Incarnation {
-		cp.reconciled = c.reconciliation.number
-		c.live(cp)
+func (c *Core) addReplica(rep *Replica, m ReplicaRecord) {
+	rep.setRecord(m)
+	if m.In && rep.state == replicaSealed && rep.seal.Incarnation == m.Incarnation {
+		rep.reconciled = c.reconciliation.number
+		c.live(rep)
 	}
 }
 
 // reseal forces another seal of a replica whose extent groups changed after its seal began. Only a seal
 // after the commit finds out which extents it lacks.
-func (c *Core) reseal(cp *Copy) {
-	switch cp.state {
+func (c *Core) reseal(rep *Replica) {
+	switch rep.state {
 	case replicaSealing:
-		cp.seal.outdated = true
+		rep.seal.outdated = true
 	case replicaSealed, replicaResyncing:
-		c.lose(cp, errMissedAllocation)
+		c.lose(rep, errMissedAllocation)
 	}
 }
 
-func (c *Core) commitRun(r Run) {
-	replicas := make([]*Copy, len(r.Disks))
+func (c *Core) commitGroup(r ExtentGroup) {
+	replicas := make([]*Replica, len(r.Disks))
 	for i, d := range r.Disks {
 		replicas[i] = c.replicaOn(d)
 	}
-	c.runs.put(r.Index, c.runs.setOf(replicas))
+	c.groups.put(r.Index, c.groups.setOf(replicas))
 }
 
 // failed abandons the batch. Waiting requests are retried, unless space is short and they
@@ -308,7 +308,7 @@ func (b *allocation) failed(c *Core, err error) {
 	b.deferred, b.full = true, full
 	if full {
 		for op := c.lists[opAllocating].head; op != nil; op = op.next {
-			if op.Req.Op.Mutates() && c.runs.touches(op, b.batch) {
+			if op.Req.Op.Mutates() && c.groups.touches(op, b.batch) {
 				c.shortage.noteRefusal(c, op, b.fullDisk, err)
 			}
 		}
@@ -328,16 +328,16 @@ func (b *allocation) failed(c *Core, err error) {
 // that is nil; the others ask for their extent groups again, in the old order.
 func (b *allocation) returnBatch(c *Core, err error) {
 	b.phase = allocIdle
-	for _, run := range b.batch {
-		c.runs.put(run, unallocated)
+	for _, group := range b.batch {
+		c.groups.put(group, unallocated)
 	}
-	for _, cp := range b.replicas {
-		cp.wanted = false
+	for _, rep := range b.replicas {
+		rep.wanted = false
 	}
 	var next *Op
 	for op := c.lists[opAllocating].head; op != nil; op = next {
 		next = op.next
-		if err != nil && c.runs.touches(op, b.batch) {
+		if err != nil && c.groups.touches(op, b.batch) {
 			c.finish(op, err)
 			continue
 		}
@@ -355,8 +355,8 @@ func (b *allocation) mayBeAllocated(set setIndex) bool {
 	return set == wanted && b.phase == allocProposed
 }
 
-// addingReplicas reports whether a pending CommitRuns may already have added disks to the volume.
+// addingReplicas reports whether a pending CommitExtentGroups may already have added disks to the volume.
 func (b *allocation) addingReplicas() bool {
 	return b.phase == allocProposed &&
-		slices.ContainsFunc(b.replicas, func(cp *Copy) bool { return !cp.recorded })
+		slices.ContainsFunc(b.replicas, func(rep *Replica) bool { return !rep.recorded })
 }

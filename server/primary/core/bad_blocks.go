@@ -10,26 +10,26 @@ type badBlocks struct {
 
 // CheckReplica patrols the regions in which a disk has found bad blocks.
 func (c *Core) CheckReplica(disk block.DiskID) {
-	for _, cp := range c.replicas {
-		if cp.Disk == disk {
-			cp.badBlocks.reported, c.usedAt = true, c.clock.tick
+	for _, rep := range c.replicas {
+		if rep.Disk == disk {
+			rep.badBlocks.reported, c.usedAt = true, c.clock.tick
 		}
 	}
 }
 
 func (k *scrubbing) listBadBlocks(c *Core) {
-	for _, cp := range c.replicas {
-		if cp.badBlocks.reported && !cp.badBlocks.listing && cp.holdsData() && cp.state == replicaLive && cp.seal.checksums {
-			cp.badBlocks = badBlocks{listing: true}
-			cp.busy++
-			c.act(ListStale{Copy: cp})
+	for _, rep := range c.replicas {
+		if rep.badBlocks.reported && !rep.badBlocks.listing && rep.holdsData() && rep.state == replicaLive && rep.seal.checksums {
+			rep.badBlocks = badBlocks{listing: true}
+			rep.busy++
+			c.act(ListStale{Replica: rep})
 		}
 	}
 }
 
 // badBlocksListed puts the regions at the front of the patrol.
-func (k *scrubbing) badBlocksListed(c *Core, cp *Copy, regions []block.ExtentMarks, err error) {
-	if cp.badBlocks.listing = false; err != nil { // the disk repeats its report
+func (k *scrubbing) badBlocksListed(c *Core, rep *Replica, regions []block.DirtyExtent, err error) {
+	if rep.badBlocks.listing = false; err != nil { // the disk repeats its report
 		return
 	}
 	k.patrol = k.toPatrol(c, regions, k.patrol)

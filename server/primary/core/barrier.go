@@ -22,22 +22,22 @@ func (b *barrier) hold(c *Core) {
 	if b.raised = needed; !needed {
 		return
 	}
-	for _, cp := range c.replicas {
-		if cp.needsFlush() && cp.syncable() && !b.flushed(cp) {
-			c.startSync(cp)
+	for _, rep := range c.replicas {
+		if rep.needsFlush() && rep.syncable() && !b.flushed(rep) {
+			c.startSync(rep)
 		}
 	}
 }
 
 // flushed reports whether the barrier guarantees that a replica has all acknowledged data durably.
-func (b *barrier) flushed(cp *Copy) bool {
-	return b.raised && cp.syncable() && cp.sync.passed == b.number
+func (b *barrier) flushed(rep *Replica) bool {
+	return b.raised && rep.syncable() && rep.sync.passed == b.number
 }
 
 // writeThroughReady reports whether a wanted write-through can be confirmed.
 func (b *barrier) writeThroughReady(c *Core) bool {
 	return c.info.WantsWriteThrough &&
-		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.needsFlush() && !b.flushed(cp) })
+		!slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.needsFlush() && !b.flushed(rep) })
 }
 
 // writeThroughConfirmed applies a committed ConfirmWriteThrough, unless the core has already read a

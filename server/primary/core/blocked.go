@@ -14,36 +14,36 @@ type outage struct {
 }
 
 // reportUnreachable logs the first failure of an outage.
-func (c *Core) reportUnreachable(cp *Copy) {
-	if cp.outage.logged || cp.seal.switching || !cp.holdsData() {
+func (c *Core) reportUnreachable(rep *Replica) {
+	if rep.outage.logged || rep.seal.switching || !rep.holdsData() {
 		return
 	}
-	cp.outage.logged = true
-	c.report(EventReplicaUnreachable, cp.Disk, "the replica on disk %s is out of service: %s", cp.Disk, cp.problem)
+	rep.outage.logged = true
+	c.report(EventReplicaUnreachable, rep.Disk, "the replica on disk %s is out of service: %s", rep.Disk, rep.problem)
 }
 
 // countOutages advances each outage by one tick, and announces those that last.
 func (c *Core) countOutages() {
-	for _, cp := range c.replicas {
-		o := &cp.outage
-		if !o.logged || !cp.holdsData() { // its extent groups may have moved away
-			c.endOutage(cp)
-		} else if o.ticks++; o.ticks >= blockedTicks && !o.announced && cp.problem != "" {
+	for _, rep := range c.replicas {
+		o := &rep.outage
+		if !o.logged || !rep.holdsData() { // its extent groups may have moved away
+			c.endOutage(rep)
+		} else if o.ticks++; o.ticks >= blockedTicks && !o.announced && rep.problem != "" {
 			o.announced = true
-			c.report("VolumeBlocked", cp.Disk, "requests to %s are waiting for disk %s: %s",
-				text.Count(cp.runs, "extent group"), cp.Disk, cp.problem)
+			c.report("VolumeBlocked", rep.Disk, "requests to %s are waiting for disk %s: %s",
+				text.Count(rep.groups, "extent group"), rep.Disk, rep.problem)
 		}
 	}
 }
 
 // endOutage notes that requests no longer wait for a replica.
-func (c *Core) endOutage(cp *Copy) {
+func (c *Core) endOutage(rep *Replica) {
 	switch {
-	case !cp.outage.announced:
-	case cp.state == replicaLive:
-		c.report("VolumeResumed", cp.Disk, "disk %s is back in service", cp.Disk)
+	case !rep.outage.announced:
+	case rep.state == replicaLive:
+		c.report("VolumeResumed", rep.Disk, "disk %s is back in service", rep.Disk)
 	default:
-		c.report("VolumeResumed", cp.Disk, "requests no longer wait for disk %s", cp.Disk)
+		c.report("VolumeResumed", rep.Disk, "requests no longer wait for disk %s", rep.Disk)
 	}
-	cp.outage = outage{}
+	rep.outage = outage{}
 }

@@ -14,11 +14,11 @@ type Check struct {
 	Offset, Length int64
 	// Sequence numbers its writes. If it is 0, the check ends when it finds that it has to write.
 	Sequence block.Sequence
-	Sources  []*Copy // the replicas that vote, in order of preference
-	Targets  []*Copy // the replicas to repair, which may be among the sources
+	Sources  []*Replica // the replicas that vote, in order of preference
+	Targets  []*Replica // the replicas to repair, which may be among the sources
 	// Leaving is the replica that is about to be deleted, or nil. In a conflict, the target of a
 	// migration takes its version, which would otherwise be lost.
-	Leaving *Copy
+	Leaving *Replica
 
 	// How it judges the sources. Equal and Cautious exclude each other.
 	Equal     bool // the sources should be identical
@@ -45,7 +45,7 @@ func (Check) action() {}
 // CheckResult is the outcome of a Check.
 type CheckResult struct {
 	Err error
-	Of  *Copy // the replica that caused Err
+	Of  *Replica // the replica that caused Err
 	// SourceFailed means that Err is a failed read of a block that Of was found to have.
 	SourceFailed bool
 	// Stopped means that a check without a Sequence has to write, or a Tentative one needs sources.
@@ -71,14 +71,16 @@ type Finding struct {
 const giveUpAfter = 2
 
 // verifies reports whether a replica was sealed with checksums.
-func (cp *Copy) verifies() bool { return cp.seal.checksums || cp.host != nil && cp.host.seal.checksums }
+func (rep *Replica) verifies() bool {
+	return rep.seal.checksums || rep.host != nil && rep.host.seal.checksums
+}
 
 // suspect reports whether a crash has made some of a replica's checksums uncertain.
-func (cp *Copy) suspect() bool { return cp.seal.checksums && cp.seal.Suspect }
+func (rep *Replica) suspect() bool { return rep.seal.checksums && rep.seal.Suspect }
 
 // checksAlone reports whether a repair has work even if a stretch has only one replica.
 func (m *repair) checksAlone(set *replicaSet) bool {
-	return m.kind.verifies() || m.kind == kindReconcile && slices.ContainsFunc(set.replicas, (*Copy).suspect)
+	return m.kind.verifies() || m.kind == kindReconcile && slices.ContainsFunc(set.replicas, (*Replica).suspect)
 }
 
 // checks reports whether a repair of a stretch is a Check instead of a RepairRange for each target.
@@ -86,31 +88,31 @@ func (c *Core) checks(m *repair, set *replicaSet) bool {
 	if m.compares(set) || m.kind == kindResync && m.selected != nil {
 		return true
 	}
-	if !slices.ContainsFunc(set.replicas, (*Copy).verifies) {
+	if !slices.ContainsFunc(set.replicas, (*Replica).verifies) {
 		return false
 	}
 	return !m.migrates() || m.phase == phaseThorough || c.info.Unchecked
 }
 
 // planCheck completes the Check of a stretch. It returns false if it has to wait for a replica.
-func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool) {
+func (c *Core) planCheck(a Check, set *replicaSet, from *Replica) (_ Check, ok bool) {
 	m, end := a.Op.repair, a.Offset+a.Length
 	// After a crash, a lost write can match an outdated checksum, and must not undo a good block.
 	a.Preferred = from == m.from && (m.kind != kindReconcile || !from.suspect())
-	a.Sources, a.Uncached = []*Copy{from}, m.kind == kindScrub || m.leaving != nil
+	a.Sources, a.Uncached = []*Replica{from}, m.kind == kindScrub || m.leaving != nil
 	a.Equal = (m.kind.verifies() || m.kind == kindResync) && len(m.bad) == 0 && m.overtook != overtookPartial &&
 		!c.diverged && c.reconciliation.finished()
 	a.Cautious, a.Store = m.kind.verifies() && !a.Equal, m.kind == kindScrub && m.step.stores
 	a.Turn, a.Leaving, a.selected, a.selectedFrom = m.turn, m.leaving, m.selected, m.selectedFrom
 	if j := m.resyncing; j != nil {
 		a.Fetches = j.host != nil || c.info.Snapshot || from.local
-		a.Resync, a.GiveUp = true, j.verifies() && c.damage.unreadable[c.geometry.Run(a.Offset)] >= giveUpAfter
+		a.Resync, a.GiveUp = true, j.verifies() && c.damage.unreadable[c.geometry.ExtentGroup(a.Offset)] >= giveUpAfter
 		if j.host == nil && m.phase == phaseOptimistic && !c.info.Unchecked {
 			a.Tentative = true
 			return a, true
 		}
-		if slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
-			return cp.inSync() && !cp.serves(c.geometry, a.Offset, end) && !a.Op.skips(cp)
+		if slices.ContainsFunc(set.replicas, func(rep *Replica) bool {
+			return rep.inSync() && !rep.serves(c.geometry, a.Offset, end) && !a.Op.skips(rep)
 		}) {
 			if m.phase == phaseThorough || c.info.Unchecked {
 				return a, false
@@ -130,9 +132,9 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Copy) (_ Check, ok bool
 // Checked takes the result of Check.
 func (c *Core) Checked(a Check, r CheckResult) {
 	m := a.Op.repair
-	for _, cp := range slices.Concat(a.Sources, a.Targets) {
-		cp.busy--
-		c.audit.returned(cp)
+	for _, rep := range slices.Concat(a.Sources, a.Targets) {
+		rep.busy--
+		c.audit.returned(rep)
 	}
 	c.damage.note(c, r.Findings)
 	switch {
@@ -156,7 +158,7 @@ func (c *Core) checkEnded(a Check, r *CheckResult) {
 		c.diverged = true
 	}
 	if r.Unreadable && a.Resync && !m.obsolete() {
-		c.damage.noteUnreadable(c.geometry.Run(a.Offset))
+		c.damage.noteUnreadable(c.geometry.ExtentGroup(a.Offset))
 		c.lose(m.resyncing, errNoSource)
 	}
 	if a.Equal && r.intact() {
@@ -169,16 +171,16 @@ func (c *Core) checkEnded(a Check, r *CheckResult) {
 		m.verification.add(a, r)
 	}
 	if m.kind == kindScrub {
-		set := c.runs.committed(block.RunIndex(a.Offset >> c.runs.shift))
+		set := c.groups.committed(block.GroupIndex(a.Offset >> c.groups.shift))
 		m.step.add(a, r, a.Equal && len(a.Sources) == len(set.replicas))
 	}
 }
 
 // repairAround repairs a range that a replica could not read, after its request was served by
 // another. Damage seldom ends at a request's edge, so a check covers whole steps.
-func (c *Core) repairAround(cp *Copy, off, length int64) {
-	if !cp.verifies() {
-		c.startRepair(badSectorsRepair(off, length, cp))
+func (c *Core) repairAround(rep *Replica, off, length int64) {
+	if !rep.verifies() {
+		c.startRepair(badSectorsRepair(off, length, rep))
 		return
 	}
 	start, end := off/RepairStep*RepairStep, min(c.info.Size, (off+length+RepairStep-1)/RepairStep*RepairStep)
@@ -188,7 +190,7 @@ func (c *Core) repairAround(cp *Copy, off, length int64) {
 // mayCheckAndRetry reports whether a check could still help a request that has failed on all
 // replicas. Each request gets at most one.
 func (c *Core) mayCheckAndRetry(op *Op) bool {
-	return !op.checked && slices.ContainsFunc(op.bad, (*Copy).verifies)
+	return !op.checked && slices.ContainsFunc(op.bad, (*Replica).verifies)
 }
 
 // checkAndRetry starts a check of a failed request's window, and queues the request behind it. The
@@ -205,9 +207,9 @@ var errSwitching = fmt.Errorf("%w: checksums are being switched on or off", bloc
 
 // switchChecksums seals the next live replica again whose mode differs from the volume's.
 func (c *Core) switchChecksums() {
-	i := slices.IndexFunc(c.replicas, func(cp *Copy) bool { return cp.state == replicaLive && cp.seal.checksums != c.info.Checksums })
+	i := slices.IndexFunc(c.replicas, func(rep *Replica) bool { return rep.state == replicaLive && rep.seal.checksums != c.info.Checksums })
 	if i < 0 || !c.serving || c.handover != handoverNone || c.cloning.phase != cloneIdle || c.commands.pending != nil ||
-		c.allocation.phase != allocIdle || c.admitting() || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.seal.switching }) {
+		c.allocation.phase != allocIdle || c.admitting() || slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.seal.switching }) {
 		return
 	}
 	c.replicas[i].seal.switching = true

@@ -8,12 +8,12 @@ import (
 
 // migrationState is a replica's part in migrations, and the cleanup that they leave on its disk.
 type migrationState struct {
-	hosted    bool             // it was a migration's target, and may hold a partial extent group
-	adopted   uint64           // for a guest, its life when its host adopted the extent group
-	hostLife  uint64           // the host's life at that time
-	leftover  bool             // extent groups that migrated away must be deleted from its disk
-	unsettled []block.RunIndex // migrated extent groups that the disk must keep or delete
-	since     uint64           // migration epoch in which the last of them left
+	hosted    bool               // it was a migration's target, and may hold a partial extent group
+	adopted   uint64             // for a guest, its life when its host adopted the extent group
+	hostLife  uint64             // the host's life at that time
+	leftover  bool               // extent groups that migrated away must be deleted from its disk
+	unsettled []block.GroupIndex // migrated extent groups that the disk must keep or delete
+	since     uint64             // migration epoch in which the last of them left
 	cleanup   call
 }
 
@@ -41,13 +41,13 @@ func (e *epochs) drained(epoch uint64) bool {
 
 // vacate schedules the deletion of extent groups that have left a replica, and retries the writes for
 // which it had no room.
-func (c *Core) vacate(from *Copy, runs ...block.RunIndex) {
-	from.membership.Moved = c.generation
+func (c *Core) vacate(from *Replica, groups ...block.GroupIndex) {
+	from.record.Moved = c.generation
 	if from.state >= replicaSealed {
-		from.migration.unsettled, from.migration.since = append(from.migration.unsettled, runs...), c.epochs.current
+		from.migration.unsettled, from.migration.since = append(from.migration.unsettled, groups...), c.epochs.current
 		// A later resync must not restore them.
 		from.seal.Lost = slices.DeleteFunc(slices.Clone(from.seal.Lost), func(x block.ExtentIndex) bool {
-			return slices.Contains(runs, x.RunOf())
+			return slices.Contains(groups, x.GroupOf())
 		})
 	} else {
 		c.reseal(from) // its seal may be under way
@@ -60,48 +60,48 @@ func (c *Core) vacate(from *Copy, runs ...block.RunIndex) {
 const cleanupBatch = 4
 
 // startCleanup tells a replica which migrated extent groups to keep and which to delete.
-func (c *Core) startCleanup(cp *Copy) {
-	if len(cp.migration.unsettled) == 0 || cp.migration.cleanup.running || cp.deferred || c.commands.migrationPending(c, cp) || !c.layouts.knowsRemovals(cp) || !c.epochs.drained(cp.migration.since) {
+func (c *Core) startCleanup(rep *Replica) {
+	if len(rep.migration.unsettled) == 0 || rep.migration.cleanup.running || rep.deferred || c.commands.migrationPending(c, rep) || !c.layouts.knowsRemovals(rep) || !c.epochs.drained(rep.migration.since) {
 		return
 	}
-	if cp.resync != nil && cp.resync.phase == resyncRestoring { // Restore could recreate a deleted extent group
+	if rep.resync != nil && rep.resync.phase == resyncRestoring { // Restore could recreate a deleted extent group
 		return
 	}
-	a := SettleRuns{Copy: cp}
-	slices.Sort(cp.migration.unsettled)
-	all := slices.Compact(cp.migration.unsettled)
+	a := SettleGroups{Replica: rep}
+	slices.Sort(rep.migration.unsettled)
+	all := slices.Compact(rep.migration.unsettled)
 	n := min(len(all), cleanupBatch)
 	for _, r := range all[:n] {
-		if set := c.runs.at(r); set >= firstSet && slices.Contains(c.runs.set(set).replicas, cp) {
+		if set := c.groups.at(r); set >= firstSet && slices.Contains(c.groups.set(set).replicas, rep) {
 			a.Here = append(a.Here, r)
 		} else {
 			a.Gone = append(a.Gone, r)
 		}
 	}
-	cp.migration.unsettled = slices.Clone(all[n:])
-	cp.migration.cleanup = call{running: true, life: cp.life}
-	cp.busy++
+	rep.migration.unsettled = slices.Clone(all[n:])
+	rep.migration.cleanup = call{running: true, life: rep.life}
+	rep.busy++
 	c.act(a)
 }
 
-// Settled takes the result of SettleRuns.
-func (c *Core) Settled(a SettleRuns, err error) {
-	cp := a.Copy
-	switch done := c.answered(cp, &cp.migration.cleanup, "clean up after migration", err); {
+// Settled takes the result of SettleGroups.
+func (c *Core) Settled(a SettleGroups, err error) {
+	rep := a.Replica
+	switch done := c.answered(rep, &rep.migration.cleanup, "clean up after migration", err); {
 	case done && len(a.Gone) > 0:
-		c.stamps.need(c, cp)
-	case !done && cp.deferred: // the disk is full; retry later
-		cp.migration.unsettled = append(cp.migration.unsettled, append(a.Here, a.Gone...)...)
+		c.stamps.need(c, rep)
+	case !done && rep.deferred: // the disk is full; retry later
+		rep.migration.unsettled = append(rep.migration.unsettled, append(a.Here, a.Gone...)...)
 	}
 }
 
 // cleanupUnconfirmed reports whether the metadata service awaits confirmation that an in-sync
 // replica has deleted the extent groups that migrated off it. One confirmation follows the last group.
-func (c *Core) cleanupUnconfirmed(cp *Copy) bool {
-	return cp.inSync() && cp.membership.Moved > 0 && (cp.runs == 0 || cp.Disk != c.migration.plan.From)
+func (c *Core) cleanupUnconfirmed(rep *Replica) bool {
+	return rep.inSync() && rep.record.Moved > 0 && (rep.groups == 0 || rep.Disk != c.migration.plan.From)
 }
 
 // cleanedUp reports whether a replica has no migration left to clean up.
-func (cp *Copy) cleanedUp() bool {
-	return len(cp.migration.unsettled) == 0 && !cp.migration.cleanup.running
+func (rep *Replica) cleanedUp() bool {
+	return len(rep.migration.unsettled) == 0 && !rep.migration.cleanup.running
 }

@@ -7,16 +7,16 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // clone is the progress of a snapshot or clone of this volume. One runs at a time. A failed attempt
 // is restarted and then captures a later point in time. No mutation is in flight while the replicas
 // capture it.
 type clone struct {
-	wanted    []PendingCut // all pending clones, in order
+	wanted    []PendingClone // all pending clones, in order
 	phase     clonePhase
-	next      PendingCut    // the current clone, with this attempt's generation
+	next      PendingClone  // the current clone, with this attempt's generation
 	parts     []part        // the participating replicas
 	full      block.DiskID  // the replica that has left this attempt for lack of space
 	at        time.Duration // the last Tick before the point in time
@@ -41,16 +41,16 @@ const (
 	cloneSyncing              // the replicas are being synced
 	cloneOffering             // the leader waits for the other sources of a group snapshot
 	clonePausing              // new mutations wait while running ones finish
-	cloneTaking               // CutCopy runs on all replicas; mutations still wait
-	cloneTaken                // TakeCut must be the next command
-	cloneFinishing            // FinishCopy runs on all replicas
-	cloneFinished             // FinishCut is to be committed
+	cloneTaking               // StartClone runs on all replicas; mutations still wait
+	cloneTaken                // TakeClone must be the next command
+	cloneFinishing            // AwaitClone runs on all replicas
+	cloneFinished             // FinishClone is to be committed
 )
 
 // part is a replica that takes part in a clone, with its life at that time.
 type part struct {
-	replica *Copy
-	member  member.Replica
+	replica *Replica
+	handle  replicaio.Replica
 	life    uint64
 }
 
@@ -79,20 +79,20 @@ func (k *clone) pauseLimit() int {
 }
 
 func (k *clone) wants(volume block.VolumeID) bool {
-	return slices.ContainsFunc(k.wanted, func(p PendingCut) bool { return p.Volume == volume })
+	return slices.ContainsFunc(k.wanted, func(p PendingClone) bool { return p.Volume == volume })
 }
 
 // choose returns the clone to start. It rotates, so that a failing clone does not block the others.
 // A group that waits for another source lets a single clone go first.
-func (k *clone) choose() PendingCut {
-	if i := slices.IndexFunc(k.wanted, func(p PendingCut) bool { return !p.Grouped }); i >= 0 && k.offered {
+func (k *clone) choose() PendingClone {
+	if i := slices.IndexFunc(k.wanted, func(p PendingClone) bool { return !p.Grouped }); i >= 0 && k.offered {
 		return k.wanted[i]
 	}
 	return k.wanted[k.attempts%len(k.wanted)]
 }
 
 // begin makes a pending clone the current one, in a new generation.
-func (k *clone) begin(p PendingCut) {
+func (k *clone) begin(p PendingClone) {
 	k.next, k.attempt, k.offered, k.full = p, 0, false, block.DiskID{}
 	k.next.Generation++
 }
@@ -124,7 +124,7 @@ func (k *clone) advance(c *Core) {
 		}
 	case cloneSyncing:
 		switch {
-		case c.commands.pending != nil || slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.sync.forClone > 0 && cp.holdsData() }):
+		case c.commands.pending != nil || slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.sync.forClone > 0 && rep.holdsData() }):
 		case k.next.Grouped:
 			k.offerPause(c)
 		default:
@@ -148,11 +148,11 @@ func (k *clone) start(c *Core) {
 	synced := k.offered && next.Volume == k.next.Volume
 	k.begin(next)
 	k.phase = cloneSyncing
-	for _, cp := range c.replicas {
-		if cp.holdsData() && !synced {
+	for _, rep := range c.replicas {
+		if rep.holdsData() && !synced {
 			// A sync that has already started does not count.
-			if cp.sync.forClone = cloneSyncs; cp.sync.running {
-				cp.sync.forClone++
+			if rep.sync.forClone = cloneSyncs; rep.sync.running {
+				rep.sync.forClone++
 			}
 		}
 	}
@@ -162,7 +162,7 @@ func (k *clone) start(c *Core) {
 
 // allLive reports whether every replica that may hold acknowledged data is live.
 func (c *Core) allLive() bool {
-	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && cp.state != replicaLive })
+	return !slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.holdsData() && rep.state != replicaLive })
 }
 
 // obstacle returns the reason why the current attempt cannot succeed, or nil.
@@ -200,11 +200,11 @@ var (
 func (k *clone) take(c *Core) {
 	k.identical = c.identical()
 	k.phase, k.parts, k.at, k.version = cloneTaking, k.parts[:0], c.clock.tick, c.info.Version
-	for _, cp := range c.replicas {
-		if cp.holdsData() {
-			k.parts = append(k.parts, part{cp, cp.Member, cp.life})
-			c.act(CutCopy{Copy: cp, Member: cp.Member, Cut: block.Cut{
-				Volume: k.next.Volume, Name: k.next.Name, Size: k.next.Size, Generation: k.next.Generation, Runs: c.runs.allocatedOn(cp),
+	for _, rep := range c.replicas {
+		if rep.holdsData() {
+			k.parts = append(k.parts, part{rep, rep.Handle, rep.life})
+			c.act(StartClone{Replica: rep, Handle: rep.Handle, Clone: block.Clone{
+				Volume: k.next.Volume, Name: k.next.Name, Size: k.next.Size, Generation: k.next.Generation, ExtentGroups: c.groups.allocatedOn(rep),
 				Snapshot: k.next.Snapshot, Description: k.next.Description, Identical: k.identical,
 			}})
 		}
@@ -215,8 +215,8 @@ func (k *clone) take(c *Core) {
 }
 
 // CloneStarted takes the result of StartClone.
-func (c *Core) Cut(a CutCopy, err error) {
-	if c.cloning.partDone(c, a.Copy, err) {
+func (c *Core) CloneStarted(a StartClone, err error) {
+	if c.cloning.partDone(c, a.Replica, err) {
 		c.cloning.resumeIfTaken(c)
 	}
 }
@@ -236,11 +236,11 @@ func (k *clone) taken(c *Core) {
 	c.wake(opBlocked)
 }
 
-// CopyFinished takes the result of FinishCopy.
-func (c *Core) CopyFinished(a FinishCopy, err error) { c.cloning.partDone(c, a.Copy, err) }
+// CloneAwaited takes the result of AwaitClone.
+func (c *Core) CloneAwaited(a AwaitClone, err error) { c.cloning.partDone(c, a.Replica, err) }
 
 // partDone records a replica's result. It returns false if the core has ended.
-func (k *clone) partDone(c *Core, cp *Copy, err error) bool {
+func (k *clone) partDone(c *Core, rep *Replica, err error) bool {
 	k.left--
 	switch {
 	case c.over != nil:
@@ -248,22 +248,22 @@ func (k *clone) partDone(c *Core, cp *Copy, err error) bool {
 	case errors.Is(err, block.ErrStale) && k.phase == cloneTaking:
 		c.depose(err)
 		return false
-	case errors.Is(err, block.ErrNoSpace) && k.mayGoWithout(c, cp):
-		k.full, k.parts = cp.Disk, slices.DeleteFunc(k.parts, func(p part) bool { return p.replica == cp })
+	case errors.Is(err, block.ErrNoSpace) && k.mayGoWithout(c, rep):
+		k.full, k.parts = rep.Disk, slices.DeleteFunc(k.parts, func(p part) bool { return p.replica == rep })
 	case err != nil && k.err == nil:
-		k.err = fmt.Errorf("disk %s: %w", cp.Disk, err)
-		cp.sync.diskChanged = true // perhaps its open instance has ended
-		c.wake(opBlocked)          // do not wait for the other replicas
+		k.err = fmt.Errorf("disk %s: %w", rep.Disk, err)
+		rep.sync.diskChanged = true // perhaps its open instance has ended
+		c.wake(opBlocked)           // do not wait for the other replicas
 	}
 	return true
 }
 
 // mayGoWithout reports whether the attempt goes on without a replica that has no room. As for a
 // write, each of its extent groups must keep two others. The leader first gets time to reclaim space.
-func (k *clone) mayGoWithout(c *Core, cp *Copy) bool {
+func (k *clone) mayGoWithout(c *Core, rep *Replica) bool {
 	waited := k.attempts > 0 && k.fullSince > 0 && c.clock.tick-k.fullSince >= remedyTimeout
 	return k.next.Revert && waited && k.full.IsZero() &&
-		c.runs.keepsTwoWithout(cp, func(o *Copy) bool {
+		c.groups.keepsTwoWithout(rep, func(o *Replica) bool {
 			return slices.ContainsFunc(k.parts, func(p part) bool { return p.replica == o })
 		})
 }
@@ -274,16 +274,16 @@ func (k *clone) mayGoWithout(c *Core, cp *Copy) bool {
 func (k *clone) command() (cmd Command, exclusive bool) {
 	switch k.phase {
 	case cloneTaken:
-		return TakeCut{Volume: k.next.Volume, Generation: k.next.Generation, Identical: k.identical, Attempt: k.attempt}, true
+		return TakeClone{Volume: k.next.Volume, Generation: k.next.Generation, Identical: k.identical, Attempt: k.attempt}, true
 	case cloneFinished:
-		return FinishCut{Volume: k.next.Volume, Full: k.full}, false
+		return FinishClone{Volume: k.next.Volume, Full: k.full}, false
 	}
 	return nil, k.pausesWrites()
 }
 
-// committed applies a committed TakeCut. Each replica now completes its clone while this
+// committed applies a committed TakeClone. Each replica now completes its clone while this
 // volume is in use.
-func (k *clone) committed(c *Core, cmd TakeCut) {
+func (k *clone) committed(c *Core, cmd TakeClone) {
 	k.wanted = slices.Clone(k.wanted)
 	for i := range k.wanted {
 		if k.wanted[i].Volume == cmd.Volume {
@@ -295,13 +295,13 @@ func (k *clone) committed(c *Core, cmd TakeCut) {
 	}
 	k.phase, k.left = cloneFinishing, len(k.parts)
 	for _, p := range k.parts {
-		c.act(FinishCopy{Copy: p.replica, Member: p.member, Volume: k.next.Volume})
+		c.act(AwaitClone{Replica: p.replica, Handle: p.handle, Volume: k.next.Volume})
 	}
 }
 
-// ended applies a committed FinishCut.
-func (k *clone) ended(c *Core, cmd FinishCut) {
-	k.wanted = slices.DeleteFunc(slices.Clone(k.wanted), func(p PendingCut) bool { return p.Volume == cmd.Volume })
+// ended applies a committed FinishClone.
+func (k *clone) ended(c *Core, cmd FinishClone) {
+	k.wanted = slices.DeleteFunc(slices.Clone(k.wanted), func(p PendingClone) bool { return p.Volume == cmd.Volume })
 	if k.next.Grouped { // it is wanted again if the group is still pending
 		c.reads.want()
 	}
@@ -341,17 +341,17 @@ func (k *clone) failed(c *Core) {
 func (k *clone) abort(c *Core) {
 	for _, p := range k.parts {
 		if p.replica.life == p.life {
-			c.act(EndCut{Member: p.member, Volume: k.next.Volume})
+			c.act(AbortClone{Handle: p.handle, Volume: k.next.Volume})
 		}
 	}
 	k.parts = nil
 }
 
-// refused handles a rejected command if it is a TakeCut or a FinishCut. The usual cause is
+// refused handles a rejected command if it is a TakeClone or a FinishClone. The usual cause is
 // that the new volume was deleted.
 func (k *clone) refused(c *Core, err error) bool {
 	switch c.commands.pending.cmd.(type) {
-	case TakeCut, FinishCut:
+	case TakeClone, FinishClone:
 		c.commands.pending = nil
 		if k.phase != cloneIdle {
 			k.err = err

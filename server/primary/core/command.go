@@ -68,7 +68,7 @@ func (q *commands) due(c *Core) (Command, block.CacheEpoch) {
 		return clone, epoch
 	}
 	if c.takeover.committed {
-		if l, ok := c.leaveCommand(); ok {
+		if l, ok := c.markOutCommand(); ok {
 			return l, epoch
 		}
 	}
@@ -89,7 +89,7 @@ func (q *commands) due(c *Core) (Command, block.CacheEpoch) {
 		c.allocation.phase = allocProposed
 		return c.allocation.command(c), epoch
 	}
-	if j := c.joinCommand(); j != nil {
+	if j := c.markInCommand(); j != nil {
 		return j, epoch
 	}
 	if c.barrier.writeThroughReady(c) {
@@ -106,7 +106,7 @@ func (q *commands) due(c *Core) (Command, block.CacheEpoch) {
 
 func (q *commands) send(c *Core) {
 	q.pending.inconclusive = false
-	if t, ok := q.pending.cmd.(TakeCut); ok {
+	if t, ok := q.pending.cmd.(TakeClone); ok {
 		t.Age = c.clock.tick + TickEvery - c.cloning.at
 		q.pending.cmd = t
 	}
@@ -125,7 +125,7 @@ func (c *Core) Proposed(v block.Version, err error) {
 	case !errors.Is(err, block.ErrInvalid) && !errors.Is(err, block.ErrPrecondition) && !errors.Is(err, block.ErrTooLarge):
 		c.commands.pending.inconclusive, c.commands.pending.after = true, c.reads.started
 		c.reads.want()
-	case c.commands.leaveRejected(c), c.cloning.refused(c, err):
+	case c.commands.markOutRejected(c), c.cloning.refused(c, err):
 	default:
 		name := strings.TrimPrefix(fmt.Sprintf("%T", c.commands.pending.cmd), "core.")
 		c.report("CommandRefused", block.DiskID{}, "the metadata service rejected the %s command: %v", name, err)
@@ -172,7 +172,7 @@ func (c *Core) adopt(m Map) {
 	c.throttle.setLimits(c.clock.latest, m.Volume.Limits)
 	c.sessions.adopt(c, m.Attachments)
 	c.adoptPlan(m)
-	c.cloning.wanted = m.Cuts
+	c.cloning.wanted = m.Clones
 	c.scrub.adopt(c, m.Scrub)
 	c.shortage.failRefused(c) // the on-full policy may have changed
 }
@@ -203,33 +203,33 @@ func (k *command) in(m Map) bool {
 		if m.Volume.CacheEpoch != k.epoch || !m.Opened {
 			return false
 		}
-		for _, mb := range cmd.Members {
-			if !m.has(mb) {
+		for _, rec := range cmd.Replicas {
+			if !m.has(rec) {
 				return false
 			}
 		}
 		return true
-	case CommitRuns:
-		for _, r := range cmd.Runs {
+	case CommitExtentGroups:
+		for _, r := range cmd.ExtentGroups {
 			if !m.places(r) {
 				return false
 			}
 		}
 		return true
-	case Leave:
-		return !slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Disk == cmd.Disk && mb.In })
-	case Join:
-		return m.has(cmd.Member) && !slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Disk == cmd.Member.Disk && mb.Moved > 0 })
-	case MoveRun:
-		return m.places(cmd.Run)
+	case MarkOut:
+		return !slices.ContainsFunc(m.Replicas, func(rec ReplicaRecord) bool { return rec.Disk == cmd.Disk && rec.In })
+	case MarkIn:
+		return m.has(cmd.Replica) && !slices.ContainsFunc(m.Replicas, func(rec ReplicaRecord) bool { return rec.Disk == cmd.Replica.Disk && rec.Moved > 0 })
+	case MoveExtentGroup:
+		return m.places(cmd.ExtentGroup)
 	case DropReplica: // it applies to all its extent groups or to none
-		return !slices.Contains(m.disksOf(cmd.Runs[0]), cmd.Disk)
+		return !slices.Contains(m.disksOf(cmd.ExtentGroups[0]), cmd.Disk)
 	case ConfirmWriteThrough:
 		return m.Volume.WriteThrough
-	case TakeCut:
-		return slices.ContainsFunc(m.Cuts, func(p PendingCut) bool { return p.Volume == cmd.Volume && p.Generation == cmd.Generation })
-	case FinishCut:
-		return !slices.ContainsFunc(m.Cuts, func(p PendingCut) bool { return p.Volume == cmd.Volume })
+	case TakeClone:
+		return slices.ContainsFunc(m.Clones, func(p PendingClone) bool { return p.Volume == cmd.Volume && p.Generation == cmd.Generation })
+	case FinishClone:
+		return !slices.ContainsFunc(m.Clones, func(p PendingClone) bool { return p.Volume == cmd.Volume })
 	case ConfirmSize:
 		return m.Volume.Size >= cmd.Size
 	case ConfirmDetach:
@@ -239,23 +239,23 @@ func (k *command) in(m Map) bool {
 }
 
 // has reports whether the map contains a replica record, ignoring the fields about migration.
-func (m *Map) has(mb Membership) bool {
-	return slices.ContainsFunc(m.Members, func(x Membership) bool {
-		return x.Disk == mb.Disk && x.In == mb.In && x.Incarnation == mb.Incarnation &&
-			x.Admitted == mb.Admitted && x.Chosen == mb.Chosen
+func (m *Map) has(rec ReplicaRecord) bool {
+	return slices.ContainsFunc(m.Replicas, func(x ReplicaRecord) bool {
+		return x.Disk == rec.Disk && x.In == rec.In && x.Incarnation == rec.Incarnation &&
+			x.Admitted == rec.Admitted && x.Chosen == rec.Chosen
 	})
 }
 
 // places reports whether an extent group is committed on these disks.
-func (m *Map) places(r Run) bool { return slices.Equal(m.disksOf(r.Index), r.Disks) }
+func (m *Map) places(r ExtentGroup) bool { return slices.Equal(m.disksOf(r.Index), r.Disks) }
 
 // disksOf returns the disks of an extent group, or nil if it is unallocated.
-func (m *Map) disksOf(run block.RunIndex) []block.DiskID {
-	i, ok := slices.BinarySearchFunc(m.Runs, run, func(x Run, i block.RunIndex) int { return int(x.Index) - int(i) })
+func (m *Map) disksOf(group block.GroupIndex) []block.DiskID {
+	i, ok := slices.BinarySearchFunc(m.ExtentGroups, group, func(x ExtentGroup, i block.GroupIndex) int { return int(x.Index) - int(i) })
 	if !ok {
 		return nil
 	}
-	return m.Runs[i].Disks
+	return m.ExtentGroups[i].Disks
 }
 
 // applied updates the core after the pending command was committed.
@@ -266,21 +266,21 @@ func (q *commands) applied(c *Core) {
 	switch cmd := k.cmd.(type) {
 	case Takeover:
 		c.takeover.applied(c, cmd, k.epoch)
-	case CommitRuns:
+	case CommitExtentGroups:
 		c.allocation.committed(c, cmd)
-	case Leave:
+	case MarkOut:
 		c.markedOut(cmd)
-	case Join:
-		c.markedIn(cmd.Member)
-	case MoveRun:
+	case MarkIn:
+		c.markedIn(cmd.Replica)
+	case MoveExtentGroup:
 		c.migrated(cmd)
 	case DropReplica:
 		c.drops.dropped(c, cmd)
 	case ConfirmWriteThrough:
 		c.barrier.writeThroughConfirmed(c, k)
-	case TakeCut:
+	case TakeClone:
 		c.cloning.committed(c, cmd)
-	case FinishCut:
+	case FinishClone:
 		c.cloning.ended(c, cmd)
 	case ConfirmSize:
 		c.info.Size = cmd.Size
@@ -296,11 +296,11 @@ func (q *commands) superseded(c *Core) {
 	k := q.pending
 	q.pending, q.held = nil, false
 	switch cmd := k.cmd.(type) {
-	case CommitRuns:
+	case CommitExtentGroups:
 		c.allocation.phase = allocDurable
-	case Join:
-		c.clearCommitPending(c.replicaOn(cmd.Member.Disk))
-	case MoveRun:
+	case MarkIn:
+		c.clearCommitPending(c.replicaOn(cmd.Replica.Disk))
+	case MoveExtentGroup:
 		c.clearCommitPending(c.migration.to)
 	}
 }
@@ -310,17 +310,17 @@ func (q *commands) refused(c *Core, err error) {
 	k := q.pending
 	q.pending = nil
 	switch cmd := k.cmd.(type) {
-	case CommitRuns:
+	case CommitExtentGroups:
 		c.allocation.failed(c, err)
-	case Join:
-		cp := c.replicaOn(cmd.Member.Disk)
-		if cp.inSync() { // the cleanup can be confirmed at the next open
-			cp.membership.Moved = 0
+	case MarkIn:
+		rep := c.replicaOn(cmd.Replica.Disk)
+		if rep.inSync() { // the cleanup can be confirmed at the next open
+			rep.record.Moved = 0
 			return
 		}
-		c.lose(cp, err)
-		c.clearCommitPending(cp)
-	case MoveRun:
+		c.lose(rep, err)
+		c.clearCommitPending(rep)
+	case MoveExtentGroup:
 		c.lose(c.migration.to, err)
 		c.clearCommitPending(c.migration.to)
 	case DropReplica:
@@ -329,31 +329,31 @@ func (q *commands) refused(c *Core, err error) {
 }
 
 // markOutPending reports whether a MarkOut for the replica is pending.
-func (q *commands) leavePending(cp *Copy) bool {
+func (q *commands) markOutPending(rep *Replica) bool {
 	if q.pending == nil {
 		return false
 	}
-	l, ok := q.pending.cmd.(Leave)
-	return ok && l.Disk == cp.Disk
+	l, ok := q.pending.cmd.(MarkOut)
+	return ok && l.Disk == rep.Disk
 }
 
-// migrationPending reports whether a MoveRun that targets the replica is pending.
-func (q *commands) migrationPending(c *Core, cp *Copy) bool {
+// migrationPending reports whether a MoveExtentGroup that targets the replica is pending.
+func (q *commands) migrationPending(c *Core, rep *Replica) bool {
 	if q.pending == nil {
 		return false
 	}
-	_, ok := q.pending.cmd.(MoveRun)
-	return ok && c.migration.to != nil && (cp == c.migration.to || cp == c.migration.to.host)
+	_, ok := q.pending.cmd.(MoveExtentGroup)
+	return ok && c.migration.to != nil && (rep == c.migration.to || rep == c.migration.to.host)
 }
 
-// joinPending reports whether a command that marks the replica in is pending.
-func (q *commands) joinPending(c *Core, cp *Copy) bool {
+// markInPending reports whether a command that marks the replica in is pending.
+func (q *commands) markInPending(c *Core, rep *Replica) bool {
 	if q.pending == nil {
 		return false
 	}
-	if cp.host != nil {
-		return q.migrationPending(c, cp)
+	if rep.host != nil {
+		return q.migrationPending(c, rep)
 	}
-	j, ok := q.pending.cmd.(Join)
-	return ok && j.Member.Disk == cp.Disk
+	j, ok := q.pending.cmd.(MarkIn)
+	return ok && j.Replica.Disk == rep.Disk
 }

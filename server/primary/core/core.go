@@ -26,8 +26,8 @@ type Core struct {
 	diverged   bool           // a repair was abandoned, so the replicas may differ
 
 	// Replicas, and where the extent groups are.
-	replicas  []*Copy // in order of first mention; never removed
-	runs      runTable
+	replicas  []*Replica // in order of first mention; never removed
+	groups    groupTable
 	migration migration
 	newHold   func(to block.DiskID) Hold // nil: copies wait for no relative
 
@@ -114,26 +114,26 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 		geometry: g, generation: m.Generation, follows: lastServed(&m, &before),
 		info: m.Volume, wantedSize: max(m.Volume.WantedSize, m.Volume.Size),
 		clock: clock{tick: now, exact: unknown, latest: now}, usedAt: now,
-		runs:   runTable{shift: bits.TrailingZeros64(uint64(g.RunSize()))},
+		groups: groupTable{shift: bits.TrailingZeros64(uint64(g.GroupSize()))},
 		leases: leases{sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode && before.Orderly, began: now},
 		expiry: expiry{lastWrite: now, writes: writes{older: writeSet{unknown: true}}},
 		queues: newQueues(), epochs: epochs{current: 1},
 	}
-	for _, mb := range m.Members {
-		cp := c.replicaOn(mb.Disk)
-		cp.record(mb)
-		cp.lastServed, cp.stamp.witnessed = mb.Admitted, mb.Stamp
-		c.stamps.confirm(cp, mb.Stamp)
+	for _, rec := range m.Replicas {
+		rep := c.replicaOn(rec.Disk)
+		rep.setRecord(rec)
+		rep.lastServed, rep.stamp.witnessed = rec.Admitted, rec.Stamp
+		c.stamps.confirm(rep, rec.Stamp)
 	}
-	for _, r := range m.Runs {
-		c.commitRun(r)
+	for _, r := range m.ExtentGroups {
+		c.commitGroup(r)
 	}
 	c.layouts.label = labelOf(m.Volume)
 	c.layouts.changeAll()
 	c.throttle.setLimits(now, m.Volume.Limits)
 	c.sessions.adopt(c, m.Attachments)
 	c.adoptPlan(m)
-	c.cloning.wanted = m.Cuts
+	c.cloning.wanted = m.Clones
 	c.scrub.patrolAt = now + PatrolEvery
 	c.scrub.adopt(c, m.Scrub)
 	return c
@@ -235,15 +235,15 @@ func (c *Core) Tick(now time.Duration) {
 	c.scrub.startPatrol(c)
 	c.scrub.listBadBlocks(c)
 	c.stamps.tick(c)
-	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Copy).awaitsFullFlag) {
+	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Replica).awaitsFullFlag) {
 		c.reads.want()
 	}
 	c.expiry.tick(c)
 	if now >= c.retryAt {
 		c.retryAt = now + RetryEvery
 		c.commands.held, c.reads.deferred, c.allocation.deferred = false, false, false
-		for _, cp := range c.replicas {
-			cp.deferred, cp.leaveRefused = false, false
+		for _, rep := range c.replicas {
+			rep.deferred, rep.markOutRefused = false, false
 		}
 		c.wake(opSpace)
 	}
@@ -274,7 +274,7 @@ func (c *Core) Learn(m Map) {
 		c.depose(fmt.Errorf("%w: generation %d was granted", block.ErrStale, m.Generation))
 	case m.Generation == c.generation && m.Volume.Version >= c.info.Version:
 		// A pause changes the move but not the version, so this map may be the older one.
-		if m.Volume.Version == c.info.Version && len(m.Move.Runs) != len(c.migration.plan.Runs) {
+		if m.Volume.Version == c.info.Version && len(m.Move.ExtentGroups) != len(c.migration.plan.ExtentGroups) {
 			c.reads.want()
 		}
 		c.adopt(m)
@@ -284,18 +284,18 @@ func (c *Core) Learn(m Map) {
 // DiskChanged reports that a disk failed or may be available again. A live replica on it is synced,
 // which reveals whether the disk's open instance has ended.
 func (c *Core) DiskChanged(disk block.DiskID) {
-	for _, cp := range c.replicas {
-		if cp.Disk == disk {
-			cp.deferred, cp.sync.diskChanged = false, true
+	for _, rep := range c.replicas {
+		if rep.Disk == disk {
+			rep.deferred, rep.sync.diskChanged = false, true
 		}
 	}
 	c.allocation.deferred = false
 }
 
 // LinkLost reports that a replica's link has closed, even if no operation failed on it.
-func (c *Core) LinkLost(cp *Copy, err error) {
-	if c.over == nil && (cp.state == replicaLive || cp.state == replicaResyncing) {
-		c.lose(cp, err)
+func (c *Core) LinkLost(rep *Replica, err error) {
+	if c.over == nil && (rep.state == replicaLive || rep.state == replicaResyncing) {
+		c.lose(rep, err)
 	}
 }
 
@@ -322,7 +322,7 @@ func (c *Core) Generation() block.Generation { return c.generation }
 func (c *Core) Running() int { return c.count[opRunning] + c.count[opSyncing] }
 
 // Replicas returns all replicas, in order of first mention. The caller must not modify the slice.
-func (c *Core) Copies() []*Copy { return c.replicas }
+func (c *Core) Replicas() []*Replica { return c.replicas }
 
 // Over returns the reason why the core has ended, or nil if it has not.
 func (c *Core) Over() error { return c.over }
@@ -351,8 +351,8 @@ func (c *Core) end(reason error) {
 	c.damage.report(c)
 	c.leases.release(c)
 	c.cloning.abort(c)
-	for _, cp := range c.replicas {
-		c.examineSyncing(cp) // the results of syncs are ignored from now on
+	for _, rep := range c.replicas {
+		c.examineSyncing(rep) // the results of syncs are ignored from now on
 	}
 	for _, a := range c.sessions.attachments {
 		for _, cn := range slices.Clone(a.conns) {

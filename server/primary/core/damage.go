@@ -16,14 +16,14 @@ type damage struct {
 	pending   []Finding
 	notBefore time.Duration
 	// unreadable counts, by extent group, the attempts to copy it that unreadable blocks have failed.
-	unreadable map[block.RunIndex]int
+	unreadable map[block.GroupIndex]int
 }
 
-func (d *damage) noteUnreadable(run block.RunIndex) {
+func (d *damage) noteUnreadable(group block.GroupIndex) {
 	if d.unreadable == nil {
-		d.unreadable = map[block.RunIndex]int{}
+		d.unreadable = map[block.GroupIndex]int{}
 	}
-	d.unreadable[run]++
+	d.unreadable[group]++
 }
 
 // AddFinding adds the blocks of f to a list that has one entry per type and disk.

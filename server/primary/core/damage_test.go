@@ -10,9 +10,9 @@ import (
 func TestFindingsPrecedeTheEndOfAScrub(t *testing.T) {
 	g := block.Geometry{ExtentSize: RepairStep}
 	m := &handled{t: t, version: 1, c: New(g, Map{
-		Generation: 2, Scrub: Scrub{ID: 1}, Runs: []Run{{0, []block.DiskID{numbered(1)}}},
-		Volume:  VolumeInfo{Size: 2 * RepairStep, WantedSize: 2 * RepairStep, Replicas: 1, Version: 1, Checksums: true},
-		Members: []Membership{{Disk: numbered(1), In: true, Incarnation: present, Admitted: 1}},
+		Generation: 2, Scrub: Scrub{ID: 1}, ExtentGroups: []ExtentGroup{{0, []block.DiskID{numbered(1)}}},
+		Volume:   VolumeInfo{Size: 2 * RepairStep, WantedSize: 2 * RepairStep, Replicas: 1, Version: 1, Checksums: true},
+		Replicas: []ReplicaRecord{{Disk: numbered(1), In: true, Incarnation: present, Admitted: 1}},
 	}, 0, Map{})}
 	reports, done := 0, false
 	m.hold = func(a Action) bool {

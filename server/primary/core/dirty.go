@@ -17,37 +17,39 @@ func (e *expiry) clearIfQuiet(c *Core) {
 		return
 	}
 	equal := c.ReplicasEqual() && c.allInService() && c.stamps.witnessed(c, c.stamps.covering())
-	for _, cp := range c.replicas {
+	for _, rep := range c.replicas {
 		// Repairs may have followed the last flush.
-		if cp.holdsData() && cp.state == replicaLive && !cp.sync.quiet.reached(c.sequence) {
-			c.startSync(cp)
+		if rep.holdsData() && rep.state == replicaLive && !rep.sync.quiet.reached(c.sequence) {
+			c.startSync(rep)
 			equal = false
 		}
 	}
 	if equal {
 		e.writes = writes{}
 	}
-	for _, cp := range c.replicas {
-		done := cp.cleared.reached(c.sequence) && (cp.clearedAll || !equal)
-		if cp.holdsData() && cp.state == replicaLive && cp.sync.quiet.reached(c.sequence) && !cp.clear.running && !done {
-			cp.clearedAll = equal
-			e.startClear(c, ClearMarks{Copy: cp, Upto: c.sequence, Equal: equal})
+	for _, rep := range c.replicas {
+		done := rep.cleared.reached(c.sequence) && (rep.clearedAll || !equal)
+		if rep.holdsData() && rep.state == replicaLive && rep.sync.quiet.reached(c.sequence) && !rep.clear.running && !done {
+			rep.clearedAll = equal
+			e.startClear(c, ClearDirtyBits{Replica: rep, Upto: c.sequence, Equal: equal})
 		}
 	}
 }
 
-func (e *expiry) startClear(c *Core, a ClearMarks) {
-	a.Copy.clear = call{running: true, life: a.Copy.life, upto: a.Upto, covers: !a.Expire}
-	a.Copy.busy++
+func (e *expiry) startClear(c *Core, a ClearDirtyBits) {
+	a.Replica.clear = call{running: true, life: a.Replica.life, upto: a.Upto, covers: !a.Expire}
+	a.Replica.busy++
 	c.act(a)
 }
 
-// Cleared takes the result of ClearMarks.
-func (c *Core) Cleared(cp *Copy, err error) {
-	if c.answered(cp, &cp.clear, "clear dirty bits", err) && cp.clear.covers {
-		cp.cleared = progress{cp.clear.upto, true}
+// Cleared takes the result of ClearDirtyBits.
+func (c *Core) Cleared(rep *Replica, err error) {
+	if c.answered(rep, &rep.clear, "clear dirty bits", err) && rep.clear.covers {
+		rep.cleared = progress{rep.clear.upto, true}
 	}
 }
 
 // clearedUpTo reports whether the replica has cleared all its dirty bits after the given mutation.
-func (cp *Copy) clearedUpTo(s block.Sequence) bool { return cp.clearedAll && cp.cleared.reached(s) }
+func (rep *Replica) clearedUpTo(s block.Sequence) bool {
+	return rep.clearedAll && rep.cleared.reached(s)
+}

@@ -35,19 +35,19 @@ func (d *drops) mayDrop(c *Core) bool {
 }
 
 // isCurrent reports whether a replica is in sync and can be read everywhere.
-func isCurrent(cp *Copy) bool { return cp.inSync() && isComplete(cp) && cp.reconciled > 0 }
+func isCurrent(rep *Replica) bool { return rep.inSync() && isComplete(rep) && rep.reconciled > 0 }
 
 // restAre reports whether a set has replicas besides the dropped one, and all of them satisfy ok.
 // If the dropped one is out, others may be out too: neither could supply data to the other.
-func (s *replicaSet) restAre(dropped *Copy, ok func(*Copy) bool) bool {
-	return len(s.replicas) > 1 && !slices.ContainsFunc(s.replicas, func(cp *Copy) bool {
-		return cp != dropped && (cp.required() || dropped.required()) && !ok(cp)
+func (s *replicaSet) restAre(dropped *Replica, ok func(*Replica) bool) bool {
+	return len(s.replicas) > 1 && !slices.ContainsFunc(s.replicas, func(rep *Replica) bool {
+		return rep != dropped && (rep.required() || dropped.required()) && !ok(rep)
 	})
 }
 
 // keptAre reports whether all replicas that the current drop keeps satisfy ok.
-func (d *drops) keptAre(c *Core, ok func(*Copy) bool) bool {
-	return !slices.ContainsFunc(d.runs, func(r block.RunIndex) bool { return !c.runs.committed(r).restAre(c.migration.from, ok) })
+func (d *drops) keptAre(c *Core, ok func(*Replica) bool) bool {
+	return !slices.ContainsFunc(d.groups, func(r block.GroupIndex) bool { return !c.groups.committed(r).restAre(c.migration.from, ok) })
 }
 
 // abandonStaleDrop abandons a drop that is no longer wanted or safe, unless it may be committed.
@@ -63,17 +63,17 @@ func (d *drops) dropCommand(c *Core) (cmd DropReplica, ok bool) {
 	if m.phase != migrationDropping || !d.keptAre(c, c.barrier.flushed) {
 		return DropReplica{}, false
 	}
-	return DropReplica{Disk: m.from.Disk, Runs: d.runs}, true
+	return DropReplica{Disk: m.from.Disk, ExtentGroups: d.groups}, true
 }
 
 // dropped applies a committed DropReplica.
 func (d *drops) dropped(c *Core, cmd DropReplica) {
 	from := c.migration.from
-	for _, r := range cmd.Runs {
-		rest := slices.DeleteFunc(slices.Clone(c.runs.committed(r).replicas), func(cp *Copy) bool { return cp == from })
-		c.runs.put(r, c.runs.setOf(rest))
+	for _, r := range cmd.ExtentGroups {
+		rest := slices.DeleteFunc(slices.Clone(c.groups.committed(r).replicas), func(rep *Replica) bool { return rep == from })
+		c.groups.put(r, c.groups.setOf(rest))
 	}
-	c.vacate(from, cmd.Runs...)
+	c.vacate(from, cmd.ExtentGroups...)
 	c.endMigration()
 	c.strikeOff()
 }

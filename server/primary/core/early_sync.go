@@ -57,32 +57,32 @@ func (c *Core) otherMutationReady(op *Op) bool {
 
 // startEarlySync makes the replica's next sync follow a write, unless one is running.
 func (c *Core) startEarlySync(io *IO) {
-	cp := io.Copy
-	if cp.state != replicaLive || cp.sync.running {
+	rep := io.Replica
+	if rep.state != replicaLive || rep.sync.running {
 		return
 	}
-	c.beginSync(cp)
-	cp.sync.covers, cp.sync.early, cp.sync.lastEarly = true, true, io.Sequence
+	c.beginSync(rep)
+	rep.sync.covers, rep.sync.early, rep.sync.lastEarly = true, true, io.Sequence
 	io.EarlySync = true
 }
 
 // continueEarlySync asks for the early sync of a completed IO, unless the driver has chained it.
 func (c *Core) continueEarlySync(io *IO) {
 	if io.EarlySync && !io.Chained {
-		c.act(SyncCopy{Copy: io.Copy})
+		c.act(SyncReplica{Replica: io.Replica})
 	}
 }
 
 // earlySyncCoversFlush reports whether a FLUSH needs no sync of its own on a replica. The early sync
 // may have checked the generation before the FLUSH arrived, so a read lease stands in for that.
-func (c *Core) earlySyncCoversFlush(cp *Copy) bool {
-	return cp.sync.lastEarly != 0 && cp.sync.lastEarly == c.sequence && c.leases.has(c, cp, c.arrival())
+func (c *Core) earlySyncCoversFlush(rep *Replica) bool {
+	return rep.sync.lastEarly != 0 && rep.sync.lastEarly == c.sequence && c.leases.has(c, rep, c.arrival())
 }
 
 // joinEarlySync makes an op wait for the replica's last early sync, if that has not completed.
-func (cp *Copy) joinEarlySync(op *Op) {
-	if cp.sync.running && cp.sync.early {
-		cp.sync.waiters = append(cp.sync.waiters, op)
+func (rep *Replica) joinEarlySync(op *Op) {
+	if rep.sync.running && rep.sync.early {
+		rep.sync.waiters = append(rep.sync.waiters, op)
 		op.pending++
 	}
 }

@@ -52,7 +52,7 @@ func (e *expiry) start(c *Core) {
 	now := c.clock.tick
 	switch {
 	case e.phase != expiryIdle:
-	case e.tickSeq == 0 || !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && !cp.clearedUpTo(e.tickSeq) }):
+	case e.tickSeq == 0 || !slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.holdsData() && !rep.clearedUpTo(e.tickSeq) }):
 		e.notBefore = now + expiryPause
 	case now >= e.notBefore:
 		e.phase, e.upto = expiryDraining, c.sequence
@@ -87,10 +87,10 @@ func (e *expiry) advance(c *Core) {
 // sync starts the syncs that the round lacks, and reports whether it has them all.
 func (e *expiry) sync(c *Core) bool {
 	synced := true
-	for _, cp := range c.replicas {
-		if cp.holdsData() && cp.sync.secured != e.number {
+	for _, rep := range c.replicas {
+		if rep.holdsData() && rep.sync.secured != e.number {
 			if synced = false; c.clock.tick >= c.stamps.nextAt-syncBeforeStamp {
-				c.startSync(cp)
+				c.startSync(rep)
 			}
 		}
 	}
@@ -100,9 +100,9 @@ func (e *expiry) sync(c *Core) bool {
 // expire ends a round.
 func (e *expiry) expire(c *Core) {
 	e.writes.older = writeSet{}
-	for _, cp := range c.replicas {
-		if cp.holdsData() && !cp.clear.running {
-			e.startClear(c, ClearMarks{Copy: cp, Upto: e.upto, Equal: true, Expire: true})
+	for _, rep := range c.replicas {
+		if rep.holdsData() && !rep.clear.running {
+			e.startClear(c, ClearDirtyBits{Replica: rep, Upto: e.upto, Equal: true, Expire: true})
 		}
 	}
 	e.phase, e.notBefore = expiryIdle, c.clock.tick+expiryPause

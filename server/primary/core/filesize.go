@@ -21,7 +21,7 @@ func (b *allocation) tooLarge(c *Core, err error) {
 	}
 	if !b.limitReported {
 		b.limitReported = true
-		c.report("FileSizeLimit", block.DiskID{}, "writes at offset %d fail with ENOSPC: %v", int64(b.batch[0])<<c.runs.shift, err)
+		c.report("FileSizeLimit", block.DiskID{}, "writes at offset %d fail with ENOSPC: %v", int64(b.batch[0])<<c.groups.shift, err)
 	}
 	b.returnBatch(c, fmt.Errorf("%w: %v", block.ErrNoSpace, err))
 }
@@ -29,12 +29,12 @@ func (b *allocation) tooLarge(c *Core, err error) {
 // postponeGrowth reports whether err says that an in-sync replica cannot grow to the wanted size.
 // The volume is then served at its present size, and the next map that is read starts another
 // attempt.
-func (c *Core) postponeGrowth(cp *Copy, err error) bool {
-	if !errors.Is(err, block.ErrTooLarge) || !cp.required() || cp.requestedSize <= c.info.Size {
+func (c *Core) postponeGrowth(rep *Replica, err error) bool {
+	if !errors.Is(err, block.ErrTooLarge) || !rep.required() || rep.requestedSize <= c.info.Size {
 		return false
 	}
 	// Poll: the disk may be about to delete the extent group that is in the way, and no event says when.
-	if cp.membership.Moved > 0 {
+	if rep.record.Moved > 0 {
 		c.reads.wanted, c.reads.deferred = true, true
 	}
 	c.wantedSize = c.info.Size
@@ -44,5 +44,5 @@ func (c *Core) postponeGrowth(cp *Copy, err error) bool {
 			c.wantedSize = confirm.Size
 		}
 	}
-	return cp.requestedSize > c.wantedSize
+	return rep.requestedSize > c.wantedSize
 }

@@ -53,7 +53,7 @@ func (c *Core) GroupMet(step MeetGroup, attempt GroupAttempt, err error) {
 
 // offerAnswered pauses mutations if an attempt has started.
 func (k *clone) offerAnswered(c *Core, attempt GroupAttempt, err error) {
-	i := slices.IndexFunc(k.wanted, func(p PendingCut) bool { return p.Volume == attempt.Clone })
+	i := slices.IndexFunc(k.wanted, func(p PendingClone) bool { return p.Volume == attempt.Clone })
 	switch {
 	case errors.Is(err, block.ErrStale):
 		k.err = errChanged

@@ -1,21 +1,21 @@
 package core
 
-func (c *Core) startGrow(cp *Copy) {
-	if cp.size >= c.wantedSize || cp.grow.running || cp.deferred {
+func (c *Core) startGrow(rep *Replica) {
+	if rep.size >= c.wantedSize || rep.grow.running || rep.deferred {
 		return
 	}
-	cp.grow = call{running: true, life: cp.life}
-	cp.requestedSize = c.wantedSize
-	cp.busy++
-	c.act(GrowCopy{Copy: cp, Size: cp.requestedSize})
+	rep.grow = call{running: true, life: rep.life}
+	rep.requestedSize = c.wantedSize
+	rep.busy++
+	c.act(GrowReplica{Replica: rep, Size: rep.requestedSize})
 }
 
-// Grown takes the result of GrowCopy.
-func (c *Core) Grown(cp *Copy, err error) {
-	if c.postponeGrowth(cp, err) {
-		c.answered(cp, &cp.grow, "grow", nil)
-	} else if c.answered(cp, &cp.grow, "grow", err) {
-		cp.size = cp.requestedSize
+// Grown takes the result of GrowReplica.
+func (c *Core) Grown(rep *Replica, err error) {
+	if c.postponeGrowth(rep, err) {
+		c.answered(rep, &rep.grow, "grow", nil)
+	} else if c.answered(rep, &rep.grow, "grow", err) {
+		rep.size = rep.requestedSize
 	}
 }
 
@@ -24,8 +24,8 @@ func (c *Core) grown() bool {
 	if c.wantedSize == c.info.Size {
 		return false
 	}
-	for _, cp := range c.replicas {
-		if cp.required() && (!cp.syncable() || cp.size < c.wantedSize) {
+	for _, rep := range c.replicas {
+		if rep.required() && (!rep.syncable() || rep.size < c.wantedSize) {
 			return false
 		}
 	}

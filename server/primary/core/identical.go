@@ -11,7 +11,7 @@ func (c *Core) identical() bool {
 
 // allInService reports whether every replica with data is in sync and live.
 func (c *Core) allInService() bool {
-	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool {
-		return cp.recorded && cp.runs > 0 && (!cp.inSync() || cp.state != replicaLive)
+	return !slices.ContainsFunc(c.replicas, func(rep *Replica) bool {
+		return rep.recorded && rep.groups > 0 && (!rep.inSync() || rep.state != replicaLive)
 	})
 }

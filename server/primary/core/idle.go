@@ -36,27 +36,27 @@ func (c *Core) Unused() bool {
 		c.commands.pending == nil && max(c.wantedSize, c.info.WantedSize) == c.info.Size && c.ReplicasEqual() &&
 		c.allocation.phase == allocIdle && c.migration.phase == migrationIdle && !c.migration.due &&
 		c.cloning.phase == cloneIdle && len(c.cloning.wanted) == 0 && !c.info.WantsWriteThrough && c.scrub.current.ID == 0 &&
-		!c.scrub.patrolling(c) && !c.allocation.lacksRuns(c) && !slices.ContainsFunc(c.replicas, c.needsPrimary)
+		!c.scrub.patrolling(c) && !c.allocation.lacksGroups(c) && !slices.ContainsFunc(c.replicas, c.needsPrimary)
 }
 
 // needsPrimary reports whether a replica has to be resynced, moved or cleaned up. A former
 // replica on a lost disk does not: the map reopens the volume when the disk returns.
-func (c *Core) needsPrimary(cp *Copy) bool {
+func (c *Core) needsPrimary(rep *Replica) bool {
 	switch {
-	case cp.migration.hosted && c.clock.tick-c.migration.abandonedAt < cleanupWait:
+	case rep.migration.hosted && c.clock.tick-c.migration.abandonedAt < cleanupWait:
 		return true
-	case cp.migration.leftover && cp.membership.Moved > 0:
+	case rep.migration.leftover && rep.record.Moved > 0:
 		return true
-	case !cp.recorded || cp.runs == 0 && cp.state <= replicaSealing:
+	case !rep.recorded || rep.groups == 0 && rep.state <= replicaSealing:
 		return false
-	case cp.runs > 0 && (!cp.inSync() || !isComplete(cp)):
+	case rep.groups > 0 && (!rep.inSync() || !isComplete(rep)):
 		return true
 	}
-	return !cp.cleanedUp() || cp.membership.Moved > 0
+	return !rep.cleanedUp() || rep.record.Moved > 0
 }
 
 // dirty reports whether a replica may still have dirty bits. Closing waits for them to be cleared,
 // or a later reboot would raise the cache epoch.
-func (c *Core) dirty(cp *Copy) bool {
-	return cp.holdsData() && (cp.busy > 0 || !cp.clearedUpTo(c.sequence))
+func (c *Core) dirty(rep *Replica) bool {
+	return rep.holdsData() && (rep.busy > 0 || !rep.clearedUpTo(c.sequence))
 }

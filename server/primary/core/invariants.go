@@ -11,15 +11,15 @@ import (
 // CheckInvariants makes every Take call fail with the first invariant that the core breaks. It is
 // for tests, which call it before the first Take. Each check visits all ops and replicas.
 func (c *Core) CheckInvariants(fail func(error)) {
-	c.audit = &audit{fail: fail, calls: map[*Copy]int{}}
+	c.audit = &audit{fail: fail, calls: map[*Replica]int{}}
 }
 
 // audit is the state of the invariant checks, and nil in production. It learns from the core's
 // output about the outstanding actions of which the core keeps only a count.
 type audit struct {
 	fail  func(error)
-	calls map[*Copy]int // such actions by replica; never iterated
-	turns []*repair     // steps that wait for TurnCame
+	calls map[*Replica]int // such actions by replica; never iterated
+	turns []*repair        // steps that wait for TurnCame
 
 	// Scratch space, so that tests can still count the allocations of a request.
 	ops     []*Op
@@ -28,15 +28,15 @@ type audit struct {
 
 func (k *audit) issued(action Action) {
 	switch a := action.(type) {
-	case SealCopy:
-		k.add(1, a.Copy)
+	case SealReplica:
+		k.add(1, a.Replica)
 	case ListStale:
-		k.add(1, a.Copy)
-	case ReadMarks:
+		k.add(1, a.Replica)
+	case ReadDirtyBits:
 		k.add(1, a.Of...)
 	case Survey:
 		k.add(1, a.Of...)
-	case Equalise:
+	case RepairRange:
 		k.add(1, a.From, a.To)
 	case Check:
 		k.add(1, slices.Concat(a.Sources, a.Targets)...)
@@ -45,14 +45,14 @@ func (k *audit) issued(action Action) {
 	}
 }
 
-func (k *audit) add(n int, replicas ...*Copy) {
-	for _, cp := range replicas {
-		k.calls[cp] += n
+func (k *audit) add(n int, replicas ...*Replica) {
+	for _, rep := range replicas {
+		k.calls[rep] += n
 	}
 }
 
 // returned records the result of an action that issued has counted.
-func (k *audit) returned(replicas ...*Copy) {
+func (k *audit) returned(replicas ...*Replica) {
 	if k != nil {
 		k.add(-1, replicas...)
 	}
@@ -257,12 +257,12 @@ func checkOp(op *Op) error {
 }
 
 // unansweredIOs counts an op's IOs in flight on one replica, or on all if on is nil.
-func unansweredIOs(op *Op, on *Copy) (n int) {
+func unansweredIOs(op *Op, on *Replica) (n int) {
 	if op.state != opRunning {
 		return 0
 	}
 	for i := range op.IOs { // by index, because the driver may be writing other fields
-		if io := &op.IOs[i]; !io.answered && (on == nil || io.Copy == on) {
+		if io := &op.IOs[i]; !io.answered && (on == nil || io.Replica == on) {
 			n++
 		}
 	}
@@ -270,17 +270,17 @@ func unansweredIOs(op *Op, on *Copy) (n int) {
 }
 
 func checkReplicas(c *Core, ops []*Op) error {
-	for _, cp := range c.replicas {
-		calls := cp.calls()
-		busy := c.audit.calls[cp] + countFunc(calls, func(k *call) bool { return k.running })
+	for _, rep := range c.replicas {
+		calls := rep.calls()
+		busy := c.audit.calls[rep] + countFunc(calls, func(k *call) bool { return k.running })
 		for _, op := range ops {
-			busy += unansweredIOs(op, cp)
+			busy += unansweredIOs(op, rep)
 		}
-		if cp.busy != busy {
-			return fmt.Errorf("busy is %d on disk %s, want %d", cp.busy, cp.Disk, busy)
+		if rep.busy != busy {
+			return fmt.Errorf("busy is %d on disk %s, want %d", rep.busy, rep.Disk, busy)
 		}
-		if cp.state == replicaResyncing && cp.resync == nil {
-			return fmt.Errorf("disk %s is resyncing without a resync", cp.Disk)
+		if rep.state == replicaResyncing && rep.resync == nil {
+			return fmt.Errorf("disk %s is resyncing without a resync", rep.Disk)
 		}
 	}
 	return nil
@@ -295,9 +295,9 @@ func checkSyncWaiters(c *Core, ops []*Op) error {
 			pending += op.pending
 		}
 	}
-	for _, cp := range c.replicas {
-		waiters += len(cp.sync.waiters) + len(cp.sync.next)
-		valid += countFunc(cp.sync.waiters, syncing) + countFunc(cp.sync.next, syncing)
+	for _, rep := range c.replicas {
+		waiters += len(rep.sync.waiters) + len(rep.sync.next)
+		valid += countFunc(rep.sync.waiters, syncing) + countFunc(rep.sync.next, syncing)
 	}
 	if waiters != pending || valid != pending {
 		return fmt.Errorf("ops wait for %d syncs, but there are %d sync waiters, %d of them syncing", pending, waiters, valid)
@@ -346,9 +346,9 @@ func checkRepairOwners(c *Core, repairs []*repair) error {
 		n = countFunc(repairs, func(m *repair) bool { return m.verification == v })
 		err = cmp.Or(err, checkCount("verification.running", v.running, n))
 	}
-	for _, cp := range c.replicas {
-		if j := cp.resync; j != nil {
-			n = countFunc(repairs, func(m *repair) bool { return m.delays == j || m.resyncing == cp && !m.obsolete() })
+	for _, rep := range c.replicas {
+		if j := rep.resync; j != nil {
+			n = countFunc(repairs, func(m *repair) bool { return m.delays == j || m.resyncing == rep && !m.obsolete() })
 			err = cmp.Or(err, checkCount("resync.running", j.running, n))
 		}
 	}
@@ -374,9 +374,9 @@ func checkAction(action Action) error {
 // checkReconciliation checks that no live replica is left without a reconciliation. Its dirty bits
 // would be cleared, and reads of its extent groups would wait for ever.
 func checkReconciliation(c *Core) error {
-	for _, cp := range c.replicas {
-		if cp.inSync() && cp.state == replicaLive && cp.reconciled == 0 && c.reconciliation.finished() {
-			return fmt.Errorf("the reconciliation has finished without disk %s", cp.Disk)
+	for _, rep := range c.replicas {
+		if rep.inSync() && rep.state == replicaLive && rep.reconciled == 0 && c.reconciliation.finished() {
+			return fmt.Errorf("the reconciliation has finished without disk %s", rep.Disk)
 		}
 	}
 	return nil

@@ -11,7 +11,7 @@ import (
 type busyCore struct {
 	*Core
 	running, queued, repairing *Op
-	cp                         *Copy
+	cp                         *Replica
 	m                          *repair
 }
 
@@ -51,7 +51,7 @@ func TestBrokenInvariantsAreDetected(t *testing.T) {
 		"cannot answer":          func(c busyCore) { c.repairing.Req = c.queued.Req },
 		"op.pending":             func(c busyCore) { c.running.pending++ },
 		"busy is 2":              func(c busyCore) { c.cp.busy++ },
-		"busy is 1":              func(c busyCore) { c.act(ListStale{Copy: c.cp}) },
+		"busy is 1":              func(c busyCore) { c.act(ListStale{Replica: c.cp}) },
 		"without a resync":       func(c busyCore) { c.cp.state = replicaResyncing },
 		"sync waiters":           func(c busyCore) { c.cp.syncFor(c.queued) },
 		"invalid kind":           func(c busyCore) { c.m.kind = 0 },

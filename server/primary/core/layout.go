@@ -12,8 +12,8 @@ import (
 
 // StoreLayout calls Handle.StoreLayout. The result goes to LayoutStored.
 type StoreLayout struct {
-	Copy   *Copy
-	Layout *block.Layout
+	Replica *Replica
+	Layout  *block.Layout
 }
 
 func (StoreLayout) action() {}
@@ -37,7 +37,7 @@ type layouts struct {
 // layoutChange is a change that concerns only some extent groups.
 type layoutChange struct {
 	serial    uint64
-	runs      []block.RunIndex
+	groups    []block.GroupIndex
 	allocates bool
 }
 
@@ -72,7 +72,7 @@ func (l *layouts) changeAll() {
 }
 
 // changeGroups starts a new layout on which the writes to some extent groups depend.
-func (l *layouts) changeRuns(runs []block.RunIndex, allocates bool) {
+func (l *layouts) changeGroups(groups []block.GroupIndex, allocates bool) {
 	if l.change(); !allocates {
 		l.removed = l.serial
 	}
@@ -80,26 +80,26 @@ func (l *layouts) changeRuns(runs []block.RunIndex, allocates bool) {
 		l.forgotten = l.recent[0].serial
 		l.recent = slices.Delete(l.recent, 0, 1)
 	}
-	l.recent = append(l.recent, layoutChange{l.serial, runs, allocates})
+	l.recent = append(l.recent, layoutChange{l.serial, groups, allocates})
 }
 
 // apply counts a committed command.
 func (l *layouts) apply(cmd Command) {
 	switch cmd := cmd.(type) {
-	case Takeover, Leave, ConfirmSize:
+	case Takeover, MarkOut, ConfirmSize:
 		l.changeAll()
-	case Join: // no write depends on it, because the replica was announced
+	case MarkIn: // no write depends on it, because the replica was announced
 		l.change()
-	case CommitRuns:
-		runs := make([]block.RunIndex, len(cmd.Runs))
-		for i, r := range cmd.Runs {
-			runs[i] = r.Index
+	case CommitExtentGroups:
+		groups := make([]block.GroupIndex, len(cmd.ExtentGroups))
+		for i, r := range cmd.ExtentGroups {
+			groups[i] = r.Index
 		}
-		l.changeRuns(runs, true)
-	case MoveRun:
-		l.changeRuns([]block.RunIndex{cmd.Run.Index}, false)
+		l.changeGroups(groups, true)
+	case MoveExtentGroup:
+		l.changeGroups([]block.GroupIndex{cmd.ExtentGroup.Index}, false)
 	case DropReplica:
-		l.changeRuns(cmd.Runs, false)
+		l.changeGroups(cmd.ExtentGroups, false)
 	}
 }
 
@@ -113,28 +113,28 @@ func (l *layouts) relabel(v VolumeInfo) {
 
 // send sends the present layout to every sealed replica that lacks it, whether in or out.
 func (l *layouts) send(c *Core) {
-	for _, cp := range c.replicas {
-		if joins := cp.commitPending && !cp.inSync(); joins != (cp.layout.intent > 0) {
+	for _, rep := range c.replicas {
+		if joins := rep.commitPending && !rep.inSync(); joins != (rep.layout.intent > 0) {
 			l.serial++
-			if cp.layout.intent = 0; joins {
-				cp.layout.intent = l.serial
+			if rep.layout.intent = 0; joins {
+				rep.layout.intent = l.serial
 			}
 		}
 	}
 	l.behind = false
-	for _, cp := range c.replicas {
-		k := &cp.layout
-		l.behind = l.behind || cp.inSync() && !cp.hasLayout(l.committed)
+	for _, rep := range c.replicas {
+		k := &rep.layout
+		l.behind = l.behind || rep.inSync() && !rep.hasLayout(l.committed)
 		wanted := k.stored < l.serial || k.due && c.ticks >= k.retryAt
-		if !wanted || cp.host != nil || k.call.running || cp.state < replicaSealed || !c.takeover.committed {
+		if !wanted || rep.host != nil || k.call.running || rep.state < replicaSealed || !c.takeover.committed {
 			continue
 		}
 		if l.built == nil || l.built.Serial != l.serial {
 			l.built = l.build(c)
 		}
-		k.call = call{running: true, life: cp.life}
-		cp.busy++
-		c.act(StoreLayout{Copy: cp, Layout: l.built})
+		k.call = call{running: true, life: rep.life}
+		rep.busy++
+		c.act(StoreLayout{Replica: rep, Layout: l.built})
 	}
 }
 
@@ -144,51 +144,51 @@ func (l *layouts) build(c *Core) *block.Layout {
 		CacheEpoch: c.info.CacheEpoch, Size: c.info.Size, LayoutLabel: l.label,
 	}
 	if to := c.migration.to; to != nil && to.layout.intent > 0 {
-		record.Target, record.TargetRun = to.Disk, c.migration.run.Index
+		record.Target, record.TargetGroup = to.Disk, c.migration.group.Index
 	}
-	for _, cp := range c.replicas {
-		if cp.host == nil && (cp.recorded || cp.Disk == record.Target) {
-			record.Members = append(record.Members,
-				block.LayoutMember{Disk: cp.Disk, In: cp.inSync(), Joining: cp.layout.intent > 0, Admitted: cp.membership.Admitted})
+	for _, rep := range c.replicas {
+		if rep.host == nil && (rep.recorded || rep.Disk == record.Target) {
+			record.Replicas = append(record.Replicas,
+				block.LayoutReplica{Disk: rep.Disk, In: rep.inSync(), Resyncing: rep.layout.intent > 0, Admitted: rep.record.Admitted})
 		}
 	}
 	// A new primary meets the replicas in another order, which must not renumber them in the record.
-	slices.SortFunc(record.Members, func(a, b block.LayoutMember) int { return a.Disk.Compare(b.Disk.UUID) })
-	placements := make([][]block.DiskID, len(c.runs.sets))
-	runs := 0
-	for i, set := range c.runs.sets {
-		runs += set.runs
-		for _, cp := range set.replicas {
-			if cp.host == nil {
-				placements[i] = append(placements[i], cp.Disk)
+	slices.SortFunc(record.Replicas, func(a, b block.LayoutReplica) int { return a.Disk.Compare(b.Disk.UUID) })
+	placements := make([][]block.DiskID, len(c.groups.sets))
+	groups := 0
+	for i, set := range c.groups.sets {
+		groups += set.groups
+		for _, rep := range set.replicas {
+			if rep.host == nil {
+				placements[i] = append(placements[i], rep.Disk)
 			}
 		}
 	}
-	record.Runs = make([]block.LayoutRun, 0, runs)
-	for r := range c.runs.all() {
-		record.Runs = append(record.Runs, block.LayoutRun{Index: r, Disks: placements[c.runs.at(r)-firstSet]})
+	record.ExtentGroups = make([]block.LayoutGroup, 0, groups)
+	for r := range c.groups.all() {
+		record.ExtentGroups = append(record.ExtentGroups, block.LayoutGroup{Index: r, Disks: placements[c.groups.at(r)-firstSet]})
 	}
 	return record
 }
 
 // LayoutStored takes the result of StoreLayout.
 func (c *Core) LayoutStored(a StoreLayout, err error) {
-	cp, k := a.Copy, &a.Copy.layout
+	rep, k := a.Replica, &a.Replica.layout
 	none := errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrTooLarge) || errors.Is(err, block.ErrFormat)
 	cause := err
 	if none { // the replica can serve, because no proof relies on it
 		err = nil
 	}
-	current := k.call.life == cp.life
-	if c.answered(cp, &k.call, "store the layout record", err) {
+	current := k.call.life == rep.life
+	if c.answered(rep, &k.call, "store the layout record", err) {
 		if none && k.retryAt == 0 {
-			c.report("LayoutNotStored", cp.Disk, "disk %s has no current layout record, so `gabion rescue` could not prove the age of its data: %v", cp.Disk, cause)
+			c.report("LayoutNotStored", rep.Disk, "disk %s has no current layout record, so `gabion rescue` could not prove the age of its data: %v", rep.Disk, cause)
 		}
 		if k.stored, k.due, k.retryAt = a.Layout.Serial, none, 0; none {
 			k.retryAt = c.ticks + layoutRetryTicks
 		}
 	} else if current { // the next seal is followed by the same call
-		cp.deferred = true
+		rep.deferred = true
 	}
 	c.wake(opBlocked)
 }

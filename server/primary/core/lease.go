@@ -18,7 +18,7 @@ func (m *Map) inherits(before Map) bool {
 const (
 	// leaseDuration is how long the primary trusts a lease or a confirmed grant, counted from
 	// before it was requested.
-	leaseDuration = block.PromiseTime - block.PromiseMargin
+	leaseDuration = block.LeaseTime - block.LeaseMargin
 	// renewBelow is the remaining lease time below which a read triggers a renewal.
 	renewBelow = leaseDuration / 2
 	// unknown is clock.exact when Now has not been called. It is later than any expiry.
@@ -77,17 +77,17 @@ func (k *clock) leaseStart() time.Duration {
 
 // has reports whether a replica's lease is valid now, or was requested after an arrival. It
 // renews the lease if that is due.
-func (l *leases) has(c *Core, cp *Copy, since arrival) bool {
-	if cp.lease.granted > since.leases {
+func (l *leases) has(c *Core, rep *Replica, since arrival) bool {
+	if rep.lease.granted > since.leases {
 		return true
 	}
-	left := cp.lease.until - c.clock.exact
-	if left < renewBelow && cp.state >= replicaSealed && !cp.lease.running {
+	left := rep.lease.until - c.clock.exact
+	if left < renewBelow && rep.state >= replicaSealed && !rep.lease.running {
 		l.asked++
-		cp.lease.asked = l.asked
-		cp.lease.call, cp.lease.askedAt = call{running: true, life: cp.life}, c.clock.leaseStart()
-		cp.busy++
-		c.act(AskPromise{Copy: cp})
+		rep.lease.asked = l.asked
+		rep.lease.call, rep.lease.askedAt = call{running: true, life: rep.life}, c.clock.leaseStart()
+		rep.busy++
+		c.act(AskLease{Replica: rep})
 	}
 	return left > 0
 }
@@ -96,8 +96,8 @@ func (l *leases) has(c *Core, cp *Copy, since arrival) bool {
 // have written to its extent groups before the arrival, because it must first seal one of those replicas.
 func (l *leases) cover(c *Core, set *replicaSet, since arrival) bool {
 	ok := true
-	for _, cp := range set.replicas {
-		ok = (!cp.required() || l.has(c, cp, since)) && ok
+	for _, rep := range set.replicas {
+		ok = (!rep.required() || l.has(c, rep, since)) && ok
 	}
 	return ok
 }
@@ -107,13 +107,13 @@ func (l *leases) cover(c *Core, set *replicaSet, since arrival) bool {
 // is no replica, or one is unreachable, the metadata service confirms the grant instead.
 func (l *leases) solePrimary(c *Core, since arrival) bool {
 	allSealed, held := !c.allocation.addingReplicas(), true
-	members := false
-	for _, cp := range c.replicas {
-		if cp.required() {
-			members, allSealed, held = true, allSealed && cp.state >= replicaSealed, l.has(c, cp, since) && held
+	replicas := false
+	for _, rep := range c.replicas {
+		if rep.required() {
+			replicas, allSealed, held = true, allSealed && rep.state >= replicaSealed, l.has(c, rep, since) && held
 		}
 	}
-	if members && allSealed {
+	if replicas && allSealed {
 		return held
 	}
 	if c.allocation.proposesAhead() { // a successor could write to those extent groups without any delay
@@ -130,11 +130,11 @@ func (l *leases) solePrimary(c *Core, since arrival) bool {
 }
 
 // LeaseGranted takes the result of AskLease.
-func (c *Core) Promised(cp *Copy, err error) {
-	if !c.answered(cp, &cp.lease.call, "read lease", err) {
+func (c *Core) LeaseGranted(rep *Replica, err error) {
+	if !c.answered(rep, &rep.lease.call, "read lease", err) {
 		return
 	}
-	cp.lease.until, cp.lease.granted = cp.lease.askedAt+leaseDuration, cp.lease.asked
+	rep.lease.until, rep.lease.granted = rep.lease.askedAt+leaseDuration, rep.lease.asked
 	c.wake(opBlocked)
 }
 
@@ -146,30 +146,30 @@ func (l *leases) confirmGrant(c *Core) {
 
 // release releases all read leases, so that the next primary need not wait for them.
 func (l *leases) release(c *Core) {
-	for _, cp := range c.replicas {
-		if cp.lease.until > 0 {
-			cp.lease.end()
-			c.act(EndPromise{Member: cp.Member})
+	for _, rep := range c.replicas {
+		if rep.lease.until > 0 {
+			rep.lease.end()
+			c.act(EndLease{Handle: rep.Handle})
 		}
 	}
 }
 
 // anyFenced reports whether one of the replicas is in sync, and no older primary can use it.
-func (l *leases) anyFenced(c *Core, replicas []*Copy) bool {
-	return slices.ContainsFunc(replicas, func(cp *Copy) bool {
-		return cp.inSync() && (cp.seal.fenced || c.generation == 1 || l.sameNode && cp.membership.Admitted+1 == c.generation)
+func (l *leases) anyFenced(c *Core, replicas []*Replica) bool {
+	return slices.ContainsFunc(replicas, func(rep *Replica) bool {
+		return rep.inSync() && (rep.seal.fenced || c.generation == 1 || l.sameNode && rep.record.Admitted+1 == c.generation)
 	})
 }
 
 // fencedAll reports whether every extent group has a fenced replica, so that no older primary can
 // complete a write.
 func (l *leases) fencedAll(c *Core) bool {
-	return !c.runs.some(func(replicas []*Copy) bool { return !l.anyFenced(c, replicas) })
+	return !c.groups.some(func(replicas []*Replica) bool { return !l.anyFenced(c, replicas) })
 }
 
 // OnlyReader reports whether every older primary's confirmation of its grant has expired.
 func (c *Core) OnlyReader() bool {
-	return c.leases.noStaleReaders || c.clock.tick >= c.leases.began+block.PromiseTime
+	return c.leases.noStaleReaders || c.clock.tick >= c.leases.began+block.LeaseTime
 }
 
 // mayAllocate reports whether extent groups may be allocated. An older primary reads unallocated groups
@@ -179,7 +179,7 @@ func (l *leases) mayAllocate(c *Core) bool {
 	if !c.OnlyReader() {
 		return false
 	}
-	return !slices.ContainsFunc(c.replicas, (*Copy).inSync) || l.anyFenced(c, c.replicas)
+	return !slices.ContainsFunc(c.replicas, (*Replica).inSync) || l.anyFenced(c, c.replicas)
 }
 
 // mayRead reports whether, at some moment while a read was pending, no other primary had written to

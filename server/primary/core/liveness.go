@@ -67,33 +67,33 @@ func asPause(still int) int {
 }
 
 // Congested says, before a Tick, that a replica's disk or link has worked off part of a backlog.
-func (c *Core) Congested(cp *Copy) { cp.liveness.advanced = c.ticks }
+func (c *Core) Congested(rep *Replica) { rep.liveness.advanced = c.ticks }
 
 // StandsStill says, before a Tick, for how long a local disk has completed no write although its
 // probe waits. An idle volume has no other evidence that its disks are all equally slow.
-func (c *Core) StandsStill(cp *Copy, d time.Duration) { cp.liveness.probe = int(d / TickEvery) }
+func (c *Core) StandsStill(rep *Replica, d time.Duration) { rep.liveness.probe = int(d / TickEvery) }
 
 // BeginStep reports a call to a replica that the driver makes for an action, such as a part of a
 // repair. The driver passes the result to EndStep when the call returns.
-func (c *Core) BeginStep(cp *Copy) (began int) {
-	cp.liveness.steps = append(cp.liveness.steps, c.ticks)
+func (c *Core) BeginStep(rep *Replica) (began int) {
+	rep.liveness.steps = append(rep.liveness.steps, c.ticks)
 	return c.ticks
 }
 
 // EndStep reports the end of a call that BeginStep announced.
-func (c *Core) EndStep(cp *Copy, began int) {
-	l := &cp.liveness
+func (c *Core) EndStep(rep *Replica, began int) {
+	l := &rep.liveness
 	i := slices.Index(l.steps, began)
 	l.steps = slices.Delete(l.steps, i, i+1)
 }
 
 // MayDelay reports whether requests can come to wait for the replica's disk.
-func (cp *Copy) MayDelay() bool { return cp.busy > 0 || cp.state > replicaSealed }
+func (rep *Replica) MayDelay() bool { return rep.busy > 0 || rep.state > replicaSealed }
 
 // noteAnswer draws the conclusions from a successful IO.
 func (c *Core) noteAnswer(io *IO) {
-	cp, _ := io.owner()
-	l, op := &cp.liveness, io.op
+	rep, _ := io.owner()
+	l, op := &rep.liveness, io.op
 	l.answered[op.kind] = max(l.answered[op.kind], op.startTick)
 	if c.ticks-op.startTick >= queuedTicks {
 		l.advanced = c.ticks
@@ -104,24 +104,24 @@ func (c *Core) noteAnswer(io *IO) {
 // local disk cannot be cancelled, so that sets VolumeStatus.Hung, which asks for another primary.
 func (w *watchdog) check(c *Core) {
 	w.measureStandstills(c)
-	var failed []*Copy
-	for _, cp := range c.replicas {
-		if late := cp.liveness.overdue; late >= 0 && w.outpaced(c, cp, late) {
-			failed = append(failed, cp)
+	var failed []*Replica
+	for _, rep := range c.replicas {
+		if late := rep.liveness.overdue; late >= 0 && w.outpaced(c, rep, late) {
+			failed = append(failed, rep)
 		}
 	}
 	w.hung = false
-	for _, cp := range failed {
+	for _, rep := range failed {
 		switch {
-		case cp.state == replicaSealing && !cp.seal.aborted:
-			cp.seal.aborted = true
-			c.act(AbortSeal{Copy: cp, Reason: errLate})
-		case cp.local, cp.state == replicaSealing: // only a seal on a local disk outlasts its abort
+		case rep.state == replicaSealing && !rep.seal.aborted:
+			rep.seal.aborted = true
+			c.act(AbortSeal{Replica: rep, Reason: errLate})
+		case rep.local, rep.state == replicaSealing: // only a seal on a local disk outlasts its abort
 			w.hung = true
-		case cp.host != nil: // only closing the host's link cancels a guest's calls
-			c.lose(cp.host, errLate)
+		case rep.host != nil: // only closing the host's link cancels a guest's calls
+			c.lose(rep.host, errLate)
 		default:
-			c.lose(cp, errLate)
+			c.lose(rep, errLate)
 		}
 	}
 }
@@ -131,47 +131,47 @@ var errLate = fmt.Errorf("%w: the replica timed out", block.ErrUnavailable)
 // measureStandstills ages all outstanding work by one tick.
 func (w *watchdog) measureStandstills(c *Core) {
 	now := c.ticks % len(liveness{}.ended)
-	for _, cp := range c.replicas {
-		l := &cp.liveness
+	for _, rep := range c.replicas {
+		l := &rep.liveness
 		l.ended[now] = int32(l.still)
 		l.still, l.overdue, l.probe = l.probe, -1, 0
-		w.ageCalls(c, cp)
+		w.ageCalls(c, rep)
 	}
 	for op := c.lists[opRunning].head; op != nil; op = op.next {
 		w.ageRequest(c, op)
 	}
-	for _, cp := range c.replicas {
-		if l := &cp.liveness; l.still >= int(l.ended[now]) { // it continues
+	for _, rep := range c.replicas {
+		if l := &rep.liveness; l.still >= int(l.ended[now]) { // it continues
 			l.ended[now] = 0
 		}
 	}
 }
 
 // awaits notes work that has waited for a replica for age ticks.
-func (w *watchdog) awaits(c *Core, cp *Copy, age, patience int, lost bool) {
-	l, still := &cp.liveness, age
+func (w *watchdog) awaits(c *Core, rep *Replica, age, ticks int, lost bool) {
+	l, still := &rep.liveness, age
 	if !lost && age < lostTicks {
 		still = min(age, c.ticks-l.advanced)
 	}
-	l.still, l.overdue = max(l.still, still), max(l.overdue, still-patience)
+	l.still, l.overdue = max(l.still, still), max(l.overdue, still-ticks)
 }
 
 func (w *watchdog) ageRequest(c *Core, op *Op) {
 	for i := range op.IOs {
 		io := &op.IOs[i]
-		if io.answered || io.Copy == nil {
+		if io.answered || io.Replica == nil {
 			continue
 		}
-		cp, _ := io.owner()
-		age, patience := c.ticks-op.startTick, never
+		rep, _ := io.owner()
+		age, ticks := c.ticks-op.startTick, never
 		// A discard takes time for each fragment that it frees, so later ones may finish first.
-		lost := age >= lostTicks || op.kind != discards && cp.liveness.answered[op.kind]-op.startTick >= overtakenTicks
+		lost := age >= lostTicks || op.kind != discards && rep.liveness.answered[op.kind]-op.startTick >= overtakenTicks
 		// A local read that is only slow does not show that any other replica is faster. The probe
 		// judges its disk.
 		if io.Op == block.OpRead && (io.remote || lost) || op.doneAt(io.Offset) {
-			patience = LateTicks
+			ticks = LateTicks
 		}
-		w.awaits(c, cp, age, patience, lost)
+		w.awaits(c, rep, age, ticks, lost)
 	}
 }
 
@@ -186,60 +186,62 @@ func (op *Op) doneAt(off int64) bool {
 	return false
 }
 
-func (w *watchdog) ageCalls(c *Core, cp *Copy) {
-	for _, k := range cp.calls() {
+func (w *watchdog) ageCalls(c *Core, rep *Replica) {
+	for _, k := range rep.calls() {
 		if !k.running {
 			k.ticks = 0
 			continue
 		}
 		k.ticks++
-		patience := LongTicks
-		if k == &cp.layout.call && c.layouts.lags(c, cp) {
-			patience = LateTicks
+		ticks := LongTicks
+		if k == &rep.layout.call && c.layouts.lags(c, rep) {
+			ticks = LateTicks
 		}
-		w.awaits(c, cp, k.ticks, patience, false)
+		w.awaits(c, rep, k.ticks, ticks, false)
 	}
-	if steps := cp.liveness.steps; len(steps) > 0 {
-		w.awaits(c, cp, c.ticks-steps[0], stepTicks, false)
+	if steps := rep.liveness.steps; len(steps) > 0 {
+		w.awaits(c, rep, c.ticks-steps[0], stepTicks, false)
 	}
-	if cp.mayReturn() {
-		w.awaits(c, cp, c.ticks-cp.liveness.lostAt, never, false)
+	if rep.mayReturn() {
+		w.awaits(c, rep, c.ticks-rep.liveness.lostAt, never, false)
 	}
-	if cp.state == replicaSealing && !cp.seal.queued {
-		w.awaits(c, cp, c.ticks-cp.seal.tick, stepTicks, false)
+	if rep.state == replicaSealing && !rep.seal.queued {
+		w.awaits(c, rep, c.ticks-rep.seal.tick, stepTicks, false)
 	}
 }
 
 // outpaced reports whether replicas that have lately stood still for at most so many ticks hold all
 // of a replica's data. It is also true if the replica has no substitute to compare it with. It is
 // false while one that would stay is known to be slower, because requests would wait for that one.
-func (w *watchdog) outpaced(c *Core, cp *Copy, ticks int) bool {
-	reachable := func(o *Copy) bool { return o.state != replicaUnreachable && o.problem == "" }
-	if !c.runs.coveredElsewhere(cp, reachable) {
+func (w *watchdog) outpaced(c *Core, rep *Replica, ticks int) bool {
+	reachable := func(o *Replica) bool { return o.state != replicaUnreachable && o.problem == "" }
+	if !c.groups.coveredElsewhere(rep, reachable) {
 		return true
 	}
-	slower := func(o *Copy) bool { return o != cp && o.inSync() && reachable(o) && o.liveness.endedPause() > ticks }
-	return c.runs.coveredElsewhere(cp, func(o *Copy) bool { return reachable(o) && o.liveness.pause() <= ticks }) &&
-		!c.runs.some(func(replicas []*Copy) bool {
-			return slices.Contains(replicas, cp) && slices.ContainsFunc(replicas, slower)
+	slower := func(o *Replica) bool {
+		return o != rep && o.inSync() && reachable(o) && o.liveness.endedPause() > ticks
+	}
+	return c.groups.coveredElsewhere(rep, func(o *Replica) bool { return reachable(o) && o.liveness.pause() <= ticks }) &&
+		!c.groups.some(func(replicas []*Replica) bool {
+			return slices.Contains(replicas, rep) && slices.ContainsFunc(replicas, slower)
 		})
 }
 
 // lags reports whether a replica has lately stood still, or worked off a backlog.
-func (c *Core) lags(cp *Copy) bool {
-	l := &cp.liveness
+func (c *Core) lags(rep *Replica) bool {
+	l := &rep.liveness
 	return l.pause() > 0 || l.advanced > 0 && c.ticks-l.advanced < graceTicks
 }
 
 // mayReturn reports whether an in-sync replica is out of service although its server answers. Its
 // standstill then continues.
-func (cp *Copy) mayReturn() bool {
-	return cp.inSync() && cp.state <= replicaSealing && !cp.liveness.gone
+func (rep *Replica) mayReturn() bool {
+	return rep.inSync() && rep.state <= replicaSealing && !rep.liveness.gone
 }
 
 // spares reports whether such a replica is not yet marked out, because the others stand still too.
-func (w *watchdog) spares(c *Core, cp *Copy) bool {
-	return cp.mayReturn() && !w.outpaced(c, cp, max(cp.liveness.still-LateTicks, 0))
+func (w *watchdog) spares(c *Core, rep *Replica) bool {
+	return rep.mayReturn() && !w.outpaced(c, rep, max(rep.liveness.still-LateTicks, 0))
 }
 
 // refusedError is the error of a server that is alive, but cannot use a disk now.
@@ -255,6 +257,6 @@ func (l *liveness) noteFailedSeal(err error) {
 }
 
 // returning reports whether a replica that is out of service has been reached again.
-func (c *Core) returning(cp *Copy) bool {
-	return cp.state == replicaAdmitted || cp.state == replicaSealing && cp.liveness.advanced > cp.seal.tick
+func (c *Core) returning(rep *Replica) bool {
+	return rep.state == replicaAdmitted || rep.state == replicaSealing && rep.liveness.advanced > rep.seal.tick
 }

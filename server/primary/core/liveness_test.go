@@ -11,11 +11,11 @@ import (
 type mirrored struct {
 	*handled
 	cn         *Conn
-	fast, slow *Copy
+	fast, slow *Replica
 }
 
 func newMirrored(t *testing.T) *mirrored {
-	m := byHand(t, Move{}, []Run{{0, []block.DiskID{numbered(1), numbered(2)}}}, 1, 2)
+	m := byHand(t, Move{}, []ExtentGroup{{0, []block.DiskID{numbered(1), numbered(2)}}}, 1, 2)
 	m.pump()
 	return &mirrored{m, m.open(), m.c.replicas[0], m.c.replicas[1]}
 }
@@ -142,7 +142,7 @@ func TestStandstillThatHasEndedExcusesBesideAnIdleReplica(t *testing.T) {
 		"it hangs too":   {func(tick int) int { return tick + 1 }, LateTicks},
 	} {
 		t.Run(name, func(t *testing.T) {
-			h := byHand(t, Move{}, []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
+			h := byHand(t, Move{}, []ExtentGroup{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 			h.pump()
 			m := &mirrored{h, h.open(), h.c.replicas[0], h.c.replicas[1]}
 			m.start(block.OpWrite, 0)
@@ -160,7 +160,7 @@ func (hungDiskError) Refused() {}
 func TestLostReplicaIsSparedWhileTheOthersStandStill(t *testing.T) {
 	for err, spared := range map[error]bool{hungDiskError{block.ErrUnavailable}: true, block.ErrUnavailable: false} {
 		m := newMirrored(t)
-		m.hold = func(a Action) bool { _, ok := a.(SealCopy); return ok }
+		m.hold = func(a Action) bool { _, ok := a.(SealReplica); return ok }
 		for tick := range 40 {
 			switch m.c.StandsStill(m.fast, time.Duration(tick+1)*TickEvery); tick {
 			case 20:
@@ -192,14 +192,14 @@ func TestSlowLocalReadAsksForNoOtherPrimary(t *testing.T) {
 func TestLateLeaseCoversEarlierReadsOnly(t *testing.T) {
 	m := newMirrored(t)
 	m.tick(10) // the lease of the session expires
-	m.hold = func(a Action) bool { _, ok := a.(AskPromise); return ok }
+	m.hold = func(a Action) bool { _, ok := a.(AskLease); return ok }
 	for _, off := range []int64{0, mib} { // the first read requests the leases
 		m.c.Submit(m.cn, &block.Request{Op: block.OpRead, Offset: off, Length: 4 * kib})
 		m.pump()
 	}
 	m.tick(10)
-	for _, cp := range m.c.replicas {
-		m.c.Promised(cp, nil)
+	for _, rep := range m.c.replicas {
+		m.c.LeaseGranted(rep, nil)
 	}
 	if m.pump(); len(m.ops) != 1 || m.ops[0].Req.Offset != 0 {
 		t.Errorf("%d reads started, want only the first", len(m.ops))

@@ -111,10 +111,10 @@ func TestRangeLock(t *testing.T) {
 }
 
 func TestRunTable(t *testing.T) {
-	var rt runTable
-	a, b := &Copy{Disk: block.DiskID{UUID: id(1)}}, &Copy{Disk: block.DiskID{UUID: id(2)}}
-	sa, sb, sab := rt.setOf([]*Copy{a}), rt.setOf([]*Copy{b}), rt.setOf([]*Copy{a, b})
-	if sa == sb || rt.setOf([]*Copy{a, b}) != sab || sa < firstSet {
+	var rt groupTable
+	a, b := &Replica{Disk: block.DiskID{UUID: id(1)}}, &Replica{Disk: block.DiskID{UUID: id(2)}}
+	sa, sb, sab := rt.setOf([]*Replica{a}), rt.setOf([]*Replica{b}), rt.setOf([]*Replica{a, b})
+	if sa == sb || rt.setOf([]*Replica{a, b}) != sab || sa < firstSet {
 		t.Fatal("sets")
 	}
 	rt.put(0, sa)
@@ -124,10 +124,10 @@ func TestRunTable(t *testing.T) {
 	if rt.at(0) != sa || rt.at(1) != unallocated || rt.at(1<<31) != unallocated || rt.at(301) != wanted {
 		t.Fatal("entries")
 	}
-	if got := rt.allocatedOn(a); !slices.Equal(got, []block.RunIndex{0, 300}) {
+	if got := rt.allocatedOn(a); !slices.Equal(got, []block.GroupIndex{0, 300}) {
 		t.Fatal(got)
 	}
-	if got := rt.allocatedOn(b); !slices.Equal(got, []block.RunIndex{300, 65535}) {
+	if got := rt.allocatedOn(b); !slices.Equal(got, []block.GroupIndex{300, 65535}) {
 		t.Fatal(got)
 	}
 }

@@ -9,59 +9,59 @@ import (
 // markOutCommand returns the command that marks out a replica which blocks requests and whose extent
 // groups are all served by others. The replica is unreachable, restarted, full or has lost extents.
 // Dirty bits record the writes that it misses until it resyncs.
-func (c *Core) leaveCommand() (cmd Leave, ok bool) {
-	for _, cp := range c.replicas {
-		if !cp.inSync() || isComplete(cp) || cp.state == replicaAdmitted || cp.seal.switching || !c.runs.coveredElsewhere(cp, isComplete) {
+func (c *Core) markOutCommand() (cmd MarkOut, ok bool) {
+	for _, rep := range c.replicas {
+		if !rep.inSync() || isComplete(rep) || rep.state == replicaAdmitted || rep.seal.switching || !c.groups.coveredElsewhere(rep, isComplete) {
 			continue
 		}
-		restarted := cp.state == replicaSealed || cp.state == replicaLive
-		if restarted || !cp.leaveRefused && !c.watchdog.spares(c, cp) {
-			return Leave{Disk: cp.Disk, Restarted: restarted}, true
+		restarted := rep.state == replicaSealed || rep.state == replicaLive
+		if restarted || !rep.markOutRefused && !c.watchdog.spares(c, rep) {
+			return MarkOut{Disk: rep.Disk, Restarted: restarted}, true
 		}
 	}
-	for _, cp := range c.replicas {
-		if c.shortage.leavesFull(c, cp) {
-			return Leave{Disk: cp.Disk, Full: true}, true
+	for _, rep := range c.replicas {
+		if c.shortage.marksOutFull(c, rep) {
+			return MarkOut{Disk: rep.Disk, Full: true}, true
 		}
 	}
-	return Leave{}, false
+	return MarkOut{}, false
 }
 
 // markOutRejected handles a rejected command if it is a MarkOut. Requests keep waiting for the replica,
 // and the MarkOut is sent again at the next retry. Other commands are not delayed.
-func (q *commands) leaveRejected(c *Core) bool {
-	l, ok := q.pending.cmd.(Leave)
+func (q *commands) markOutRejected(c *Core) bool {
+	l, ok := q.pending.cmd.(MarkOut)
 	if ok {
-		c.replicaOn(l.Disk).leaveRefused, q.pending = true, nil
+		c.replicaOn(l.Disk).markOutRefused, q.pending = true, nil
 	}
 	return ok
 }
 
 // markedOut applies a committed MarkOut and unblocks the requests that waited for the replica.
-func (c *Core) markedOut(cmd Leave) {
-	cp := c.replicaOn(cmd.Disk)
-	cp.membership.In, cp.reconciled, cp.leaveRefused = false, 0, false
+func (c *Core) markedOut(cmd MarkOut) {
+	rep := c.replicaOn(cmd.Disk)
+	rep.record.In, rep.reconciled, rep.markOutRefused = false, 0, false
 	if cmd.Full {
-		if cp.state == replicaLive {
-			c.lose(cp, errFull)
+		if rep.state == replicaLive {
+			c.lose(rep, errFull)
 		}
-		cp.room.ranOut(c.clock.tick)
+		rep.room.ranOut(c.clock.tick)
 		c.SpaceChanged()
 	}
-	c.reportMarkedOut(cp)
-	if cp.state == replicaLive { // it has lost extents, which a resync will restore
-		c.lose(cp, errLostExtents)
+	c.reportMarkedOut(rep)
+	if rep.state == replicaLive { // it has lost extents, which a resync will restore
+		c.lose(rep, errLostExtents)
 	}
 	c.wake(opBlocked)
 }
 
 var errLostExtents = fmt.Errorf("%w: the replica has lost extents and needs a resync", block.ErrUnavailable)
 
-func (c *Core) reportMarkedOut(cp *Copy) {
-	why := cp.problem
+func (c *Core) reportMarkedOut(rep *Replica) {
+	why := rep.problem
 	if why == "" {
 		why = "its server or disk restarted"
 	}
-	c.report(EventMemberLeft, cp.Disk, "the replica on disk %s is marked out until it has resynced: %s", cp.Disk, why)
-	c.endOutage(cp)
+	c.report(EventMemberLeft, rep.Disk, "the replica on disk %s is marked out until it has resynced: %s", rep.Disk, why)
+	c.endOutage(rep)
 }

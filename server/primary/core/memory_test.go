@@ -18,7 +18,7 @@ func TestReadThatWaitsForMemoryNeedsNoReplica(t *testing.T) {
 		t.Fatalf("the replica has stood still for %d ticks, with %d calls", m.fast.liveness.still, m.fast.busy)
 	}
 	m.c.Finished(&read.IOs[0])
-	if m.pump(); len(m.done) > 0 || len(m.ops) != 2 || read.IOs[0].Copy != m.fast {
+	if m.pump(); len(m.done) > 0 || len(m.ops) != 2 || read.IOs[0].Replica != m.fast {
 		t.Errorf("with its buffer, the read was answered: %t, or not started again", len(m.done) > 0)
 	}
 }

@@ -37,7 +37,7 @@ const (
 )
 
 // MaxGroupsPerAllocation is the largest number of extent groups in one allocation.
-const MaxRunsPerBirth = 256
+const MaxGroupsPerAllocation = 256
 
 // VolumeInfo is a volume's identity, size and policy.
 type VolumeInfo struct {
@@ -71,26 +71,26 @@ type VolumeInfo struct {
 
 // Map is all the metadata that a primary needs about its volume.
 type Map struct {
-	Volume      VolumeInfo
-	Generation  block.Generation // of the current grant; 0 if there was none
-	Node        string           // the holder of the grant
-	Opened      bool             // a takeover was committed under this grant
-	Orderly     bool             // no previous primary can still serve reads
-	Runs        []Run            // allocated extent groups, in order of Index
-	Members     []Membership     // in order of Disk
-	Attachments []Attachment     // in order of ID
-	Cuts        []PendingCut     // snapshots and clones to create, in this order
-	Move        Move             // has no extent groups if there is no move, or it is paused
-	Scrub       Scrub            // the scrub in progress, as last reported; its ID is 0 if there is none
-	LacksRuns   bool             // it is preallocated and written, and has extent groups left to allocate
+	Volume            VolumeInfo
+	Generation        block.Generation // of the current grant; 0 if there was none
+	Node              string           // the holder of the grant
+	Opened            bool             // a takeover was committed under this grant
+	Orderly           bool             // no previous primary can still serve reads
+	ExtentGroups      []ExtentGroup    // allocated extent groups, in order of Index
+	Replicas          []ReplicaRecord  // in order of Disk
+	Attachments       []Attachment     // in order of ID
+	Clones            []PendingClone   // snapshots and clones to create, in this order
+	Move              Move             // has no extent groups if there is no move, or it is paused
+	Scrub             Scrub            // the scrub in progress, as last reported; its ID is 0 if there is none
+	LacksExtentGroups bool             // it is preallocated and written, and has extent groups left to allocate
 }
 
 // Move is the planner's order to replace, add or drop one replica of some extent groups.
 type Move struct {
-	From   block.DiskID     // zero: add a replica
-	To     block.DiskID     // zero: drop a replica
-	Runs   []block.RunIndex // those that are left, in the order to move them
-	Urgent bool             // a write waits for it, perhaps of another volume
+	From         block.DiskID       // zero: add a replica
+	To           block.DiskID       // zero: drop a replica
+	ExtentGroups []block.GroupIndex // those that are left, in the order to move them
+	Urgent       bool               // a write waits for it, perhaps of another volume
 	// Balances means that the move only evens out the use of space, so it yields to clients.
 	Balances bool
 }
@@ -99,30 +99,30 @@ type Move struct {
 // detach, a migration, a change to write-through, the cleanup of a disk, a scrub, a resync or a
 // preallocation.
 func (m *Map) Waits() bool {
-	return m.needsResync() || m.Volume.WantedSize > m.Volume.Size || len(m.Cuts) > 0 ||
-		len(m.Move.Runs) > 0 || m.Volume.WantsWriteThrough || m.Scrub.ID != 0 || m.LacksRuns ||
+	return m.needsResync() || m.Volume.WantedSize > m.Volume.Size || len(m.Clones) > 0 ||
+		len(m.Move.ExtentGroups) > 0 || m.Volume.WantsWriteThrough || m.Scrub.ID != 0 || m.LacksExtentGroups ||
 		slices.ContainsFunc(m.Attachments, func(a Attachment) bool { return a.Revoking }) ||
-		slices.ContainsFunc(m.Members, func(mb Membership) bool { return mb.Leftover })
+		slices.ContainsFunc(m.Replicas, func(rec ReplicaRecord) bool { return rec.Leftover })
 }
 
 // needsResync reports whether a replica that should hold data is out. Only an open volume is
 // resynced, and Opened does not show that it still is open: the primary's server may have restarted
 // since.
 func (m *Map) needsResync() bool {
-	return m.Generation > 0 && slices.ContainsFunc(m.Members, func(mb Membership) bool {
-		return !mb.In && slices.ContainsFunc(m.Runs, func(r Run) bool { return slices.Contains(r.Disks, mb.Disk) })
+	return m.Generation > 0 && slices.ContainsFunc(m.Replicas, func(rec ReplicaRecord) bool {
+		return !rec.In && slices.ContainsFunc(m.ExtentGroups, func(r ExtentGroup) bool { return slices.Contains(r.Disks, rec.Disk) })
 	})
 }
 
 // ExtentGroup is the placement of an extent group: 16 consecutive extents that are stored on the same
 // disks.
-type Run struct {
-	Index block.RunIndex
+type ExtentGroup struct {
+	Index block.GroupIndex
 	Disks []block.DiskID
 }
 
 // minReplicas returns how many replicas a new extent group needs while the others are unreachable.
-func (r Run) minReplicas() int {
+func (r ExtentGroup) minReplicas() int {
 	if len(r.Disks) >= 3 {
 		return 2
 	}
@@ -131,7 +131,7 @@ func (r Run) minReplicas() int {
 
 // ReplicaRecord is the metadata record of one replica. It applies to all of the volume's extent groups
 // on that disk. In means that the replica is in sync.
-type Membership struct {
+type ReplicaRecord struct {
 	Disk        block.DiskID
 	In          bool
 	Incarnation block.Incarnation // of the disk when it was last admitted
@@ -151,8 +151,8 @@ type Membership struct {
 	Stamp block.Stamp
 }
 
-// PendingCut is a snapshot or clone that is still to be created from this volume.
-type PendingCut struct {
+// PendingClone is a snapshot or clone that is still to be created from this volume.
+type PendingClone struct {
 	Volume     block.VolumeID
 	Name       string
 	Size       int64            // bytes, at least this volume's
@@ -191,43 +191,43 @@ type Command interface{ command() }
 // acknowledged data may be lost. It is sent at every open, and whenever an in-sync replica returns
 // with a new incarnation.
 type Takeover struct {
-	Members         []Membership // all of them, in order of Disk
+	Replicas        []ReplicaRecord // all of them, in order of Disk
 	RaiseCacheEpoch bool
 }
 
 // CommitExtentGroups commits an allocation that is durable on every in-sync replica of each extent group.
-type CommitRuns struct {
-	Runs    []Run
-	Members []Membership // disks new to the volume: in as sealed, or out if unreachable
+type CommitExtentGroups struct {
+	ExtentGroups []ExtentGroup
+	Replicas     []ReplicaRecord // disks new to the volume: in as sealed, or out if unreachable
 }
 
 // MarkOut marks a replica out before a write that it missed is acknowledged. It is rejected with
 // ErrPrecondition if an extent group would lose its last in-sync replica. It is also rejected if a
 // group would fall below the policy's minimum, unless the replica's node is lost or the replica itself
 // reported a restart.
-type Leave struct {
+type MarkOut struct {
 	Disk      block.DiskID
 	Restarted bool
 	Full      bool // the replica works but has no room; rejected unless RemedyMarkOut still applies
 }
 
 // MarkIn marks a resynced replica in, with the incarnation that its seal returned.
-type Join struct{ Member Membership }
+type MarkIn struct{ Replica ReplicaRecord }
 
 // MoveExtentGroup commits a migration. The new disk holds the whole extent group durably and receives
 // every write. The old disk's ReplicaRecord.Moved is set to this generation until a MarkIn confirms
 // that the group was deleted there.
-type MoveRun struct {
-	Run     Run          // the new placement, with one disk replaced or appended
-	Members []Membership // the target as sealed, if it is new to the volume
-	Stamp   block.Stamp  // stored by the target after it had the whole extent group
+type MoveExtentGroup struct {
+	ExtentGroup ExtentGroup     // the new placement, with one disk replaced or appended
+	Replicas    []ReplicaRecord // the target as sealed, if it is new to the volume
+	Stamp       block.Stamp     // stored by the target after it had the whole extent group
 }
 
 // DropReplica removes a disk from extent groups whose other replicas are in sync, identical and
 // flushed. It sets ReplicaRecord.Moved like MoveExtentGroup.
 type DropReplica struct {
-	Disk block.DiskID
-	Runs []block.RunIndex // at most MaxRunsPerBirth
+	Disk         block.DiskID
+	ExtentGroups []block.GroupIndex // at most MaxGroupsPerAllocation
 }
 
 // ConfirmWriteThrough records that the primary syncs every write, and that all earlier writes are
@@ -237,7 +237,7 @@ type ConfirmWriteThrough struct{}
 // TakeClone records the point in time of a snapshot or clone. The new volume gets the extent groups and
 // replicas that this volume has at the expected version. The primary must not have changed them
 // since Handle.StartClone.
-type TakeCut struct {
+type TakeClone struct {
 	Volume     block.VolumeID
 	Generation block.Generation // of the new volume, as in block.Clone
 	Age        time.Duration    // upper bound on the delay from the clone's point in time to sending
@@ -245,8 +245,8 @@ type TakeCut struct {
 	Attempt    uint64           // GroupAttempt.ID, for a member of a group snapshot
 }
 
-// FinishCut records that a snapshot or clone is complete and durable on every in-sync replica.
-type FinishCut struct {
+// FinishClone records that a snapshot or clone is complete and durable on every in-sync replica.
+type FinishClone struct {
 	Volume block.VolumeID
 	Full   block.DiskID // if set, this replica had no room, and is marked out; only in a revert
 }
@@ -258,12 +258,12 @@ type ConfirmSize struct{ Size int64 }
 type ConfirmDetach struct{ Attachment block.AttachmentID }
 
 func (Takeover) command()            {}
-func (CommitRuns) command()          {}
-func (Leave) command()               {}
-func (Join) command()                {}
-func (MoveRun) command()             {}
-func (TakeCut) command()             {}
-func (FinishCut) command()           {}
+func (CommitExtentGroups) command()  {}
+func (MarkOut) command()             {}
+func (MarkIn) command()              {}
+func (MoveExtentGroup) command()     {}
+func (TakeClone) command()           {}
+func (FinishClone) command()         {}
 func (ConfirmSize) command()         {}
 func (ConfirmDetach) command()       {}
 func (DropReplica) command()         {}

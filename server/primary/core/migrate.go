@@ -14,10 +14,10 @@ import (
 // and the target disk deletes its partial data.
 type migration struct {
 	phase migrationPhase
-	run   Run   // the new placement
-	was   Run   // the current placement
-	from  *Copy // the replica being replaced or dropped; nil if one is added
-	to    *Copy // the guest on the new disk
+	group ExtentGroup // the new placement
+	was   ExtentGroup // the current placement
+	from  *Replica    // the replica being replaced or dropped; nil if one is added
+	to    *Replica    // the guest on the new disk
 
 	cancelled bool // the plan no longer includes this migration
 
@@ -37,7 +37,7 @@ const (
 	migrationPlacing                   // ReplaceDisk is under way
 	migrationSealing                   // the target disk is being sealed
 	migrationAllocating                // Arrive is under way
-	migrationCopying                   // the guest resyncs, or MoveRun is pending
+	migrationCopying                   // the guest resyncs, or MoveExtentGroup is pending
 	migrationVerifying                 // the replicas that a drop keeps are being checked
 	migrationDropping                  // the other replicas are being flushed, or DropReplica is pending
 )
@@ -59,10 +59,10 @@ func (c *Core) advanceMigration() {
 			c.lose(m.to, errCancelled)
 		}
 		// Without a source, give up and free the slot for other volumes.
-		if !c.layouts.announced(c, m.to) && !c.runs.coveredElsewhere(m.to, isComplete) {
+		if !c.layouts.announced(c, m.to) && !c.groups.coveredElsewhere(m.to, isComplete) {
 			c.lose(m.to, errNoSource)
 		}
-		// A lost guest fails the migration, unless MoveRun may be committed.
+		// A lost guest fails the migration, unless MoveExtentGroup may be committed.
 		if m.to.state == replicaUnreachable && !m.to.commitPending {
 			c.migrationFailed(m.to.problem)
 		}
@@ -78,7 +78,7 @@ func (c *Core) advanceMigration() {
 func (c *Core) startMigration() {
 	m := &c.migration
 	if m.plan.To.IsZero() {
-		if !c.migrationHeld(m.plan.Runs[0]) {
+		if !c.migrationHeld(m.plan.ExtentGroups[0]) {
 			c.drops.startDrop(c)
 		}
 		return
@@ -91,16 +91,16 @@ func (c *Core) startMigration() {
 		m.notBefore = c.clock.tick + resyncBackoff
 		return
 	}
-	m.was = Run{Index: best}
-	for _, cp := range c.runs.set(c.runs.at(best)).replicas {
-		m.was.Disks = append(m.was.Disks, cp.Disk)
+	m.was = ExtentGroup{Index: best}
+	for _, rep := range c.groups.set(c.groups.at(best)).replicas {
+		m.was.Disks = append(m.was.Disks, rep.Disk)
 	}
 	m.phase = migrationPlacing
-	c.act(Replace{Run: best})
+	c.act(Replace{ExtentGroup: best})
 }
 
 // Replaced takes the result of Replace.
-func (c *Core) Replaced(run Run, err error) {
+func (c *Core) Replaced(group ExtentGroup, err error) {
 	m := &c.migration
 	if c.over != nil {
 		c.act(MoveOver{})
@@ -110,13 +110,13 @@ func (c *Core) Replaced(run Run, err error) {
 		c.migrationFailed(err.Error())
 		return
 	}
-	from, to, ok := change(m.was, run)
+	from, to, ok := change(m.was, group)
 	if !ok {
 		c.migrationFailed(fmt.Sprintf("the new placement of extent group %d does not replace or add exactly one disk", m.was.Index))
 		return
 	}
 	// The extent group no longer needs to migrate, or the plan has changed.
-	if to.IsZero() || !m.plan.orders(from, to, run.Index) {
+	if to.IsZero() || !m.plan.orders(from, to, group.Index) {
 		m.due, m.phase, m.notBefore = false, migrationIdle, c.clock.tick+TickEvery
 		c.act(MoveOver{})
 		c.reads.want()
@@ -125,10 +125,10 @@ func (c *Core) Replaced(run Run, err error) {
 	host := c.replicaOn(to)
 	host.deferred = false
 	if host.guest == nil {
-		host.guest = &Copy{Disk: host.Disk, host: host, life: 1}
+		host.guest = &Replica{Disk: host.Disk, host: host, life: 1}
 		c.replicas = append(c.replicas, host.guest)
 	}
-	m.run, m.to, m.phase = run, host.guest, migrationSealing
+	m.group, m.to, m.phase = group, host.guest, migrationSealing
 	if !from.IsZero() {
 		m.from = c.replicaOn(from)
 	}
@@ -136,7 +136,7 @@ func (c *Core) Replaced(run Run, err error) {
 
 // change returns the disk that a new placement removes and the one that it adds. Either may be
 // zero. ok is false if the placements differ in more than that.
-func change(was, next Run) (from, to block.DiskID, ok bool) {
+func change(was, next ExtentGroup) (from, to block.DiskID, ok bool) {
 	removed, added := difference(was.Disks, next.Disks), difference(next.Disks, was.Disks)
 	if len(removed) > 0 {
 		from = removed[0]
@@ -166,42 +166,42 @@ func (c *Core) allocateTarget() {
 		c.migrationFailed(fmt.Sprintf("the replica on target disk %s is marked out and must resync first", host.Disk))
 	case host.state != replicaLive && (host.state != replicaSealed || host.recorded), !host.cleanedUp(), to.busy > 0, !host.hasLayout(1):
 	default:
-		to.Member, to.local, to.seal.fenced, to.size, to.state = host.Member, host.local, true, host.size, replicaSealed
+		to.Handle, to.local, to.seal.fenced, to.size, to.state = host.Handle, host.local, true, host.size, replicaSealed
 		to.seal.Incarnation = host.seal.Incarnation
 		to.allocate = call{running: true, life: to.life}
 		to.busy++
 		c.migration.phase, host.migration.hosted = migrationAllocating, true
-		c.act(ArriveRun{Copy: to, Run: c.migration.run.Index})
+		c.act(ArriveGroup{Replica: to, ExtentGroup: c.migration.group.Index})
 	}
 }
 
-// Arrived takes the result of ArriveRun. From now on the guest receives new writes and resyncs the
+// Arrived takes the result of ArriveGroup. From now on the guest receives new writes and resyncs the
 // older data.
-func (c *Core) Arrived(cp *Copy, err error) {
+func (c *Core) Arrived(rep *Replica, err error) {
 	m := &c.migration
-	ok := c.answered(cp, &cp.allocate, "allocate migration target", err)
+	ok := c.answered(rep, &rep.allocate, "allocate migration target", err)
 	if c.over != nil {
 		return
 	}
 	m.phase = migrationCopying
 	if !ok {
-		if cp.state != replicaUnreachable { // the disk is full; another may be chosen
-			c.lose(cp, err)
+		if rep.state != replicaUnreachable { // the disk is full; another may be chosen
+			c.lose(rep, err)
 		}
 		return
 	}
-	replicas := slices.Clone(c.runs.set(c.runs.at(m.was.Index)).replicas)
-	c.runs.put(m.was.Index, c.runs.setOf(append(replicas, cp)))
-	cp.resync = new(resync)
-	c.mirror(cp)
+	replicas := slices.Clone(c.groups.set(c.groups.at(m.was.Index)).replicas)
+	c.groups.put(m.was.Index, c.groups.setOf(append(replicas, rep)))
+	rep.resync = new(resync)
+	c.mirror(rep)
 }
 
 // allRegions returns every region of the migrating extent group. The target has none of its data,
 // whatever its dirty bits say.
-func (c *Core) allRegions() (dirtyBits []block.ExtentMarks) {
-	first := c.migration.run.Index.First()
-	for x := first; x < first+block.ExtentsPerRun && int64(x)*c.geometry.ExtentSize < c.info.Size; x++ {
-		dirtyBits = append(dirtyBits, block.ExtentMarks{Extent: x, Regions: ^uint64(0)})
+func (c *Core) allRegions() (dirtyBits []block.DirtyExtent) {
+	first := c.migration.group.Index.First()
+	for x := first; x < first+block.ExtentsPerGroup && int64(x)*c.geometry.ExtentSize < c.info.Size; x++ {
+		dirtyBits = append(dirtyBits, block.DirtyExtent{Extent: x, Regions: ^uint64(0)})
 	}
 	return dirtyBits
 }
@@ -209,12 +209,12 @@ func (c *Core) allRegions() (dirtyBits []block.ExtentMarks) {
 // copiesLater reports whether a replica is a guest that has not begun to copy any part of a range.
 // It needs no write there: the repair will queue behind the write, and copy its data. During the
 // survey it is not yet known which regions get a repair.
-func (c *Core) copiesLater(cp *Copy, off, end int64) bool {
-	if cp.host == nil || cp.state != replicaResyncing || cp.resync.phase != resyncComparing || cp.resync.surveying() {
+func (c *Core) copiesLater(rep *Replica, off, end int64) bool {
+	if rep.host == nil || rep.state != replicaResyncing || rep.resync.phase != resyncComparing || rep.resync.surveying() {
 		return false
 	}
 	x := c.geometry.Extent(off)
-	return x == c.geometry.Extent(end-1) && slices.ContainsFunc(cp.resync.dirtyBits, func(left block.ExtentMarks) bool {
+	return x == c.geometry.Extent(end-1) && slices.ContainsFunc(rep.resync.dirtyBits, func(left block.DirtyExtent) bool {
 		return left.Extent == x && c.geometry.Regions(x, off, end-off)&^left.Regions == 0
 	})
 }
@@ -222,43 +222,43 @@ func (c *Core) copiesLater(cp *Copy, off, end int64) bool {
 // mayDiffer reports whether the replicas that a migration leaves in place may differ from its
 // source in a range. The new replica then needs dirty bits there even if it has nothing to copy:
 // the only record of a trim may be on the disk being replaced.
-func (c *Core) mayDiffer(guest *Copy, set *replicaSet, off, end int64) bool {
+func (c *Core) mayDiffer(guest *Replica, set *replicaSet, off, end int64) bool {
 	return c.diverged || !c.reconciliation.finished() ||
-		slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
-			return cp != guest && cp != c.migration.from && !cp.readable(c.geometry, off, end)
+		slices.ContainsFunc(set.replicas, func(rep *Replica) bool {
+			return rep != guest && rep != c.migration.from && !rep.readable(c.geometry, off, end)
 		})
 }
 
 // migrationCommand builds the command that commits the migration.
-func (c *Core) migrationCommand() MoveRun {
-	cmd, host := MoveRun{Run: c.migration.run, Stamp: c.migration.to.host.stamp.stored}, c.migration.to.host
+func (c *Core) migrationCommand() MoveExtentGroup {
+	cmd, host := MoveExtentGroup{ExtentGroup: c.migration.group, Stamp: c.migration.to.host.stamp.stored}, c.migration.to.host
 	if !host.recorded {
-		cmd.Members = []Membership{{Disk: host.Disk, In: true, Incarnation: host.seal.Incarnation, Admitted: c.generation}}
+		cmd.Replicas = []ReplicaRecord{{Disk: host.Disk, In: true, Incarnation: host.seal.Incarnation, Admitted: c.generation}}
 	}
 	return cmd
 }
 
 // migrated applies a committed MoveExtentGroup: the host adopts the guest's extent group.
-func (c *Core) migrated(cmd MoveRun) {
+func (c *Core) migrated(cmd MoveExtentGroup) {
 	m := &c.migration
 	to, from := m.to, m.from
 	host := to.host
-	for _, mb := range cmd.Members {
-		c.addReplica(host, mb)
+	for _, rec := range cmd.Replicas {
+		c.addReplica(host, rec)
 	}
-	c.commitRun(cmd.Run)
-	delete(c.damage.unreadable, cmd.Run.Index)
-	host.migration.unsettled = append(host.migration.unsettled, cmd.Run.Index)
+	c.commitGroup(cmd.ExtentGroup)
+	delete(c.damage.unreadable, cmd.ExtentGroup.Index)
+	host.migration.unsettled = append(host.migration.unsettled, cmd.ExtentGroup.Index)
 	if to.state == replicaResyncing {
 		to.migration.adopted, to.migration.hostLife = to.life, host.life
 	} else {
-		// The guest was lost while MoveRun was pending. Ignore its outstanding results; only a new
+		// The guest was lost while MoveExtentGroup was pending. Ignore its outstanding results; only a new
 		// seal shows which data it lacks.
 		to.migration.adopted, to.migration.hostLife = to.life-1, host.life-1
 		c.reseal(host)
 	}
 	if from != nil {
-		c.vacate(from, cmd.Run.Index)
+		c.vacate(from, cmd.ExtentGroup.Index)
 	}
 	c.endMigration()
 	c.strikeOff()
@@ -268,7 +268,7 @@ func (c *Core) migrated(cmd MoveRun) {
 func (c *Core) migrationFailed(why string) {
 	m := &c.migration
 	if m.phase == migrationCopying {
-		c.commitRun(m.was)
+		c.commitGroup(m.was)
 		m.abandonedAt = c.clock.tick
 		if host := m.to.host; host.state >= replicaSealed {
 			host.migration.unsettled, host.migration.since = append(host.migration.unsettled, m.was.Index), c.epochs.current
@@ -291,6 +291,6 @@ func (c *Core) endMigration() {
 	if m.phase != migrationVerifying && m.phase != migrationDropping { // a drop takes no slot
 		c.act(MoveOver{})
 	}
-	m.phase, m.from, m.to, c.drops.runs, m.cancelled = migrationIdle, nil, nil, nil, false
+	m.phase, m.from, m.to, c.drops.groups, m.cancelled = migrationIdle, nil, nil, nil, false
 	c.wake(opBlocked)
 }

@@ -7,31 +7,31 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // handled is a core whose calls are answered at once, unless they are held.
 type handled struct {
-	t        *testing.T
-	c        *Core
-	now      time.Duration
-	version  block.Version
-	hold     func(Action) bool
-	held     []Action
-	down     map[byte]bool
-	replace  func() (Run, error)
-	place    []block.DiskID
-	ops      []*Op
-	done     []*block.Request
-	log      []string
-	remote   byte
-	hungUp   bool
-	askedRun block.RunIndex
+	t          *testing.T
+	c          *Core
+	now        time.Duration
+	version    block.Version
+	hold       func(Action) bool
+	held       []Action
+	down       map[byte]bool
+	replace    func() (ExtentGroup, error)
+	place      []block.DiskID
+	ops        []*Op
+	done       []*block.Request
+	log        []string
+	remote     byte
+	hungUp     bool
+	askedGroup block.GroupIndex
 }
 
 // stub stands for a replica. The core only asks where it is.
 type stub struct {
-	member.Replica
+	replicaio.Replica
 	remote bool
 }
 
@@ -43,13 +43,13 @@ func numbered(b byte) block.DiskID { return block.DiskID{UUID: id(b)} }
 
 var present = block.Incarnation{Boot: id(0xb0), Process: id(0xc0), Instance: id(0xd0)}
 
-func byHand(t *testing.T, move Move, runs []Run, members ...byte) *handled {
+func byHand(t *testing.T, move Move, groups []ExtentGroup, replicas ...byte) *handled {
 	g := block.Geometry{ExtentSize: block.MinExtentSize}
-	mp := Map{Generation: 2, Node: "n1", Runs: runs, Move: move, Volume: VolumeInfo{
-		ID: block.VolumeID{UUID: id(9)}, Name: "v", Size: 4 * g.RunSize(), WantedSize: 4 * g.RunSize(), WaitWhenFull: true, BlockSize: 4096, Replicas: 3, Version: 1, CacheEpoch: 1,
+	mp := Map{Generation: 2, Node: "n1", ExtentGroups: groups, Move: move, Volume: VolumeInfo{
+		ID: block.VolumeID{UUID: id(9)}, Name: "v", Size: 4 * g.GroupSize(), WantedSize: 4 * g.GroupSize(), WaitWhenFull: true, BlockSize: 4096, Replicas: 3, Version: 1, CacheEpoch: 1,
 	}, Attachments: []Attachment{{ID: block.AttachmentID{UUID: id(5)}}}}
-	for _, b := range members {
-		mp.Members = append(mp.Members, Membership{Disk: numbered(b), In: true, Incarnation: present, Admitted: 1})
+	for _, b := range replicas {
+		mp.Replicas = append(mp.Replicas, ReplicaRecord{Disk: numbered(b), In: true, Incarnation: present, Admitted: 1})
 	}
 	m := &handled{t: t, c: New(g, mp, 0, Map{}), version: 1, down: map[byte]bool{}}
 	m.c.CheckInvariants(func(err error) { t.Fatal(err) })
@@ -76,8 +76,8 @@ func (m *handled) pump() {
 	}
 }
 
-func (m *handled) err(cp *Copy) error {
-	if m.down[cp.Disk.UUID[0]] {
+func (m *handled) err(rep *Replica) error {
+	if m.down[rep.Disk.UUID[0]] {
 		return block.ErrUnavailable
 	}
 	return nil
@@ -90,68 +90,68 @@ func (m *handled) say(format string, args ...any) {
 func (m *handled) answer(a Action) {
 	c := m.c
 	switch a := a.(type) {
-	case SealCopy:
-		m.say("seal %d: %v", a.Copy.Disk.UUID[0], m.err(a.Copy))
-		c.Sealed(a.Copy, stub{remote: a.Copy.Disk.UUID[0] == m.remote}, block.Sealed{Incarnation: present, Generation: a.Seal.Generation}, m.err(a.Copy))
-	case AskPromise:
-		c.Promised(a.Copy, m.err(a.Copy))
-	case SyncCopy:
-		c.Synced(a.Copy, m.err(a.Copy))
-	case BirthRuns:
-		m.say("birth %d", a.Copy.Disk.UUID[0])
-		c.Born(a.Copy, m.err(a.Copy))
-	case GrowCopy:
-		c.Grown(a.Copy, m.err(a.Copy))
-	case ClearMarks:
-		c.Cleared(a.Copy, m.err(a.Copy))
-	case ArriveRun:
-		m.say("arrive %d", a.Copy.Disk.UUID[0])
-		c.Arrived(a.Copy, m.err(a.Copy))
-	case SettleRuns:
-		m.say("settle %d here %v gone %v: %v", a.Copy.Disk.UUID[0], a.Here, a.Gone, m.err(a.Copy))
-		c.Settled(a, m.err(a.Copy))
+	case SealReplica:
+		m.say("seal %d: %v", a.Replica.Disk.UUID[0], m.err(a.Replica))
+		c.Sealed(a.Replica, stub{remote: a.Replica.Disk.UUID[0] == m.remote}, block.Sealed{Incarnation: present, Generation: a.Seal.Generation}, m.err(a.Replica))
+	case AskLease:
+		c.LeaseGranted(a.Replica, m.err(a.Replica))
+	case SyncReplica:
+		c.Synced(a.Replica, m.err(a.Replica))
+	case AllocateGroups:
+		m.say("birth %d", a.Replica.Disk.UUID[0])
+		c.Allocated(a.Replica, m.err(a.Replica))
+	case GrowReplica:
+		c.Grown(a.Replica, m.err(a.Replica))
+	case ClearDirtyBits:
+		c.Cleared(a.Replica, m.err(a.Replica))
+	case ArriveGroup:
+		m.say("arrive %d", a.Replica.Disk.UUID[0])
+		c.Arrived(a.Replica, m.err(a.Replica))
+	case SettleGroups:
+		m.say("settle %d here %v gone %v: %v", a.Replica.Disk.UUID[0], a.Here, a.Gone, m.err(a.Replica))
+		c.Settled(a, m.err(a.Replica))
 	case HangUp:
 		m.hungUp = true
 	case MoveOver:
 		m.say("over")
-	case ReadMarks:
-		c.Marked(a, nil, nil, nil)
-	case Equalise:
+	case ReadDirtyBits:
+		c.DirtyBitsRead(a, nil, nil, nil)
+	case RepairRange:
 		if err := m.err(a.From); err != nil {
-			c.Equalised(a, 0, a.From, err)
+			c.RangeRepaired(a, 0, a.From, err)
 		} else if err := m.err(a.To); err != nil {
-			c.Equalised(a, 0, a.To, err)
+			c.RangeRepaired(a, 0, a.To, err)
 		} else {
-			c.Equalised(a, 0, nil, nil)
+			c.RangeRepaired(a, 0, nil, nil)
 		}
 	case Check:
 		var r CheckResult
-		for _, cp := range slices.Concat(a.Sources, a.Targets) {
-			if err := m.err(cp); err != nil {
-				r.Err, r.Of = err, cp
+		for _, rep := range slices.Concat(a.Sources, a.Targets) {
+			if err := m.err(rep); err != nil {
+				r.Err, r.Of = err, rep
 			}
 		}
 		c.Checked(a, r)
 	case Survey:
-		for _, cp := range a.Of {
-			c.Surveyed(a, cp, allData())
+		for _, rep := range a.Of {
+			c.Surveyed(a, rep, allData())
 		}
 	case AskTurn:
 		c.TurnCame(a, false)
 	case StoreLayout:
-		c.LayoutStored(a, m.err(a.Copy))
+		c.LayoutStored(a, m.err(a.Replica))
 	case StoreStamp:
-		c.StampStored(a, m.err(a.Copy))
+		c.StampStored(a, m.err(a.Replica))
 	case ReportStamps:
 		c.StampsReported(a, nil)
 	case Place:
-		var runs []Run
-		for _, r := range a.Runs {
-			runs = append(runs, Run{r, m.place})
+		var groups []ExtentGroup
+		for _, r := range a.ExtentGroups {
+			groups = append(groups, ExtentGroup{r, m.place})
 		}
-		c.Placed(runs, nil)
+		c.Placed(groups, nil)
 	case Replace:
-		m.askedRun = a.Run
+		m.askedGroup = a.ExtentGroup
 		c.Replaced(m.replace())
 	case Send:
 		m.say("%T", a.Command)
@@ -168,8 +168,8 @@ func allData() (all Regions) {
 }
 
 // moveOf is the order to move extent groups from one disk to another.
-func moveOf(from, to byte, runs ...block.RunIndex) Move {
-	return Move{From: numbered(from), To: numbered(to), Runs: runs}
+func moveOf(from, to byte, groups ...block.GroupIndex) Move {
+	return Move{From: numbered(from), To: numbered(to), ExtentGroups: groups}
 }
 
 func (m *handled) tick(n int) {
@@ -203,12 +203,16 @@ func (m *handled) open() *Conn {
 	return cn
 }
 
-// The target disk's link breaks while MoveRun is pending. A write sent to that disk completes after
+// The target disk's link breaks while MoveExtentGroup is pending. A write sent to that disk completes after
 // the command's outcome is known.
 func TestMoveLosesTheNewDisk(t *testing.T) {
-	m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(3)}}, {1, []block.DiskID{numbered(4)}}}, 3, 4)
-	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(4)}}, nil }
-	m.hold = func(a Action) bool { s, ok := a.(Send); _, migration := s.Command.(MoveRun); return ok && migration }
+	m := byHand(t, moveOf(3, 4, 0), []ExtentGroup{{0, []block.DiskID{numbered(3)}}, {1, []block.DiskID{numbered(4)}}}, 3, 4)
+	m.replace = func() (ExtentGroup, error) { return ExtentGroup{0, []block.DiskID{numbered(4)}}, nil }
+	m.hold = func(a Action) bool {
+		s, ok := a.(Send)
+		_, migration := s.Command.(MoveExtentGroup)
+		return ok && migration
+	}
 	m.pump()
 	cn := m.open()
 	m.tick(20)
@@ -227,7 +231,7 @@ func TestMoveLosesTheNewDisk(t *testing.T) {
 	m.release() // the move is committed
 	m.ops = nil
 	for i := range op.IOs {
-		if op.IOs[i].Copy.Disk == numbered(4) {
+		if op.IOs[i].Replica.Disk == numbered(4) {
 			op.IOs[i].Err = block.ErrUnavailable
 		}
 		m.c.Finished(&op.IOs[i])
@@ -243,13 +247,15 @@ func TestMoveLosesTheNewDisk(t *testing.T) {
 // An extent group is allocated on a migration's target disk, which fails while another disk is
 // being sealed.
 func TestMoveAndBirthShareADiskThatFails(t *testing.T) {
-	m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
-	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
+	m := byHand(t, moveOf(3, 4, 0), []ExtentGroup{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
+	m.replace = func() (ExtentGroup, error) {
+		return ExtentGroup{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil
+	}
 	m.place = []block.DiskID{numbered(1), numbered(4), numbered(5)}
 	m.hold = func(a Action) bool {
 		_, repair := a.(Check)
-		s, seal := a.(SealCopy)
-		return repair || seal && s.Copy.Disk == numbered(5)
+		s, seal := a.(SealReplica)
+		return repair || seal && s.Replica.Disk == numbered(5)
 	}
 	m.pump()
 	cn := m.open()
@@ -258,10 +264,10 @@ func TestMoveAndBirthShareADiskThatFails(t *testing.T) {
 	if host.guest == nil || host.guest.state != replicaResyncing {
 		t.Fatal("no guest", m.log)
 	}
-	r := m.write(cn, m.c.geometry.RunSize())
+	r := m.write(cn, m.c.geometry.GroupSize())
 	m.down[4] = true
 	m.c.LinkLost(host.guest, block.ErrUnavailable) // as the driver's tick does for each replica
-	m.replace = func() (Run, error) { return Run{}, block.ErrNoSpace }
+	m.replace = func() (ExtentGroup, error) { return ExtentGroup{}, block.ErrNoSpace }
 	m.pump()
 	m.release()
 	m.down[4] = false
@@ -273,19 +279,21 @@ func TestMoveAndBirthShareADiskThatFails(t *testing.T) {
 
 // The target disk hangs while its link stays up. It times out like any other replica.
 func TestMoveToADiskThatHangs(t *testing.T) {
-	m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}, {1, []block.DiskID{numbered(1), numbered(2), numbered(4)}}}, 1, 2, 3, 4)
+	m := byHand(t, moveOf(3, 4, 0), []ExtentGroup{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}, {1, []block.DiskID{numbered(1), numbered(2), numbered(4)}}}, 1, 2, 3, 4)
 	m.remote = 4
-	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
+	m.replace = func() (ExtentGroup, error) {
+		return ExtentGroup{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil
+	}
 	m.hold = func(a Action) bool {
 		e, repair := a.(Check)
-		s, settle := a.(SettleRuns)
-		return repair && e.Targets[0].host != nil && e.Offset > 0 || settle && s.Copy.Disk == numbered(4)
+		s, settle := a.(SettleGroups)
+		return repair && e.Targets[0].host != nil && e.Offset > 0 || settle && s.Replica.Disk == numbered(4)
 	}
 	m.pump()
 	cn := m.open()
 	m.tick(20)
 	m.ops = nil
-	m.write(cn, m.c.geometry.RunSize()-4096)
+	m.write(cn, m.c.geometry.GroupSize()-4096)
 	if len(m.ops) != 1 || len(m.ops[0].IOs) != 3 {
 		t.Fatal("the target gets a write to a region that it has yet to copy", m.log)
 	}
@@ -312,8 +320,10 @@ func TestMoveToADiskThatHangs(t *testing.T) {
 
 // All replicas of an extent group fail during its migration, which must then free its slot.
 func TestMoveWithoutSources(t *testing.T) {
-	m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
-	m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
+	m := byHand(t, moveOf(3, 4, 0), []ExtentGroup{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
+	m.replace = func() (ExtentGroup, error) {
+		return ExtentGroup{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil
+	}
 	m.hold = func(a Action) bool { _, repair := a.(Check); return repair }
 	m.pump()
 	m.open()
@@ -333,17 +343,17 @@ func TestMoveWithoutSources(t *testing.T) {
 // One extent group has no migration target. The others still migrate.
 func TestMoveGoesOnWithOtherRuns(t *testing.T) {
 	disks := []block.DiskID{numbered(1), numbered(4), numbered(3)}
-	m := byHand(t, moveOf(3, 2, 0, 1, 2), []Run{{0, disks}, {1, disks}, {2, disks}}, 1, 2, 3, 4)
-	m.replace = func() (Run, error) {
-		if m.askedRun == 0 {
-			return Run{}, block.ErrNoSpace
+	m := byHand(t, moveOf(3, 2, 0, 1, 2), []ExtentGroup{{0, disks}, {1, disks}, {2, disks}}, 1, 2, 3, 4)
+	m.replace = func() (ExtentGroup, error) {
+		if m.askedGroup == 0 {
+			return ExtentGroup{}, block.ErrNoSpace
 		}
-		return Run{m.askedRun, []block.DiskID{numbered(1), numbered(4), numbered(2)}}, nil
+		return ExtentGroup{m.askedGroup, []block.DiskID{numbered(1), numbered(4), numbered(2)}}, nil
 	}
 	m.pump()
 	m.open()
 	m.tick(3000)
-	if n := m.c.replicaOn(numbered(3)).runs; n != 1 {
+	if n := m.c.replicaOn(numbered(3)).groups; n != 1 {
 		t.Errorf("ten minutes later %d runs are on the disk that leaves, and two of them could be elsewhere", n)
 	}
 }

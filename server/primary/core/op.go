@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Op is one request or repair inside a core. While it runs, from Take to the last Finished, the
@@ -26,13 +26,13 @@ type Op struct {
 	state    opState
 	pending  int // outstanding IOs while running, outstanding syncs while syncing
 	durable  bool
-	partial  bool    // a mutation that may have reached only some replicas
-	unsynced bool    // a write-through mutation that may be written but not synced
-	old      *Copy   // if partial, a replica that still has the old content, or nil
-	window   window  // the part of the range to do next; a mutation is always done whole
-	bad      []*Copy // replicas that could not read the window
-	checkDue bool    // it failed on all replicas; examine will call checkAndRetry
-	checked  bool    // checkAndRetry has been called for it
+	partial  bool       // a mutation that may have reached only some replicas
+	unsynced bool       // a write-through mutation that may be written but not synced
+	old      *Replica   // if partial, a replica that still has the old content, or nil
+	window   window     // the part of the range to do next; a mutation is always done whole
+	bad      []*Replica // replicas that could not read the window
+	checkDue bool       // it failed on all replicas; examine will call checkAndRetry
+	checked  bool       // checkAndRetry has been called for it
 	arrival  arrival
 	layout   uint64         // the last committed change of the layout when the request arrived
 	first    block.Sequence // sequence number of the first IO
@@ -63,8 +63,8 @@ type Op struct {
 // IO is one contiguous part of a request on one replica.
 type IO struct {
 	block.IO // a read has Offset and Length; Data is set by the driver
-	Copy     *Copy
-	Member   member.Replica
+	Replica  *Replica
+	Handle   replicaio.Replica
 	Err      error // the outcome
 	// EarlySync is set on a write that a sync of the replica is to follow. The driver may perform
 	// that sync unasked and report it with Synced; it then sets Chained before Finished.
@@ -78,11 +78,11 @@ type IO struct {
 
 // owner returns the replica responsible for an IO, and that replica's life when the IO was sent.
 // For a guest whose migration has since been committed, this is its host.
-func (io *IO) owner() (cp *Copy, life uint64) {
-	if cp = io.Copy; cp != nil && cp.host != nil && cp.migration.adopted == io.life {
-		return cp.host, cp.migration.hostLife
+func (io *IO) owner() (rep *Replica, life uint64) {
+	if rep = io.Replica; rep != nil && rep.host != nil && rep.migration.adopted == io.life {
+		return rep.host, rep.migration.hostLife
 	}
-	return cp, io.life
+	return rep, io.life
 }
 
 // Request returns the op that the IO belongs to.

@@ -11,7 +11,7 @@ import (
 // after every event.
 type Hold interface {
 	HoldsResync(bytes int64, now time.Duration) bool
-	HoldsRun(run block.RunIndex, now time.Duration) bool
+	HoldsExtentGroup(group block.GroupIndex, now time.Duration) bool
 }
 
 // FollowRelatives makes the core of a snapshot consult a new Hold for each resync and planned move.
@@ -23,20 +23,20 @@ func (c *Core) FollowRelatives(newHold func(to block.DiskID) Hold) {
 }
 
 // resyncHeld reports whether a resync that has regions to compare must not begin with them yet.
-func (c *Core) resyncHeld(cp *Copy) bool {
-	j := cp.resync
-	if c.newHold == nil || cp.host != nil || j.total == 0 || j.released {
+func (c *Core) resyncHeld(rep *Replica) bool {
+	j := rep.resync
+	if c.newHold == nil || rep.host != nil || j.total == 0 || j.released {
 		return false
 	}
 	if j.hold == nil {
-		j.hold = c.newHold(cp.Disk)
+		j.hold = c.newHold(rep.Disk)
 	}
 	j.released = !j.hold.HoldsResync(int64(j.total)*c.geometry.RegionSize(), c.clock.tick)
 	return !j.released
 }
 
 // migrationHeld reports whether an extent group must not begin its planned move yet.
-func (c *Core) migrationHeld(run block.RunIndex) bool {
+func (c *Core) migrationHeld(group block.GroupIndex) bool {
 	m := &c.migration
 	if c.newHold == nil || c.shortage.on {
 		return false
@@ -44,5 +44,5 @@ func (c *Core) migrationHeld(run block.RunIndex) bool {
 	if m.hold == nil {
 		m.hold = c.newHold(m.plan.To)
 	}
-	return m.hold.HoldsRun(run, c.clock.tick)
+	return m.hold.HoldsExtentGroup(group, c.clock.tick)
 }

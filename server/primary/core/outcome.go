@@ -12,7 +12,7 @@ var (
 	ErrConnClosed = fmt.Errorf("%w: the connection was closed", block.ErrShutdown)
 	errLateSeal   = fmt.Errorf("%w: a replica has returned that an older primary may have written to; reconnect", block.ErrUnavailable)
 	errUnreadable = fmt.Errorf("%w: the range is unreadable on every replica", block.ErrIO)
-	errNoMembers  = fmt.Errorf("%w: the placement names no disk", block.ErrInvalid)
+	errNoReplicas = fmt.Errorf("%w: the placement names no disk", block.ErrInvalid)
 )
 
 type outcome uint8
@@ -28,7 +28,7 @@ const (
 type evaluation struct {
 	outcome outcome
 	err     error
-	replica *Copy // the replica that decided the outcome
+	replica *Replica // the replica that decided the outcome
 }
 
 // evaluate combines the outcomes of an op's IOs, and takes failed replicas out of service.
@@ -44,13 +44,13 @@ func (c *Core) evaluate(op *Op) evaluation {
 	var worst evaluation
 	for i := range op.IOs {
 		io := &op.IOs[i]
-		if io.Copy == nil {
+		if io.Replica == nil {
 			continue
 		}
 		o := c.evaluateIO(io)
 		if o > worst.outcome {
-			cp, _ := io.owner()
-			worst = evaluation{outcome: o, err: io.Err, replica: cp}
+			rep, _ := io.owner()
+			worst = evaluation{outcome: o, err: io.Err, replica: rep}
 		}
 	}
 	return worst
@@ -58,43 +58,43 @@ func (c *Core) evaluate(op *Op) evaluation {
 
 func (c *Core) evaluateIO(io *IO) outcome {
 	err, kind := io.Err, io.op.Req.Op
-	cp, life := io.owner()
+	rep, life := io.owner()
 	switch {
 	case errors.Is(err, block.ErrStale):
 		c.depose(err)
 		return outcomeFailed
-	case life != cp.life: // the replica was lost after the IO was sent
+	case life != rep.life: // the replica was lost after the IO was sent
 		if kind == block.OpRead {
 			return outcomeAgain
 		}
-		return c.missedOutcome(cp)
+		return c.missedOutcome(rep)
 	case err == nil:
 		return outcomeOK
 	case kind == block.OpRead && IsRangeError(err):
 		return c.unreadable(io)
-	case kind != block.OpRead && !cp.required() && !(cp.verifies() && errors.Is(err, block.ErrCorrupt)): // abort its resync
-		c.lose(cp, err)
+	case kind != block.OpRead && !rep.required() && !(rep.verifies() && errors.Is(err, block.ErrCorrupt)): // abort its resync
+		c.lose(rep, err)
 		return outcomeOK
 	case errors.Is(err, block.ErrCorrupt): // a partial write to an unreadable block
 		return c.unreadable(io)
 	case errors.Is(err, block.ErrNoSpace):
-		if !c.runs.committed(block.RunIndex(io.Offset >> c.runs.shift)).on(cp.Disk) { // it has moved since
+		if !c.groups.committed(block.GroupIndex(io.Offset >> c.groups.shift)).on(rep.Disk) { // it has moved since
 			return outcomeAgain
 		}
-		cp.refusal.refuses(err, c.clock.tick)
+		rep.refusal.refuses(err, c.clock.tick)
 		return outcomeNoSpace
 	case errors.Is(err, block.ErrInvalid), errors.Is(err, block.ErrTooLarge):
 		return outcomeFailed
 	default:
-		c.lose(cp, err)
+		c.lose(rep, err)
 		return outcomeAgain
 	}
 }
 
 // missedOutcome returns the outcome of a mutation that a replica missed. If the replica is
 // required, the mutation is retried once it has returned or is marked out.
-func (c *Core) missedOutcome(cp *Copy) outcome {
-	if cp.required() {
+func (c *Core) missedOutcome(rep *Replica) outcome {
+	if rep.required() {
 		return outcomeAgain
 	}
 	return outcomeOK
@@ -105,10 +105,10 @@ func (c *Core) missedOutcome(cp *Copy) outcome {
 // request fails. A write has succeeded on the other replicas and continues as a repair.
 func (c *Core) unreadable(io *IO) outcome {
 	op := io.op
-	cp, _ := io.owner()
-	op.bad = append(op.bad, cp)
-	index, _ := c.runs.stretch(io.Offset, io.Offset+io.Length)
-	set := c.runs.set(index)
+	rep, _ := io.owner()
+	op.bad = append(op.bad, rep)
+	index, _ := c.groups.stretch(io.Offset, io.Offset+io.Length)
+	set := c.groups.set(index)
 	if c.unreadableEverywhere(op, set) && c.mayCheckAndRetry(op) {
 		op.checkDue = true
 		return outcomeAgain
@@ -119,8 +119,8 @@ func (c *Core) unreadable(io *IO) outcome {
 	if op.Req.Op.Mutates() {
 		return outcomeOK
 	}
-	if c.readSource(set, io.Offset, io.Offset+io.Length, op.bad) != nil && !op.checked && (len(op.bad) == 1 || !cp.verifies()) {
-		c.repairAround(cp, io.Offset, io.Length)
+	if c.readSource(set, io.Offset, io.Offset+io.Length, op.bad) != nil && !op.checked && (len(op.bad) == 1 || !rep.verifies()) {
+		c.repairAround(rep, io.Offset, io.Length)
 	}
 	return outcomeAgain
 }
@@ -128,7 +128,7 @@ func (c *Core) unreadable(io *IO) outcome {
 // divisible reports whether a read that no replica can serve whole may succeed in parts.
 func (c *Core) divisible(op *Op) bool {
 	return op.Req.Op == block.OpRead && op.window.blocks() > 1 &&
-		c.runs.some(func(replicas []*Copy) bool { return len(replicas) > 1 })
+		c.groups.some(func(replicas []*Replica) bool { return len(replicas) > 1 })
 }
 
 // Resumed reports whether a read has part of its data in its buffer already.

@@ -19,34 +19,34 @@ func (k *scrubbing) startPatrol(c *Core) {
 		return
 	}
 	k.patrolAt = c.clock.tick + PatrolEvery
-	for _, cp := range c.replicas {
-		if cp.holdsData() && cp.state == replicaLive && cp.seal.checksums && !c.runs.coveredElsewhere(cp, isComplete) {
-			cp.busy++
-			c.act(ListStale{Copy: cp})
+	for _, rep := range c.replicas {
+		if rep.holdsData() && rep.state == replicaLive && rep.seal.checksums && !c.groups.coveredElsewhere(rep, isComplete) {
+			rep.busy++
+			c.act(ListStale{Replica: rep})
 		}
 	}
 }
 
 // StaleListed takes the result of ListStale. After an error, the next patrol tries again.
-func (c *Core) StaleListed(cp *Copy, regions []block.ExtentMarks, err error) {
-	cp.busy--
-	c.audit.returned(cp)
-	if cp.badBlocks.listing {
-		c.scrub.badBlocksListed(c, cp, regions, err)
+func (c *Core) StaleListed(rep *Replica, regions []block.DirtyExtent, err error) {
+	rep.busy--
+	c.audit.returned(rep)
+	if rep.badBlocks.listing {
+		c.scrub.badBlocksListed(c, rep, regions, err)
 		return
 	}
 	if err != nil {
 		return
 	}
 	for _, m := range regions {
-		if set := c.runs.committed(m.Extent.RunOf()); set != nil && set.sources() == 1 && m.Regions != 0 {
+		if set := c.groups.committed(m.Extent.GroupOf()); set != nil && set.sources() == 1 && m.Regions != 0 {
 			c.scrub.patrol = append(c.scrub.patrol, m)
 		}
 	}
 }
 
 // patrolNext starts a step in the first regions of a list, which is not empty, and returns the rest.
-func (k *scrubbing) patrolNext(c *Core, list []block.ExtentMarks) []block.ExtentMarks {
+func (k *scrubbing) patrolNext(c *Core, list []block.DirtyExtent) []block.DirtyExtent {
 	m := &list[0]
 	some := c.regionBatch(m.Regions)
 	off, length := c.regionRange(m.Extent, some)
@@ -60,17 +60,17 @@ func (k *scrubbing) patrolNext(c *Core, list []block.ExtentMarks) []block.Extent
 }
 
 // noteUncertain queues the regions in which a replica that has rejoined has uncertain checksums.
-func (k *scrubbing) noteUncertain(c *Core, regions []block.ExtentMarks) {
+func (k *scrubbing) noteUncertain(c *Core, regions []block.DirtyExtent) {
 	if len(regions) > 0 {
 		k.uncertain, k.uncertainAt = k.toPatrol(c, k.uncertain, regions), c.clock.tick+afterReturn
 	}
 }
 
 // toPatrol returns each allocated region of two lists once, in their order.
-func (k *scrubbing) toPatrol(c *Core, first, second []block.ExtentMarks) (list []block.ExtentMarks) {
+func (k *scrubbing) toPatrol(c *Core, first, second []block.DirtyExtent) (list []block.DirtyExtent) {
 	queued := map[block.ExtentIndex]uint64{}
 	for _, m := range slices.Concat(first, second) {
-		if m.Regions &^= queued[m.Extent]; m.Regions != 0 && c.runs.committed(m.Extent.RunOf()) != nil {
+		if m.Regions &^= queued[m.Extent]; m.Regions != 0 && c.groups.committed(m.Extent.GroupOf()) != nil {
 			queued[m.Extent] |= m.Regions
 			list = append(list, m)
 		}

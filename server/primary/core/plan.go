@@ -17,27 +17,27 @@ func (c *Core) adoptPlan(mp Map) {
 		m.attempts, m.lastFailure, m.notBefore, m.hold = 0, "", c.clock.tick, nil
 		c.drops.held, c.drops.reconciled = nil, false
 	}
-	next.Runs = slices.Clone(next.Runs)
-	m.plan, m.due = next, len(next.Runs) > 0
-	for _, mb := range mp.Members {
-		cp := c.replicaOn(mb.Disk)
-		cp.migration.leftover = mb.Leftover
-		cp.room.observe(mb.Full)
+	next.ExtentGroups = slices.Clone(next.ExtentGroups)
+	m.plan, m.due = next, len(next.ExtentGroups) > 0
+	for _, rec := range mp.Replicas {
+		rep := c.replicaOn(rec.Disk)
+		rep.migration.leftover = rec.Leftover
+		rep.room.observe(rec.Full)
 	}
 	switch m.phase {
 	case migrationIdle, migrationPlacing:
 	case migrationVerifying, migrationDropping:
-		m.cancelled = !next.orders(m.from.Disk, block.DiskID{}, c.drops.runs...)
+		m.cancelled = !next.orders(m.from.Disk, block.DiskID{}, c.drops.groups...)
 	default:
-		from, to, _ := change(m.was, m.run)
-		m.cancelled = !next.orders(from, to, m.run.Index)
+		from, to, _ := change(m.was, m.group)
+		m.cancelled = !next.orders(from, to, m.group.Index)
 	}
 }
 
 // orders reports whether the move includes a change to the given extent groups.
-func (m *Move) orders(from, to block.DiskID, runs ...block.RunIndex) bool {
+func (m *Move) orders(from, to block.DiskID, groups ...block.GroupIndex) bool {
 	return m.From == from && m.To == to &&
-		!slices.ContainsFunc(runs, func(r block.RunIndex) bool { return !slices.Contains(m.Runs, r) })
+		!slices.ContainsFunc(groups, func(r block.GroupIndex) bool { return !slices.Contains(m.ExtentGroups, r) })
 }
 
 // pending reports whether an extent group on these replicas still has to make the move.
@@ -50,25 +50,25 @@ func (m *Move) pending(set *replicaSet) bool {
 func (c *Core) strikeOff() {
 	m := &c.migration
 	m.attempts, m.lastFailure, m.notBefore = 0, "", c.clock.tick
-	if len(m.plan.Runs) == 0 {
+	if len(m.plan.ExtentGroups) == 0 {
 		return
 	}
-	m.plan.Runs = slices.DeleteFunc(m.plan.Runs, func(r block.RunIndex) bool {
-		set := c.runs.committed(r)
+	m.plan.ExtentGroups = slices.DeleteFunc(m.plan.ExtentGroups, func(r block.GroupIndex) bool {
+		set := c.groups.committed(r)
 		return set != nil && !m.plan.pending(set)
 	})
-	if len(m.plan.Runs) == 0 {
+	if len(m.plan.ExtentGroups) == 0 {
 		m.plan, m.due = Move{}, false
 		c.reads.want() // the policy in effect may have changed
 	}
 }
 
 // plannedGroups yields the extent groups that still have to make the planned move, in its order.
-func (c *Core) plannedRuns() iter.Seq2[block.RunIndex, *replicaSet] {
-	return func(yield func(block.RunIndex, *replicaSet) bool) {
+func (c *Core) plannedGroups() iter.Seq2[block.GroupIndex, *replicaSet] {
+	return func(yield func(block.GroupIndex, *replicaSet) bool) {
 		plan := &c.migration.plan
-		for _, r := range plan.Runs {
-			if set := c.runs.committed(r); set != nil && plan.pending(set) && !yield(r, set) {
+		for _, r := range plan.ExtentGroups {
+			if set := c.groups.committed(r); set != nil && plan.pending(set) && !yield(r, set) {
 				return
 			}
 		}
@@ -77,12 +77,12 @@ func (c *Core) plannedRuns() iter.Seq2[block.RunIndex, *replicaSet] {
 
 // nextPlanned returns the first planned extent group that has a source, preferring those with waiting
 // writes. Each failure moves on by one group, so that an unreadable one does not block the rest.
-func (c *Core) nextPlanned() (run block.RunIndex, ok bool) {
-	var waiting, first, rest []block.RunIndex
+func (c *Core) nextPlanned() (group block.GroupIndex, ok bool) {
+	var waiting, first, rest []block.GroupIndex
 	if from := c.migration.plan.From; !from.IsZero() {
-		waiting = c.shortage.refusedRuns(c, &c.replicaOn(from).refusal)
+		waiting = c.shortage.refusedGroups(c, &c.replicaOn(from).refusal)
 	}
-	for r, set := range c.plannedRuns() {
+	for r, set := range c.plannedGroups() {
 		switch {
 		case set.sources() == 0:
 		case slices.Contains(waiting, r):

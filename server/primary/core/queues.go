@@ -108,14 +108,14 @@ func (s *queues) admits(c *Core, op *Op) bool {
 
 func (op *Op) needsStuckReplica() bool {
 	for i := range op.IOs {
-		if cp := op.IOs[i].Copy; cp != nil && cp.stuck() {
+		if rep := op.IOs[i].Replica; rep != nil && rep.stuck() {
 			return true
 		}
 	}
 	return false
 }
 
-func (cp *Copy) stuck() bool { return cp.syncable() && cp.liveness.still >= stuckTicks }
+func (rep *Replica) stuck() bool { return rep.syncable() && rep.liveness.still >= stuckTicks }
 
 // release makes the oldest request of an open queue ready, and reports whether there was one.
 func (s *queues) release(c *Core) bool {
@@ -134,7 +134,7 @@ func (s *queues) enter(op *Op, now time.Duration) {
 	op.weight, op.startTime = 1, unknown
 	if op.kind.large() {
 		// A request beyond the window, or one that reaches no disk, says nothing about the window.
-		if op.weight = op.Req.Length; s.open(op.kind) && op.IOs[0].Copy != nil {
+		if op.weight = op.Req.Length; s.open(op.kind) && op.IOs[0].Replica != nil {
 			op.startTime = now
 		}
 	}
@@ -181,8 +181,8 @@ func (s *queues) adjustDepth(k queueKind, age int) {
 // fill the queues, so the waiting ones are examined again: they may need other replicas.
 func (s *queues) tick(c *Core) {
 	s.stuck = false
-	for _, cp := range c.replicas {
-		s.stuck = s.stuck || cp.stuck()
+	for _, rep := range c.replicas {
+		s.stuck = s.stuck || rep.stuck()
 	}
 	for k := range queueKinds {
 		q := &s.of[k]
@@ -216,9 +216,9 @@ func (c *Core) LacksBuffer(op *Op) {
 	op.unbuffered, op.startTime, c.reorder = true, unknown, true
 	c.queues.leave(op)
 	for i := range op.IOs {
-		if io := &op.IOs[i]; io.Copy != nil {
-			io.Copy.busy--
-			io.Copy = nil
+		if io := &op.IOs[i]; io.Replica != nil {
+			io.Replica.busy--
+			io.Replica = nil
 		}
 	}
 }

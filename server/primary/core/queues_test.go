@@ -149,7 +149,7 @@ func TestWindowCoversTheSync(t *testing.T) {
 	m := newLimited(t, block.Limits{})
 	cn := m.open()
 	m.c.info.WriteThrough = true
-	m.hold = func(a Action) bool { _, ok := a.(SyncCopy); return ok }
+	m.hold = func(a Action) bool { _, ok := a.(SyncReplica); return ok }
 	m.submit(cn, block.OpWrite, minWindow, 2)
 	if m.finish(1); len(m.ops) != 0 {
 		t.Fatal("a write started during the sync")
@@ -160,15 +160,15 @@ func TestWindowCoversTheSync(t *testing.T) {
 }
 
 func TestStuckReplicaHoldsBackOnlyItsOwnRequests(t *testing.T) {
-	m := byHand(t, Move{}, []Run{{0, []block.DiskID{numbered(1)}}, {1, []block.DiskID{numbered(2)}}}, 1, 2)
+	m := byHand(t, Move{}, []ExtentGroup{{0, []block.DiskID{numbered(1)}}, {1, []block.DiskID{numbered(2)}}}, 1, 2)
 	m.pump()
-	cn, data, other := m.open(), make([]byte, minWindow), m.c.geometry.RunSize()
+	cn, data, other := m.open(), make([]byte, minWindow), m.c.geometry.GroupSize()
 	for _, off := range []int64{0, minWindow, other, other + minWindow} {
 		m.c.Submit(cn, &block.Request{Op: block.OpWrite, Offset: off, Length: minWindow, Data: data})
 	}
 	m.pump()
 	for range 2 * stuckTicks {
-		m.c.Congested(m.ops[0].IOs[0].Copy)
+		m.c.Congested(m.ops[0].IOs[0].Replica)
 		m.tick(1)
 	}
 	if len(m.ops) != 1 {

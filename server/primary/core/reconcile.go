@@ -32,7 +32,7 @@ func (e *reconciliation) finished() bool {
 // that are not known yet. The next primary may choose its content, so reads wait, whichever replica
 // would serve them. They do not wait if the set has a stranded replica, which may differ anyway.
 func (set *replicaSet) awaitsReconciliation() bool {
-	unreconciled := func(cp *Copy) bool { return cp.inSync() && cp.reconciled == 0 }
+	unreconciled := func(rep *Replica) bool { return rep.inSync() && rep.reconciled == 0 }
 	return slices.ContainsFunc(set.replicas, unreconciled) && !set.hasStranded()
 }
 
@@ -65,15 +65,15 @@ func (e *reconciliation) advance(c *Core) {
 
 // participants lists the live in-sync replicas that share extent groups with others or have uncertain
 // checksums, and reports whether any of them is not yet reconciled.
-func (e *reconciliation) participants(c *Core) (all []*Copy, needed bool) {
-	for _, cp := range c.replicas {
+func (e *reconciliation) participants(c *Core) (all []*Replica, needed bool) {
+	for _, rep := range c.replicas {
 		switch {
-		case !cp.inSync() || cp.state != replicaLive:
-		case c.shares(cp) || cp.suspect():
-			all = append(all, cp)
-			needed = needed || cp.reconciled == 0
-		case cp.reconciled == 0:
-			e.markReconciled(c, []*Copy{cp})
+		case !rep.inSync() || rep.state != replicaLive:
+		case c.shares(rep) || rep.suspect():
+			all = append(all, rep)
+			needed = needed || rep.reconciled == 0
+		case rep.reconciled == 0:
+			e.markReconciled(c, []*Replica{rep})
 		}
 	}
 	return all, needed
@@ -81,12 +81,12 @@ func (e *reconciliation) participants(c *Core) (all []*Copy, needed bool) {
 
 // markReconciled makes replicas readable. The regions where they may differ are known, and are
 // repaired before they are read.
-func (e *reconciliation) markReconciled(c *Core, members []*Copy) {
+func (e *reconciliation) markReconciled(c *Core, replicas []*Replica) {
 	e.number = max(e.number, 1)
-	for _, cp := range members {
-		if cp.state == replicaLive && cp.reconciled == 0 {
-			cp.reconciled = e.number
-			e.postpone(c, cp, members)
+	for _, rep := range replicas {
+		if rep.state == replicaLive && rep.reconciled == 0 {
+			rep.reconciled = e.number
+			e.postpone(c, rep, replicas)
 			c.wake(opBlocked)
 		}
 	}
@@ -94,27 +94,27 @@ func (e *reconciliation) markReconciled(c *Core, members []*Copy) {
 
 // postpone schedules the reconciliation of replicas that share extent groups with rep but are absent
 // from the current one.
-func (e *reconciliation) postpone(c *Core, cp *Copy, present []*Copy) {
+func (e *reconciliation) postpone(c *Core, rep *Replica, present []*Replica) {
 	for _, o := range c.replicas {
-		if o.inSync() && !slices.Contains(present, o) && c.runs.share(cp, o) {
+		if o.inSync() && !slices.Contains(present, o) && c.groups.share(rep, o) {
 			o.reconciled = 0
 		}
 	}
 }
 
-func (c *Core) readDirtyBits(resyncing *Copy, of []*Copy) {
-	for _, cp := range of {
-		cp.busy++
+func (c *Core) readDirtyBits(resyncing *Replica, of []*Replica) {
+	for _, rep := range of {
+		rep.busy++
 	}
-	c.act(ReadMarks{For: resyncing, Of: of})
+	c.act(ReadDirtyBits{For: resyncing, Of: of})
 }
 
-// Marked takes the result of ReadMarks: the union of the dirty bits in order of extent, or an error
+// DirtyBitsRead takes the result of ReadDirtyBits: the union of the dirty bits in order of extent, or an error
 // and the replica that caused it.
-func (c *Core) Marked(a ReadMarks, dirtyBits []block.ExtentMarks, of *Copy, err error) {
-	for _, cp := range a.Of {
-		cp.busy--
-		c.audit.returned(cp)
+func (c *Core) DirtyBitsRead(a ReadDirtyBits, dirtyBits []block.DirtyExtent, of *Replica, err error) {
+	for _, rep := range a.Of {
+		rep.busy--
+		c.audit.returned(rep)
 	}
 	if a.For == nil {
 		c.reconciliation.reading = false
@@ -128,16 +128,16 @@ func (c *Core) Marked(a ReadMarks, dirtyBits []block.ExtentMarks, of *Copy, err 
 			j.resync.phase = resyncDraining // read them again
 		}
 	case a.For != nil:
-		c.resyncMarked(a.For, dirtyBits)
+		c.resyncDirtyBitsRead(a.For, dirtyBits)
 	default:
 		c.reconciliation.begin(c, a.Of, dirtyBits)
 	}
 }
 
-func (e *reconciliation) begin(c *Core, of []*Copy, dirtyBits []block.ExtentMarks) {
+func (e *reconciliation) begin(c *Core, of []*Replica, dirtyBits []block.DirtyExtent) {
 	e.number++
 	// The dirty bits of all replicas cover every abandoned repair.
-	c.diverged = c.diverged && slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.holdsData() && !slices.Contains(of, cp) })
+	c.diverged = c.diverged && slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.holdsData() && !slices.Contains(of, rep) })
 	e.markReconciled(c, of)
 	if e.regions == nil {
 		e.regions = make(map[block.ExtentIndex]uint64)
@@ -206,17 +206,17 @@ func (c *Core) regionRange(x block.ExtentIndex, regions uint64) (off, length int
 
 // repeat starts to reconcile the dirty regions of all live replicas.
 func (e *reconciliation) repeat(c *Core) {
-	all := slices.DeleteFunc(slices.Clone(c.replicas), func(cp *Copy) bool { return !cp.holdsData() || cp.state != replicaLive })
+	all := slices.DeleteFunc(slices.Clone(c.replicas), func(rep *Replica) bool { return !rep.holdsData() || rep.state != replicaLive })
 	e.reading = true
 	c.readDirtyBits(nil, all)
 }
 
 // require schedules the reconciliation of an admitted replica, and of unreachable replicas
 // that share extent groups with it. They may return with data that it has lost.
-func (e *reconciliation) require(c *Core, cp *Copy) {
-	cp.reconciled = 0
+func (e *reconciliation) require(c *Core, rep *Replica) {
+	rep.reconciled = 0
 	for _, o := range c.replicas {
-		if o.inSync() && o.state < replicaAdmitted && c.runs.share(o, cp) {
+		if o.inSync() && o.state < replicaAdmitted && c.groups.share(o, rep) {
 			o.reconciled = 0
 		}
 	}

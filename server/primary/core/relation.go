@@ -11,9 +11,9 @@ import (
 type Relation struct {
 	Purpose Purpose
 	Volume  VolumeInfo
-	Sources []*Copy
+	Sources []*Replica
 	// Target adopts blocks, and keeps notes. In a drop it is a source that stays. A scrub has none.
-	Target   *Copy
+	Target   *Replica
 	Sequence block.Sequence // of the adoption
 	Scrub    uint64
 
@@ -52,13 +52,13 @@ func (a Check) Skipped(off, end int64) (skip block.BlockSet) {
 
 // startRelatedSurvey is startSurvey on the replicas of a relation, which it attaches if the volume is
 // a snapshot with identical replicas.
-func (c *Core) startRelatedSurvey(run block.RunIndex, r Relation, dirty bool) *survey {
+func (c *Core) startRelatedSurvey(group block.GroupIndex, r Relation, dirty bool) *survey {
 	related, of := c.info.Snapshot && len(r.Sources) > 0 && c.identical(), r.Sources
 	// A guest is empty, unless it has adopted blocks.
 	if t := r.Target; t != nil && len(of) > 0 && !slices.Contains(of, t) && (related || t.host == nil) {
 		of = append(slices.Clone(of), t)
 	}
-	s := c.startSurvey(run, of, dirty)
+	s := c.startSurvey(group, of, dirty)
 	if related && s.waits > 0 {
 		if r.Volume, s.relation = c.info, &r; r.Purpose.Adopts() {
 			c.sequence++
@@ -77,10 +77,10 @@ func (s *survey) selected() []block.BlockSet {
 }
 
 // whollyDirty reports whether a resync's list starts with all regions of an extent group.
-func (c *Core) whollyDirty(run block.RunIndex, left []block.ExtentMarks) bool {
-	_, end := c.runRange(run)
-	for x := run.First(); x <= c.geometry.Extent(end-1); x, left = x+1, left[1:] {
-		if len(left) == 0 || left[0] != (block.ExtentMarks{Extent: x, Regions: ^uint64(0)}) {
+func (c *Core) whollyDirty(group block.GroupIndex, left []block.DirtyExtent) bool {
+	_, end := c.groupRange(group)
+	for x := group.First(); x <= c.geometry.Extent(end-1); x, left = x+1, left[1:] {
+		if len(left) == 0 || left[0] != (block.DirtyExtent{Extent: x, Regions: ^uint64(0)}) {
 			return false
 		}
 	}
@@ -88,10 +88,10 @@ func (c *Core) whollyDirty(run block.RunIndex, left []block.ExtentMarks) bool {
 }
 
 // keeperOfNotes returns the source that a drop keeps with the lowest disk id, or nil.
-func keeperOfNotes(sources []*Copy, leaving *Copy) (keeper *Copy) {
-	for _, cp := range sources {
-		if cp != leaving && (keeper == nil || cp.Disk.Compare(keeper.Disk.UUID) < 0) {
-			keeper = cp
+func keeperOfNotes(sources []*Replica, leaving *Replica) (keeper *Replica) {
+	for _, rep := range sources {
+		if rep != leaving && (keeper == nil || rep.Disk.Compare(keeper.Disk.UUID) < 0) {
+			keeper = rep
 		}
 	}
 	return keeper
@@ -107,14 +107,14 @@ func (m *repair) following(s *survey) *repair {
 }
 
 // noteIntact records that a step has read some bytes on these sources, and found no damage.
-func (m *repair) noteIntact(length int64, sources ...*Copy) {
+func (m *repair) noteIntact(length int64, sources ...*Replica) {
 	if s := m.survey; s != nil && sameReplicas(sources, s.relation.Sources) {
 		s.unverified -= length
 	}
 }
 
-func sameReplicas(a, b []*Copy) bool {
-	return len(a) == len(b) && !slices.ContainsFunc(a, func(cp *Copy) bool { return !slices.Contains(b, cp) })
+func sameReplicas(a, b []*Replica) bool {
+	return len(a) == len(b) && !slices.ContainsFunc(a, func(rep *Replica) bool { return !slices.Contains(b, rep) })
 }
 
 // intact reports whether a complete check has found nothing wrong.
@@ -130,8 +130,8 @@ func (c *Core) leavingNote(s *survey) bool {
 	}
 	r := s.relation
 	if s.note == nil && s.unverified == 0 && (r.Purpose == ForReplacement || r.Purpose == ForDrop) &&
-		c.identical() && sameReplicas(c.runs.committed(s.run).current(), r.Sources) {
-		s.note = c.startRelatedSurvey(s.run, Relation{Purpose: ForHeir, Sources: r.Sources, Target: r.Target}, false)
+		c.identical() && sameReplicas(c.groups.committed(s.group).current(), r.Sources) {
+		s.note = c.startRelatedSurvey(s.group, Relation{Purpose: ForHeir, Sources: r.Sources, Target: r.Target}, false)
 	}
 	return s.note != nil && s.note.waits > 0
 }

@@ -99,21 +99,21 @@ func (s *shortage) failRefused(c *Core) {
 }
 
 // refusedGroups lists the extent groups of the refused ops that are parked or being retried.
-func (s *shortage) refusedRuns(c *Core, f *refusal) (runs []block.RunIndex) {
+func (s *shortage) refusedGroups(c *Core, f *refusal) (groups []block.GroupIndex) {
 	for _, list := range c.lists {
 		for op := list.head; op != nil; op = op.next {
 			if op.refusal != f {
 				continue
 			}
-			for r := block.RunIndex(op.window.off >> c.runs.shift); int64(r)<<c.runs.shift < op.window.end; r++ {
-				set := c.runs.committed(r)
-				if (set == nil || set.on(f.disk)) && len(runs) < MaxRunsPerBirth && !slices.Contains(runs, r) {
-					runs = append(runs, r)
+			for r := block.GroupIndex(op.window.off >> c.groups.shift); int64(r)<<c.groups.shift < op.window.end; r++ {
+				set := c.groups.committed(r)
+				if (set == nil || set.on(f.disk)) && len(groups) < MaxGroupsPerAllocation && !slices.Contains(groups, r) {
+					groups = append(groups, r)
 				}
 			}
 		}
 	}
-	return runs
+	return groups
 }
 
 // reportRefusal sends a report if one is due and ops still wait.
@@ -122,9 +122,9 @@ func (s *shortage) reportRefusal(c *Core, f *refusal) {
 		return
 	}
 	f.due = false
-	if runs := s.refusedRuns(c, f); len(runs) > 0 {
+	if groups := s.refusedGroups(c, f); len(groups) > 0 {
 		f.asking, f.askedAt = true, c.clock.tick
-		c.act(ReportFull{Disk: f.disk, Runs: runs})
+		c.act(ReportFull{Disk: f.disk, ExtentGroups: groups})
 	}
 }
 
@@ -141,11 +141,11 @@ func (c *Core) FullReported(a ReportFull, remedy Remedy, err error) {
 	c.shortage.failRefused(c)
 }
 
-// leavesFull reports whether a working replica is to be marked out because it is full. The primary
+// marksOutFull reports whether a working replica is to be marked out because it is full. The primary
 // may know before the planner that another has failed or is full, so it counts the rest too.
-func (s *shortage) leavesFull(c *Core, cp *Copy) bool {
-	if !cp.refusal.advises(RemedyMarkOut, c.clock.tick) || !cp.holdsData() || cp.state != replicaLive || cp.leaveRefused {
+func (s *shortage) marksOutFull(c *Core, rep *Replica) bool {
+	if !rep.refusal.advises(RemedyMarkOut, c.clock.tick) || !rep.holdsData() || rep.state != replicaLive || rep.markOutRefused {
 		return false
 	}
-	return c.runs.keepsTwoWithout(cp, func(o *Copy) bool { return isCurrent(o) && !o.refusal.recent(c.clock.tick) })
+	return c.groups.keepsTwoWithout(rep, func(o *Replica) bool { return isCurrent(o) && !o.refusal.recent(c.clock.tick) })
 }

@@ -26,27 +26,27 @@ type repair struct {
 	selectedFrom int64
 
 	// Each of these belongs to one kind.
-	old          *Copy         // kindPartial: the preferred source, with the content before the write
-	stale        []*Copy       // kindPartial: never sources, because they failed the write
-	resyncing    *Copy         // kindResync: the only target
+	old          *Replica      // kindPartial: the preferred source, with the content before the write
+	stale        []*Replica    // kindPartial: never sources, because they failed the write
+	resyncing    *Replica      // kindResync: the only target
 	life         uint64        // kindResync: the target's life
 	delays       *resync       // kindSources: the migration that waits for it, or nil
 	step         *scrubStep    // kindScrub
 	verification *verification // kindDrop
 
 	// For repairs that precede the deletion of a replica; see verify.go.
-	leaving *Copy // that replica
-	spared  bool  // it had no room, so it is only a source
+	leaving *Replica // that replica
+	spared  bool     // it had no room, so it is only a source
 
 	// For the op's present window.
-	from     *Copy   // preferred source; if nil, repairSource chooses
-	bad      []*Copy // not usable as a source
-	reversed bool    // from is a target that had no room
+	from     *Replica   // preferred source; if nil, repairSource chooses
+	bad      []*Replica // not usable as a source
+	reversed bool       // from is a target that had no room
 
 	// For the actions that are under way.
-	waits int   // how many have not been answered
-	again bool  // one failed
-	full  *Copy // an in-sync target that had no room
+	waits int      // how many have not been answered
+	again bool     // one failed
+	full  *Replica // an in-sync target that had no room
 
 	turn block.DiskID // AskTurn.To, if the next attempt has waited for its turn; else zero
 	pace Turn
@@ -137,14 +137,14 @@ func (c *Core) examineRepair(op *Op) {
 	c.setState(op, opRepairing)
 	for _, a := range work {
 		switch a := a.(type) {
-		case Equalise:
+		case RepairRange:
 			a.From.busy++
 			a.To.busy++
 			a.Sequence = op.first
 			c.act(a)
 		case Check:
-			for _, cp := range slices.Concat(a.Sources, a.Targets) {
-				cp.busy++
+			for _, rep := range slices.Concat(a.Sources, a.Targets) {
+				rep.busy++
 			}
 			a.Sequence = op.first
 			c.act(a)
@@ -166,7 +166,7 @@ func (c *Core) windowRepaired(op *Op) {
 
 // RangeRepaired takes the result of RepairRange: the bytes copied, or an error and the replica that
 // caused it.
-func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
+func (c *Core) RangeRepaired(a RepairRange, copied int64, of *Replica, err error) {
 	a.From.busy--
 	a.To.busy--
 	c.audit.returned(a.From, a.To)
@@ -183,7 +183,7 @@ func (c *Core) Equalised(a Equalise, copied int64, of *Copy, err error) {
 // repairAnswered takes the result of one of a repair's actions. from and to are its source and
 // target, which matter only if the target had no room. of is the replica that caused err, and
 // unreadable means that it is a source that could not read the range.
-func (c *Core) repairAnswered(op *Op, from, to *Copy, copied int64, of *Copy, err error, unreadable bool) {
+func (c *Core) repairAnswered(op *Op, from, to *Replica, copied int64, of *Replica, err error, unreadable bool) {
 	m := op.repair
 	m.waits--
 	m.copied += copied
@@ -250,7 +250,7 @@ func (c *Core) splitOff(op *Op) {
 
 // reversible reports whether a target that has no room may be the source instead. No client was
 // told of the content that it lacks, or read it, so the other replicas can take the old one back.
-func reversible(op *Op, from, to *Copy) bool {
+func reversible(op *Op, from, to *Replica) bool {
 	m := op.repair
 	return m.kind != kindResync && !m.reversed && (m.from == nil || op.window.blocks() == 1) &&
 		to.inSync() && to.reconciled == from.reconciled
@@ -272,16 +272,16 @@ func (c *Core) syncRepair(op *Op) {
 	c.setState(op, opSyncing)
 	op.pending = 0
 	for off, end := m.off, m.off+m.length; off < end; {
-		set, stop := c.runs.stretch(off, end)
+		set, stop := c.groups.stretch(off, end)
 		if set >= firstSet {
-			for _, cp := range c.runs.set(set).replicas {
+			for _, rep := range c.groups.set(set).replicas {
 				switch {
-				case !cp.required(), !cp.syncable() && op.skips(cp):
-				case !cp.syncable():
+				case !rep.required(), !rep.syncable() && op.skips(rep):
+				case !rep.syncable():
 					c.setState(op, opBlocked)
 					return
 				default:
-					cp.syncFor(op)
+					rep.syncFor(op)
 				}
 			}
 		}

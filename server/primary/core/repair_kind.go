@@ -72,12 +72,12 @@ func reconcileRepair(off, length int64) *repair {
 }
 
 // resyncRepair copies to target. leaving is the replica that a migration replaces, or nil.
-func resyncRepair(off, length int64, target, leaving *Copy) *repair {
+func resyncRepair(off, length int64, target, leaving *Replica) *repair {
 	return &repair{kind: kindResync, off: off, length: length, resyncing: target, life: target.life, leaving: leaving}
 }
 
-func badSectorsRepair(off, length int64, unreadable *Copy) *repair {
-	return &repair{kind: kindBadSectors, off: off, length: length, bad: []*Copy{unreadable}}
+func badSectorsRepair(off, length int64, unreadable *Replica) *repair {
+	return &repair{kind: kindBadSectors, off: off, length: length, bad: []*Replica{unreadable}}
 }
 
 // damageRepair skips the optimistic phase, because it expects blocks to rewrite.
@@ -103,6 +103,6 @@ func scrubRepair(off, length int64, step *scrubStep) *repair {
 	return &repair{kind: kindScrub, off: off, length: length, step: step}
 }
 
-func dropRepair(off, length int64, leaving *Copy, v *verification) *repair {
+func dropRepair(off, length int64, leaving *Replica, v *verification) *repair {
 	return &repair{kind: kindDrop, off: off, length: length, leaving: leaving, verification: v}
 }

@@ -22,10 +22,10 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 	}
 	for off, stop := op.window.off, int64(0); off < op.window.end; off = stop {
 		var index setIndex
-		if index, stop = c.runs.stretch(off, op.window.end); index < firstSet {
+		if index, stop = c.groups.stretch(off, op.window.end); index < firstSet {
 			continue
 		}
-		set := c.runs.set(index)
+		set := c.groups.set(index)
 		if m.kind.verifies() && !c.checks(m, set) { // checksums were switched off
 			continue
 		}
@@ -45,7 +45,7 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 			from = c.repairSource(set, off, stop, m.bad)
 		}
 		if from == nil {
-			if !slices.ContainsFunc(m.bad, func(cp *Copy) bool { return slices.Contains(set.replicas, cp) }) {
+			if !slices.ContainsFunc(m.bad, func(rep *Replica) bool { return slices.Contains(set.replicas, rep) }) {
 				return nil, replicaMissing
 			}
 			found = noReadableSource
@@ -60,9 +60,9 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 			work = append(work, a)
 			continue
 		}
-		for _, cp := range targets {
-			if cp != from {
-				work = append(work, Equalise{Op: op, Offset: off, Length: stop - off, From: from, To: cp, All: all, Paced: !m.turn.IsZero(), MayBeSlow: c.mayBeSlow(m)})
+		for _, rep := range targets {
+			if rep != from {
+				work = append(work, RepairRange{Op: op, Offset: off, Length: stop - off, From: from, To: rep, All: all, Paced: !m.turn.IsZero(), MayBeSlow: c.mayBeSlow(m)})
 			}
 		}
 	}
@@ -71,34 +71,34 @@ func (c *Core) planRepair(op *Op) (work []Action, found obstacle) {
 
 // writeLost reports whether all replicas that did the repair's write have been marked out since.
 func (m *repair) writeLost(set *replicaSet) bool {
-	return len(m.stale) > 0 && !slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
-		return cp.inSync() && !slices.Contains(m.stale, cp)
+	return len(m.stale) > 0 && !slices.ContainsFunc(set.replicas, func(rep *Replica) bool {
+		return rep.inSync() && !slices.Contains(m.stale, rep)
 	})
 }
 
 // targets are the replicas of a stretch that a repair makes equal to its source, which may be among
 // them. ok is false if the repair has to wait for one.
-func (c *Core) targets(op *Op, set *replicaSet, off, end int64) (list []*Copy, ok bool) {
+func (c *Core) targets(op *Op, set *replicaSet, off, end int64) (list []*Replica, ok bool) {
 	if j := op.repair.resyncing; j != nil {
 		if slices.Contains(set.replicas, j) {
-			list = []*Copy{j}
+			list = []*Replica{j}
 		}
 		return list, true
 	}
 	alone := op.repair.checksAlone(set)
-	if !alone && !c.replicated(set) && !slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.state == replicaResyncing }) {
+	if !alone && !c.replicated(set) && !slices.ContainsFunc(set.replicas, func(rep *Replica) bool { return rep.state == replicaResyncing }) {
 		return nil, true
 	}
-	for _, cp := range set.replicas {
+	for _, rep := range set.replicas {
 		switch {
-		case op.repair.spared && cp == op.repair.leaving:
-		case cp.writable(c.geometry, off, end):
-			list = append(list, cp)
-		case op.skips(cp):
-			if cp.state != replicaLive { // else it has lost the extent, and has to resync
-				cp.reconciled = 0 // it is reconciled when it returns
+		case op.repair.spared && rep == op.repair.leaving:
+		case rep.writable(c.geometry, off, end):
+			list = append(list, rep)
+		case op.skips(rep):
+			if rep.state != replicaLive { // else it has lost the extent, and has to resync
+				rep.reconciled = 0 // it is reconciled when it returns
 			}
-		case cp.required():
+		case rep.required():
 			return nil, false
 		}
 	}
@@ -111,8 +111,8 @@ func (c *Core) targets(op *Op, set *replicaSet, off, end int64) (list []*Copy, o
 // replicated reports whether a set has more than one required replica.
 func (c *Core) replicated(set *replicaSet) bool {
 	n := 0
-	for _, cp := range set.replicas {
-		if cp.required() {
+	for _, rep := range set.replicas {
+		if rep.required() {
 			n++
 		}
 	}
@@ -122,16 +122,16 @@ func (c *Core) replicated(set *replicaSet) bool {
 // repairSource returns the replica whose content the others receive. Among the readable replicas it
 // prefers the one that clients may have read from: the first reconciled, or else the most recently
 // in service.
-func (c *Core) repairSource(set *replicaSet, off, end int64, but []*Copy) *Copy {
-	var best *Copy
-	for _, cp := range set.replicas {
-		if !cp.readable(c.geometry, off, end) || slices.Contains(but, cp) {
+func (c *Core) repairSource(set *replicaSet, off, end int64, but []*Replica) *Replica {
+	var best *Replica
+	for _, rep := range set.replicas {
+		if !rep.readable(c.geometry, off, end) || slices.Contains(but, rep) {
 			continue
 		}
 		if best == nil {
-			best = cp
-		} else if order := cp.seniority(best); order > 0 || order == 0 && cp.local && !best.local {
-			best = cp
+			best = rep
+		} else if order := rep.seniority(best); order > 0 || order == 0 && rep.local && !best.local {
+			best = rep
 		}
 	}
 	return best
@@ -139,6 +139,6 @@ func (c *Core) repairSource(set *replicaSet, off, end int64, but []*Copy) *Copy 
 
 // seniority is positive if clients may have read content from rep that o lacks, and negative in the
 // opposite case.
-func (cp *Copy) seniority(o *Copy) int {
-	return cmp.Or(cmp.Compare(o.reconciled, cp.reconciled), cmp.Compare(cp.lastServed, o.lastServed))
+func (rep *Replica) seniority(o *Replica) int {
+	return cmp.Or(cmp.Compare(o.reconciled, rep.reconciled), cmp.Compare(rep.lastServed, o.lastServed))
 }

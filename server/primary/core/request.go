@@ -50,12 +50,12 @@ func (c *Core) examine(op *Op) {
 	allocates := r.Op == block.OpWrite || r.Op == block.OpZero && r.NoHole
 	needAllocation, blocked, unreadable := false, false, false
 	for off, end := op.window.off, op.window.end; off < end; {
-		set, stop := c.runs.stretch(off, end)
+		set, stop := c.groups.stretch(off, end)
 		switch {
 		case set >= firstSet:
-			if !c.plan(op, c.runs.set(set), off, stop) {
+			if !c.plan(op, c.groups.set(set), off, stop) {
 				blocked = true
-				unreadable = unreadable || c.unreadableEverywhere(op, c.runs.set(set))
+				unreadable = unreadable || c.unreadableEverywhere(op, c.groups.set(set))
 			}
 		case allocates:
 			c.allocation.want(c, off, stop)
@@ -98,8 +98,8 @@ func (c *Core) examine(op *Op) {
 // unreadableEverywhere reports whether an op's window was unreadable on every replica that is worth
 // waiting for. A stranded replica is worth it only if the window cannot be divided.
 func (c *Core) unreadableEverywhere(op *Op, set *replicaSet) bool {
-	return len(op.bad) > 0 && !slices.ContainsFunc(set.replicas, func(cp *Copy) bool {
-		return cp.required() && !slices.Contains(op.bad, cp) && !(cp.stranded() && c.divisible(op))
+	return len(op.bad) > 0 && !slices.ContainsFunc(set.replicas, func(rep *Replica) bool {
+		return rep.required() && !slices.Contains(op.bad, rep) && !(rep.stranded() && c.divisible(op))
 	})
 }
 
@@ -107,32 +107,32 @@ func (c *Core) unreadableEverywhere(op *Op, set *replicaSet) bool {
 // needs all in-sync replicas; a read needs one.
 func (c *Core) plan(op *Op, set *replicaSet, off, end int64) bool {
 	if !op.Req.Op.Mutates() {
-		cp := c.readSource(set, off, end, op.bad)
-		if cp == nil || !c.leases.mayRead(c, op, set) || set.awaitsReconciliation() {
+		rep := c.readSource(set, off, end, op.bad)
+		if rep == nil || !c.leases.mayRead(c, op, set) || set.awaitsReconciliation() {
 			return false
 		}
-		op.add(cp, off, end)
+		op.add(rep, off, end)
 		return true
 	}
 	found := false
-	for _, cp := range set.replicas {
+	for _, rep := range set.replicas {
 		switch {
-		case op.Req.Op == block.OpWrite && c.copiesLater(cp, off, end):
-		case cp.writable(c.geometry, off, end):
-			op.add(cp, off, end)
-			found = found || cp.required()
-		case cp.required():
+		case op.Req.Op == block.OpWrite && c.copiesLater(rep, off, end):
+		case rep.writable(c.geometry, off, end):
+			op.add(rep, off, end)
+			found = found || rep.required()
+		case rep.required():
 			return false
 		case op.Req.Op != block.OpWrite && !op.Req.NoHole:
-			cp.room.trimmed = true
+			rep.room.trimmed = true
 		}
 	}
 	return found
 }
 
-func (op *Op) add(cp *Copy, off, end int64) {
+func (op *Op) add(rep *Replica, off, end int64) {
 	r := op.Req
-	io := IO{IO: block.IO{Op: r.Op, NoHole: r.NoHole, Offset: off, Length: end - off}, Copy: cp, op: op}
+	io := IO{IO: block.IO{Op: r.Op, NoHole: r.NoHole, Offset: off, Length: end - off}, Replica: rep, op: op}
 	if r.Op == block.OpWrite {
 		io.Data = r.Data[off-r.Offset : end-r.Offset]
 	}
@@ -141,18 +141,18 @@ func (op *Op) add(cp *Copy, off, end int64) {
 
 // readSource returns the replica to read [off, end) from, preferring a local one and excluding
 // those in but. It returns nil if none is available.
-func (c *Core) readSource(set *replicaSet, off, end int64, but []*Copy) *Copy {
+func (c *Core) readSource(set *replicaSet, off, end int64, but []*Replica) *Replica {
 	if !c.reconciliation.finished() { // read the content that the other replicas will receive
 		return c.repairSource(set, off, end, but)
 	}
-	var remote *Copy
-	for _, cp := range set.replicas {
+	var remote *Replica
+	for _, rep := range set.replicas {
 		switch {
-		case !cp.readable(c.geometry, off, end) || slices.Contains(but, cp):
-		case cp.local:
-			return cp
+		case !rep.readable(c.geometry, off, end) || slices.Contains(but, rep):
+		case rep.local:
+			return rep
 		case remote == nil:
-			remote = cp
+			remote = rep
 		}
 	}
 	return remote
@@ -170,9 +170,9 @@ func (c *Core) start(op *Op) {
 			}
 			io.Sequence = c.sequence
 		}
-		if cp := io.Copy; cp != nil {
-			io.Member, io.life, io.remote = cp.Member, cp.life, !cp.local
-			cp.busy++
+		if rep := io.Replica; rep != nil {
+			io.Handle, io.life, io.remote = rep.Handle, rep.life, !rep.local
+			rep.busy++
 		}
 		if early {
 			c.startEarlySync(io)
@@ -194,8 +194,8 @@ func (c *Core) start(op *Op) {
 func (c *Core) Finished(io *IO) {
 	op := io.op
 	io.answered = true
-	if cp := io.Copy; cp != nil {
-		cp.busy--
+	if rep := io.Replica; rep != nil {
+		rep.busy--
 		if io.Err == nil && op.Err == nil && !op.Undone {
 			c.noteAnswer(io)
 			if op.pending == 1 && op.weight > 0 && !op.kind.large() {

@@ -15,12 +15,12 @@ import (
 type resync struct {
 	phase     resyncPhase
 	after     block.Sequence      // the last mutation that was not sent to it
-	dirtyBits []block.ExtentMarks // regions to compare, starting at next
+	dirtyBits []block.DirtyExtent // regions to compare, starting at next
 	next      int
 	// exact means that the write set decides what is compared. The replica's dirty bits then only show
 	// where a crash has left checksums uncertain.
 	exact     bool
-	uncertain []block.ExtentMarks
+	uncertain []block.DirtyExtent
 	survey    *survey // of the latest extent group that had one
 	lookahead lookahead
 	hold      Hold
@@ -56,131 +56,131 @@ const (
 )
 
 // resyncFailed records why an attempt failed and when the next may start.
-func (c *Core) resyncFailed(cp *Copy, err error) {
+func (c *Core) resyncFailed(rep *Replica, err error) {
 	if errors.Is(err, errMissedAllocation) {
 		return
 	}
-	if errors.Is(err, block.ErrNoSpace) && cp.host == nil {
-		cp.room.ranOut(c.clock.tick)
+	if errors.Is(err, block.ErrNoSpace) && rep.host == nil {
+		rep.room.ranOut(c.clock.tick)
 		return
 	}
-	cp.seal.notBefore, cp.lastFailure = c.clock.tick+resyncBackoff<<min(cp.attempts, maxBackoffDoublings), err.Error()
-	cp.attempts++
+	rep.seal.notBefore, rep.lastFailure = c.clock.tick+resyncBackoff<<min(rep.attempts, maxBackoffDoublings), err.Error()
+	rep.attempts++
 }
 
 // sources lists the live in-sync replicas that share extent groups with rep. ok reports whether they
 // cover all of its groups.
-func (c *Core) sources(cp *Copy) (list []*Copy, ok bool) {
+func (c *Core) sources(rep *Replica) (list []*Replica, ok bool) {
 	for _, o := range c.replicas {
-		if o != cp && o.inSync() && o.state == replicaLive && c.runs.share(cp, o) {
+		if o != rep && o.inSync() && o.state == replicaLive && c.groups.share(rep, o) {
 			list = append(list, o)
 		}
 	}
-	return list, c.runs.coveredElsewhere(cp, isComplete)
+	return list, c.groups.coveredElsewhere(rep, isComplete)
 }
 
 // startResync starts a resync if every extent group of the replica has a source.
-func (c *Core) startResync(cp *Copy) {
-	if cp.waitsForRoom() && !cp.room.expected(c.clock.tick) {
+func (c *Core) startResync(rep *Replica) {
+	if rep.waitsForRoom() && !rep.room.expected(c.clock.tick) {
 		return
 	}
-	if !c.runs.coveredElsewhere(cp, isComplete) || !c.serving || cp.resync != nil || !c.layouts.knowsRemovals(cp) {
+	if !c.groups.coveredElsewhere(rep, isComplete) || !c.serving || rep.resync != nil || !c.layouts.knowsRemovals(rep) {
 		return
 	}
-	cp.resync, cp.room.lacking = new(resync), false
-	if len(cp.seal.Lost) == 0 && !cp.rolledBack() {
-		c.mirror(cp)
+	rep.resync, rep.room.lacking = new(resync), false
+	if len(rep.seal.Lost) == 0 && !rep.rolledBack() {
+		c.mirror(rep)
 		return
 	}
-	cp.restore = call{running: true, life: cp.life}
-	cp.busy++
-	runs := c.runsToRestore(cp)
-	cp.restored = slices.Compact(slices.Sorted(slices.Values(slices.Concat(cp.restored, runs))))
-	c.act(RestoreRuns{Copy: cp, Runs: runs})
+	rep.restore = call{running: true, life: rep.life}
+	rep.busy++
+	groups := c.groupsToRestore(rep)
+	rep.restored = slices.Compact(slices.Sorted(slices.Values(slices.Concat(rep.restored, groups))))
+	c.act(RestoreGroups{Replica: rep, ExtentGroups: groups})
 }
 
 // groupsToRestore lists the extent groups in which a replica lacks data that dirty bits do not cover.
-func (c *Core) runsToRestore(cp *Copy) (runs []block.RunIndex) {
-	if cp.rolledBack() {
-		return c.runs.allocatedOn(cp)
+func (c *Core) groupsToRestore(rep *Replica) (groups []block.GroupIndex) {
+	if rep.rolledBack() {
+		return c.groups.allocatedOn(rep)
 	}
-	for _, x := range cp.seal.Lost {
-		if n := len(runs); n == 0 || runs[n-1] != x.RunOf() {
-			runs = append(runs, x.RunOf())
+	for _, x := range rep.seal.Lost {
+		if n := len(groups); n == 0 || groups[n-1] != x.GroupOf() {
+			groups = append(groups, x.GroupOf())
 		}
 	}
-	return runs
+	return groups
 }
 
-// Restored takes the result of RestoreRuns.
-func (c *Core) Restored(cp *Copy, err error) {
-	if c.answered(cp, &cp.restore, "restore", err) {
-		cp.seal.Lost = nil
-		c.mirror(cp)
-	} else if cp.resync != nil { // the disk is full; retry later
-		c.lose(cp, fmt.Errorf("restore: %w", err))
+// Restored takes the result of RestoreGroups.
+func (c *Core) Restored(rep *Replica, err error) {
+	if c.answered(rep, &rep.restore, "restore", err) {
+		rep.seal.Lost = nil
+		c.mirror(rep)
+	} else if rep.resync != nil { // the disk is full; retry later
+		c.lose(rep, fmt.Errorf("restore: %w", err))
 	}
 }
 
 // mirror makes the replica receive every mutation that starts from now on.
-func (c *Core) mirror(cp *Copy) {
-	cp.state, cp.stamp.rejected = replicaResyncing, false
-	cp.resync.phase, cp.resync.after = resyncDraining, c.sequence
+func (c *Core) mirror(rep *Replica) {
+	rep.state, rep.stamp.rejected = replicaResyncing, false
+	rep.resync.phase, rep.resync.after = resyncDraining, c.sequence
 }
 
 // advanceResyncs advances every resync.
 func (c *Core) advanceResyncs() {
-	for _, cp := range c.replicas {
-		if cp.state != replicaResyncing {
+	for _, rep := range c.replicas {
+		if rep.state != replicaResyncing {
 			continue
 		}
-		j := cp.resync
+		j := rep.resync
 		switch j.phase {
 		case resyncDraining:
 			// Wait for older writes, which may set their dirty bits only just before they land.
-			if of, ok := c.sources(cp); ok && !c.mutatingUpTo(j.after) {
-				c.findRegions(cp, of)
+			if of, ok := c.sources(rep); ok && !c.mutatingUpTo(j.after) {
+				c.findRegions(rep, of)
 			}
 		case resyncComparing:
-			c.compareAhead(cp)
+			c.compareAhead(rep)
 		}
 	}
 }
 
 // findRegions lists the regions that a resync compares, or asks for the dirty bits that it needs.
-func (c *Core) findRegions(cp *Copy, sources []*Copy) {
-	j := cp.resync
+func (c *Core) findRegions(rep *Replica, sources []*Replica) {
+	j := rep.resync
 	// The write set cannot replace a snapshot's dirty bits, which its disk may set on its own.
-	j.phase, j.exact = resyncReading, cp.host == nil && c.expiry.writes.known() && !c.info.Snapshot
+	j.phase, j.exact = resyncReading, rep.host == nil && c.expiry.writes.known() && !c.info.Snapshot
 	switch {
-	case cp.host != nil:
-		c.resyncRegions(cp, c.allRegions())
-		c.compareAhead(cp)
+	case rep.host != nil:
+		c.resyncRegions(rep, c.allRegions())
+		c.compareAhead(rep)
 	case j.exact:
-		j.dirtyBits = c.expiry.writes.writtenRegions(c.geometry, cp.restored)
-		c.readDirtyBits(cp, []*Copy{cp})
+		j.dirtyBits = c.expiry.writes.writtenRegions(c.geometry, rep.restored)
+		c.readDirtyBits(rep, []*Replica{rep})
 	default:
-		c.readDirtyBits(cp, append(sources, cp))
+		c.readDirtyBits(rep, append(sources, rep))
 	}
 }
 
-// resyncMarked takes the dirty bits that findRegions has asked for.
-func (c *Core) resyncMarked(cp *Copy, dirtyBits []block.ExtentMarks) {
-	j := cp.resync
-	if cp.state != replicaResyncing || j.phase != resyncReading {
+// resyncDirtyBitsRead takes the dirty bits that findRegions has asked for.
+func (c *Core) resyncDirtyBitsRead(rep *Replica, dirtyBits []block.DirtyExtent) {
+	j := rep.resync
+	if rep.state != replicaResyncing || j.phase != resyncReading {
 		return
 	}
-	if j.exact && cp.suspect() {
-		j.uncertain = slices.DeleteFunc(dirtyBits, func(m block.ExtentMarks) bool { return cp.wasRestored(m.Extent.RunOf()) })
+	if j.exact && rep.suspect() {
+		j.uncertain = slices.DeleteFunc(dirtyBits, func(m block.DirtyExtent) bool { return rep.wasRestored(m.Extent.GroupOf()) })
 	}
 	if j.exact {
 		dirtyBits = j.dirtyBits
 	}
-	c.resyncRegions(cp, dirtyBits)
+	c.resyncRegions(rep, dirtyBits)
 }
 
-func (cp *Copy) wasRestored(run block.RunIndex) bool {
-	_, found := slices.BinarySearch(cp.restored, run)
+func (rep *Replica) wasRestored(group block.GroupIndex) bool {
+	_, found := slices.BinarySearch(rep.restored, group)
 	return found
 }
 
@@ -199,12 +199,12 @@ func (c *Core) mutatingUpTo(upto block.Sequence) bool {
 }
 
 // resyncRegions sets the regions that a resync must compare.
-func (c *Core) resyncRegions(cp *Copy, dirtyBits []block.ExtentMarks) {
-	j := cp.resync
+func (c *Core) resyncRegions(rep *Replica, dirtyBits []block.DirtyExtent) {
+	j := rep.resync
 	j.phase = resyncComparing
-	j.dirtyBits = slices.DeleteFunc(dirtyBits, func(m block.ExtentMarks) bool {
-		set := c.runs.at(m.Extent.RunOf())
-		return set < firstSet || !slices.Contains(c.runs.set(set).replicas, cp)
+	j.dirtyBits = slices.DeleteFunc(dirtyBits, func(m block.DirtyExtent) bool {
+		set := c.groups.at(m.Extent.GroupOf())
+		return set < firstSet || !slices.Contains(c.groups.set(set).replicas, rep)
 	})
 	for _, m := range j.dirtyBits {
 		j.total += bits.OnesCount64(m.Regions)
@@ -213,13 +213,13 @@ func (c *Core) resyncRegions(cp *Copy, dirtyBits []block.ExtentMarks) {
 
 // compareAhead keeps several repairs running. After the last one it starts the final
 // sync, and from then on every acknowledgement requires the replica.
-func (c *Core) compareAhead(cp *Copy) {
-	if c.resyncHeld(cp) {
+func (c *Core) compareAhead(rep *Replica) {
+	if c.resyncHeld(rep) {
 		return
 	}
-	j := cp.resync
+	j := rep.resync
 	for j.next < len(j.dirtyBits) && j.running < j.lookahead.steps() {
-		if !c.skipHoles(cp) {
+		if !c.skipHoles(rep) {
 			return
 		}
 		m := &j.dirtyBits[j.next]
@@ -235,8 +235,8 @@ func (c *Core) compareAhead(cp *Copy) {
 			continue
 		}
 		j.running++
-		step := resyncRepair(off, length, cp, c.leavingFor(cp))
-		if j.exact && !cp.wasRestored(m.Extent.RunOf()) {
+		step := resyncRepair(off, length, rep, c.leavingFor(rep))
+		if j.exact && !rep.wasRestored(m.Extent.GroupOf()) {
 			step.selected, step.selectedFrom = c.expiry.writes.writtenBlocks(off, length), off
 		}
 		c.startStep(step.following(j.survey))
@@ -244,11 +244,11 @@ func (c *Core) compareAhead(cp *Copy) {
 	switch {
 	case j.next < len(j.dirtyBits) || j.running > 0:
 	case j.noRoom:
-		c.lose(cp, errFull)
+		c.lose(rep, errFull)
 	case c.leavingNote(j.survey):
-	case cp.size >= c.wantedSize: // a required replica must be large enough for every write
-		j.phase, cp.commitPending = resyncSyncing, true
-		c.startSync(cp)
+	case rep.size >= c.wantedSize: // a required replica must be large enough for every write
+		j.phase, rep.commitPending = resyncSyncing, true
+		c.startSync(rep)
 	}
 }
 
@@ -257,67 +257,67 @@ func (j *resync) compared(copied int64) {
 	j.copied += copied
 }
 
-func (c *Core) resyncSynced(cp *Copy) {
-	if cp.resync.phase == resyncSyncing {
-		cp.resync.phase = resyncDone
-		c.stamps.need(c, cp)
+func (c *Core) resyncSynced(rep *Replica) {
+	if rep.resync.phase == resyncSyncing {
+		rep.resync.phase = resyncDone
+		c.stamps.need(c, rep)
 	}
 }
 
 // markInCommand returns the command that marks a resynced replica in, commits a migration, or confirms
 // that a replica has deleted the extent groups that migrated off it. It returns nil if none is due.
-func (c *Core) joinCommand() Command {
-	for _, cp := range c.replicas {
-		whole := cp.state == replicaResyncing && cp.resync.phase == resyncDone && cp.size >= c.wantedSize &&
-			!c.allocation.without(cp) && c.layouts.announced(c, cp)
+func (c *Core) markInCommand() Command {
+	for _, rep := range c.replicas {
+		whole := rep.state == replicaResyncing && rep.resync.phase == resyncDone && rep.size >= c.wantedSize &&
+			!c.allocation.without(rep) && c.layouts.announced(c, rep)
 		switch {
-		case !cp.stamped():
-		case whole && cp.host != nil:
+		case !rep.stamped():
+		case whole && rep.host != nil:
 			return c.migrationCommand()
-		case (whole || cp.state == replicaLive && c.cleanupUnconfirmed(cp)) && cp.cleanedUp():
-			return Join{Membership{Disk: cp.Disk, In: true, Incarnation: cp.seal.Incarnation, Admitted: c.generation, Stamp: cp.stamp.stored}}
+		case (whole || rep.state == replicaLive && c.cleanupUnconfirmed(rep)) && rep.cleanedUp():
+			return MarkIn{ReplicaRecord{Disk: rep.Disk, In: true, Incarnation: rep.seal.Incarnation, Admitted: c.generation, Stamp: rep.stamp.stored}}
 		}
 	}
 	return nil
 }
 
 // restartResyncs aborts the resyncs that relied on a source which has since restarted.
-func (c *Core) restartResyncs(source *Copy) {
-	for _, cp := range c.replicas {
-		if cp.resync != nil && c.runs.share(cp, source) {
-			c.lose(cp, errOtherSource)
+func (c *Core) restartResyncs(source *Replica) {
+	for _, rep := range c.replicas {
+		if rep.resync != nil && c.groups.share(rep, source) {
+			c.lose(rep, errOtherSource)
 		}
 	}
 }
 
 // clearCommitPending unblocks the requests that waited for a replica which was lost while its MarkIn
 // or MoveExtentGroup was pending, now that the command has failed.
-func (c *Core) clearCommitPending(cp *Copy) {
-	if cp.state != replicaResyncing {
-		cp.commitPending = false
+func (c *Core) clearCommitPending(rep *Replica) {
+	if rep.state != replicaResyncing {
+		rep.commitPending = false
 		c.wake(opBlocked)
 	}
 }
 
 // markedIn applies a committed MarkIn. The replica may have become unreachable meanwhile.
-func (c *Core) markedIn(m Membership) {
-	cp := c.replicaOn(m.Disk)
-	was := cp.inSync()
-	if cp.record(m); was { // the MarkIn only confirmed a cleanup
-		cp.commitPending = false
+func (c *Core) markedIn(m ReplicaRecord) {
+	rep := c.replicaOn(m.Disk)
+	was := rep.inSync()
+	if rep.setRecord(m); was { // the MarkIn only confirmed a cleanup
+		rep.commitPending = false
 		return
 	}
 	clear(c.damage.unreadable)
-	cp.refusal.expires = 0 // advice to mark it out predates the resync
+	rep.refusal.expires = 0 // advice to mark it out predates the resync
 	copied := int64(0)
-	if cp.resync != nil {
-		copied = cp.resync.copied
-		c.scrub.noteUncertain(c, cp.resync.uncertain)
+	if rep.resync != nil {
+		copied = rep.resync.copied
+		c.scrub.noteUncertain(c, rep.resync.uncertain)
 	}
-	cp.restored = nil
-	cp.resync, cp.commitPending, cp.reconciled, cp.attempts, cp.lastFailure = nil, false, c.reconciliation.number, 0, ""
-	if cp.state == replicaResyncing {
-		c.report(EventMemberJoined, cp.Disk, "the replica on disk %s is in sync again; %d bytes were copied", cp.Disk, copied)
-		c.live(cp)
+	rep.restored = nil
+	rep.resync, rep.commitPending, rep.reconciled, rep.attempts, rep.lastFailure = nil, false, c.reconciliation.number, 0, ""
+	if rep.state == replicaResyncing {
+		c.report(EventMemberJoined, rep.Disk, "the replica on disk %s is in sync again; %d bytes were copied", rep.Disk, copied)
+		c.live(rep)
 	}
 }

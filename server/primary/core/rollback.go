@@ -12,53 +12,53 @@ import (
 
 // rolledBack reports whether a sealed replica's disk was restored from an older image of itself: it
 // does not know the generation in which it was admitted, or lacks a stamp that it has stored.
-func (cp *Copy) rolledBack() bool { return cp.seal.Generation < cp.membership.Admitted }
+func (rep *Replica) rolledBack() bool { return rep.seal.Generation < rep.record.Admitted }
 
 var errRolledBack = fmt.Errorf("%w: the disk was rolled back to an older state", block.ErrPrecondition)
 
 // rejectRolledBack keeps a rolled-back replica out of service when no other replica can resync it.
-func (c *Core) rejectRolledBack(cp *Copy) {
-	cp.state, cp.stamp.rejected = replicaUnreachable, true
-	c.closeLink(cp.Member)
-	c.unreachable(cp, errRolledBack)
+func (c *Core) rejectRolledBack(rep *Replica) {
+	rep.state, rep.stamp.rejected = replicaUnreachable, true
+	c.closeLink(rep.Handle)
+	c.unreachable(rep, errRolledBack)
 }
 
 // diagnoseRollback describes a rejected replica for the status.
-func diagnoseRollback(cp *Copy) (problem, remedy string) {
+func diagnoseRollback(rep *Replica) (problem, remedy string) {
 	return fmt.Sprintf("Disk %s was rolled back to an older state, and no other replica has its newer data: requests to its %s are blocked.",
-			cp.Disk, text.Count(cp.runs, "extent group")),
+			rep.Disk, text.Count(rep.groups, "extent group")),
 		"Bring back the disk's newer state or another in-sync replica. To accept the older data instead, run `gabion volume declare-lost`."
 }
 
 // outranked reports whether a sealed replica could have been rolled back by too little for a stamp to
 // show it, while others that share all its extent groups are more likely to be current. It then resyncs
 // from them, by their dirty bits. A reconciliation could choose it as the source.
-func (t *takeover) outranked(c *Core, cp *Copy) bool {
-	if cp.state != replicaSealed || cp.runs == 0 || cp.continuous() {
+func (t *takeover) outranked(c *Core, rep *Replica) bool {
+	if rep.state != replicaSealed || rep.groups == 0 || rep.continuous() {
 		return false
 	}
-	return c.runs.coveredElsewhere(cp, func(o *Copy) bool {
+	return c.groups.coveredElsewhere(rep, func(o *Replica) bool {
 		if t.upToDate(c, o) {
-			return o.outranks(cp)
+			return o.outranks(rep)
 		}
 		// Neither is intact, but both have all flushed writes unless one was rolled back.
-		return !t.intact(c, cp) && o.state == replicaSealed && !o.rolledBack() && len(o.seal.Lost) == 0 && o.seal.Stamp > cp.seal.Stamp
+		return !t.intact(c, rep) && o.state == replicaSealed && !o.rolledBack() && len(o.seal.Lost) == 0 && o.seal.Stamp > rep.seal.Stamp
 	})
 }
 
 // predatesWrites reports whether another replica shows writes under a stamp that a sealed one lacks.
 // A disk that was reverted to an idle moment has no unflushed bits, and must not pass for intact.
-func (t *takeover) predatesWrites(c *Core, cp *Copy) bool {
-	return slices.ContainsFunc(c.replicas, func(o *Copy) bool {
-		return o.state == replicaSealed && o.inSync() && !o.rolledBack() && o.seal.Unflushed && o.seal.Stamp > cp.seal.Stamp && c.runs.share(cp, o)
+func (t *takeover) predatesWrites(c *Core, rep *Replica) bool {
+	return slices.ContainsFunc(c.replicas, func(o *Replica) bool {
+		return o.state == replicaSealed && o.inSync() && !o.rolledBack() && o.seal.Unflushed && o.seal.Stamp > rep.seal.Stamp && c.groups.share(rep, o)
 	})
 }
 
 // outranks compares an up-to-date replica with one that has restarted. The order is strict, so the
 // best replica of each extent group stays in. Unflushed bits are the trace of recent writes.
-func (cp *Copy) outranks(restarted *Copy) bool {
-	switch a, b := &cp.seal.Sealed, &restarted.seal.Sealed; {
-	case cp.state != replicaSealed, cp.continuous() && a.Unflushed:
+func (rep *Replica) outranks(restarted *Replica) bool {
+	switch a, b := &rep.seal.Sealed, &restarted.seal.Sealed; {
+	case rep.state != replicaSealed, rep.continuous() && a.Unflushed:
 		return true
 	case a.Stamp != b.Stamp:
 		return a.Stamp > b.Stamp
@@ -68,21 +68,21 @@ func (cp *Copy) outranks(restarted *Copy) bool {
 }
 
 // continuous reports whether one process has had a sealed replica's disk open since its admission.
-func (cp *Copy) continuous() bool { return cp.seal.Incarnation == cp.membership.Incarnation }
+func (rep *Replica) continuous() bool { return rep.seal.Incarnation == rep.record.Incarnation }
 
 // movedOff returns Seal.Moved. The metadata has forgotten a former replica, but a rollback can bring
 // its extent groups back. Sealed refuses those that are not allocated elsewhere.
-func (c *Core) movedOff(cp *Copy) block.Generation {
-	if c.takeover.committed && cp.membership.Admitted == 0 {
-		return max(cp.membership.Moved, c.generation-1)
+func (c *Core) movedOff(rep *Replica) block.Generation {
+	if c.takeover.committed && rep.record.Admitted == 0 {
+		return max(rep.record.Moved, c.generation-1)
 	}
-	return cp.membership.Moved
+	return rep.record.Moved
 }
 
 var errOutdated = fmt.Errorf("%w: the primary's own server was rolled back, so the volume needs a new generation; reconnect", block.ErrUnavailable)
 
 // outdatedBy reports whether a replica of this generation has a stamp that this core has not issued
 // yet. The core then runs in a machine that was resumed from a snapshot of its memory.
-func (c *Core) outdatedBy(cp *Copy, s block.Sealed) bool {
-	return cp.membership.Admitted == c.generation && s.Stamp > c.stamps.issued
+func (c *Core) outdatedBy(rep *Replica, s block.Sealed) bool {
+	return rep.record.Admitted == c.generation && s.Stamp > c.stamps.issued
 }

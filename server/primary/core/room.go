@@ -60,8 +60,8 @@ func (r *room) expected(now time.Duration) bool {
 }
 
 // waitsForRoom reports whether a replica's resync is held back because its disk was full.
-func (cp *Copy) waitsForRoom() bool { return cp.room.lacking && cp.runs > 0 }
+func (rep *Replica) waitsForRoom() bool { return rep.room.lacking && rep.groups > 0 }
 
 // awaitsFullFlag reports whether the map has to be polled. An event announces that a disk has
 // fallen below its high-water mark, but none that it has risen above it.
-func (cp *Copy) awaitsFullFlag() bool { return cp.waitsForRoom() && !cp.room.full }
+func (rep *Replica) awaitsFullFlag() bool { return rep.waitsForRoom() && !rep.room.full }

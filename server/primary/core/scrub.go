@@ -20,7 +20,7 @@ const (
 type ReportScrub struct{ Scrub Scrub }
 
 // ListStale calls Handle.Stale. The result goes to StaleListed.
-type ListStale struct{ Copy *Copy }
+type ListStale struct{ Replica *Replica }
 
 func (ReportScrub) action() {}
 func (ListStale) action()   {}
@@ -38,13 +38,13 @@ type scrubbing struct {
 	survey     *survey       // of the extent group that the scrub has reached
 	ahead      *survey       // of the next allocated extent group, so that it does not delay the steps
 
-	patrol    []block.ExtentMarks // regions that are left
+	patrol    []block.DirtyExtent // regions that are left
 	patrolAt  time.Duration
 	patrolled bool // the last step was the patrol's
 
 	// uncertain has the regions whose checksums a crash has put in doubt. From uncertainAt on, they are
 	// patrolled while nothing else is.
-	uncertain   []block.ExtentMarks
+	uncertain   []block.DirtyExtent
 	uncertainAt time.Duration
 
 	steps     []*scrubStep // started and not yet counted, in order
@@ -90,8 +90,8 @@ func (k *scrubbing) markSafe() {
 }
 
 // loses notes that a replica which leaves service may forget the checksums that it has gained.
-func (k *scrubbing) loses(c *Core, cp *Copy) {
-	if k.current.ID != 0 && c.info.Unchecked && cp.holdsData() && (len(k.steps) > 0 || k.current.Offset != k.safe.Offset) {
+func (k *scrubbing) loses(c *Core, rep *Replica) {
+	if k.current.ID != 0 && c.info.Unchecked && rep.holdsData() && (len(k.steps) > 0 || k.current.Offset != k.safe.Offset) {
 		k.current.Partial = true
 	}
 }
@@ -133,26 +133,26 @@ func (k *scrubbing) reconcileDiverged(c *Core) bool {
 // mayCheck reports whether the replicas can be compared.
 func (k *scrubbing) mayCheck(c *Core) bool {
 	return c.serving && c.info.Checksums && c.handover == handoverNone && c.reconciliation.finished() &&
-		!slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.seal.switching || cp.state == replicaLive && !cp.seal.checksums })
+		!slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.seal.switching || rep.state == replicaLive && !rep.seal.checksums })
 }
 
 func (k *scrubbing) next(c *Core) {
 	s := &k.current
 	for s.Offset < c.info.Size {
-		run := block.RunIndex(s.Offset >> c.runs.shift)
-		if c.runs.committed(run) == nil {
-			_, s.Offset = c.runRange(run)
+		group := block.GroupIndex(s.Offset >> c.groups.shift)
+		if c.groups.committed(group) == nil {
+			_, s.Offset = c.groupRange(group)
 			continue
 		}
-		if k.survey == nil || k.survey.run != run {
-			k.reaches(c, run)
+		if k.survey == nil || k.survey.group != group {
+			k.reaches(c, group)
 		}
 		if k.survey.waits > 0 {
 			return
 		}
 		var stop int64
 		if s.Offset, stop = c.nextData(k.survey, s.Offset); s.Offset < stop {
-			stores := c.info.Unchecked && (stop == c.info.Size || stop%min(scrubStoreEvery, c.geometry.RunSize()) < RepairStep)
+			stores := c.info.Unchecked && (stop == c.info.Size || stop%min(scrubStoreEvery, c.geometry.GroupSize()) < RepairStep)
 			k.startStep(c, &scrubStep{scrub: s.ID, after: s.Offset, stores: stores}, s.Offset, stop-s.Offset)
 			return
 		}
@@ -186,31 +186,31 @@ func (k *scrubbing) stepAhead(c *Core) {
 
 // copying reports whether a resync or migration is under way.
 func (c *Core) copying() bool {
-	return slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.resync != nil })
+	return slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.resync != nil })
 }
 
 // reaches provides the surveys of an allocated extent group and of the next one.
-func (k *scrubbing) reaches(c *Core, run block.RunIndex) {
-	if k.survey, k.ahead = k.ahead, nil; k.survey == nil || k.survey.run != run {
-		k.survey = k.surveyRun(c, run)
+func (k *scrubbing) reaches(c *Core, group block.GroupIndex) {
+	if k.survey, k.ahead = k.ahead, nil; k.survey == nil || k.survey.group != group {
+		k.survey = k.surveyGroup(c, group)
 	}
-	for run++; k.ahead == nil && int64(run) < c.geometry.Runs(c.info.Size); run++ {
-		if c.runs.committed(run) != nil {
-			k.ahead = k.surveyRun(c, run)
+	for group++; k.ahead == nil && int64(group) < c.geometry.ExtentGroups(c.info.Size); group++ {
+		if c.groups.committed(group) != nil {
+			k.ahead = k.surveyGroup(c, group)
 		}
 	}
 }
 
 // surveyGroup surveys an extent group. A scrub that adds checksums skips nothing, because holes need them
 // too. Nor does one that lacks an in-sync replica: its checks wait for that.
-func (k *scrubbing) surveyRun(c *Core, run block.RunIndex) *survey {
-	set := c.runs.committed(run)
-	if c.info.Unchecked || slices.ContainsFunc(set.replicas, func(cp *Copy) bool { return cp.inSync() && !isCurrent(cp) && !cp.stranded() }) {
-		return c.startSurvey(run, nil, false)
+func (k *scrubbing) surveyGroup(c *Core, group block.GroupIndex) *survey {
+	set := c.groups.committed(group)
+	if c.info.Unchecked || slices.ContainsFunc(set.replicas, func(rep *Replica) bool { return rep.inSync() && !isCurrent(rep) && !rep.stranded() }) {
+		return c.startSurvey(group, nil, false)
 	}
 	of := set.current()
 	k.current.Partial = k.current.Partial || len(of) < len(set.replicas)
-	return c.startRelatedSurvey(run, Relation{Purpose: ForScrub, Sources: of, Scrub: k.current.ID}, false)
+	return c.startRelatedSurvey(group, Relation{Purpose: ForScrub, Sources: of, Scrub: k.current.ID}, false)
 }
 
 func (k *scrubbing) startStep(c *Core, t *scrubStep, off, length int64) {

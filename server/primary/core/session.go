@@ -345,9 +345,9 @@ func DeviceInfo(v *VolumeInfo, readOnly bool, n block.SessionNumber) block.Info 
 // may hold some, if rep is the first replica of some extent group to be fenced. An older primary may have
 // served that group until now. Clients may have resent the requests there, followed by newer writes
 // that must not be overwritten.
-func (s *sessions) dropParked(c *Core, cp *Copy) {
-	if !c.serving || !cp.inSync() || !c.runs.some(func(replicas []*Copy) bool {
-		return slices.Contains(replicas, cp) && !c.leases.anyFenced(c, replicas)
+func (s *sessions) dropParked(c *Core, rep *Replica) {
+	if !c.serving || !rep.inSync() || !c.groups.some(func(replicas []*Replica) bool {
+		return slices.Contains(replicas, rep) && !c.leases.anyFenced(c, replicas)
 	}) {
 		return
 	}

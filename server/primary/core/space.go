@@ -37,8 +37,8 @@ func (s *shortage) report(c *Core) {
 		return
 	}
 	s.reportRefusal(c, &c.allocation.refusal)
-	for _, cp := range c.replicas {
-		s.reportRefusal(c, &cp.refusal)
+	for _, rep := range c.replicas {
+		s.reportRefusal(c, &rep.refusal)
 	}
 	waiting := s.waiting(c) > 0
 	switch {

@@ -16,8 +16,8 @@ const StampEvery = 5 * time.Second
 
 // StoreStamp calls Handle.StoreStamp. The result goes to StampStored.
 type StoreStamp struct {
-	Copy  *Copy
-	Stamp block.Stamp
+	Replica *Replica
+	Stamp   block.Stamp
 }
 
 // ReportStamps is one volume's part of Metadata.ReportStamps. The result goes to
@@ -72,8 +72,8 @@ func (s *stamps) issue() block.Stamp {
 }
 
 // confirm records that a replica has a stamp.
-func (s *stamps) confirm(cp *Copy, stamp block.Stamp) {
-	cp.stamp.stored, s.issued = max(cp.stamp.stored, stamp), max(s.issued, stamp)
+func (s *stamps) confirm(rep *Replica, stamp block.Stamp) {
+	rep.stamp.stored, s.issued = max(rep.stamp.stored, stamp), max(s.issued, stamp)
 }
 
 // tick issues a stamp if the content has changed, and passes stamps on. The first one after
@@ -91,11 +91,11 @@ func (s *stamps) tick(c *Core) {
 		return
 	}
 	report := ReportStamps{Fence: Fence{Volume: c.info.ID, Generation: c.generation, Version: c.info.Version}}
-	for _, cp := range c.replicas {
-		k := &cp.stamp
-		rolledBack := k.rejected && cp.inSync() && k.flaggedAt != c.info.Version
-		if cp.recorded && k.stored > k.witnessed || rolledBack {
-			report.Replicas = append(report.Replicas, ReplicaStamp{Disk: cp.Disk, Stamp: k.stored, RolledBack: rolledBack})
+	for _, rep := range c.replicas {
+		k := &rep.stamp
+		rolledBack := k.rejected && rep.inSync() && k.flaggedAt != c.info.Version
+		if rep.recorded && k.stored > k.witnessed || rolledBack {
+			report.Replicas = append(report.Replicas, ReplicaStamp{Disk: rep.Disk, Stamp: k.stored, RolledBack: rolledBack})
 		}
 	}
 	if len(report.Replicas) > 0 {
@@ -106,37 +106,37 @@ func (s *stamps) tick(c *Core) {
 
 // send sends the newest stamp to the live replicas, and to others for which a command waits.
 func (s *stamps) send(c *Core) {
-	for _, cp := range c.replicas {
-		k := &cp.stamp
-		lacks := !cp.stamped() && cp.state >= replicaSealed
-		if cp.holdsData() { // a takeover may still compare its stamp with others
-			lacks = cp.state == replicaLive && k.stored < s.issued
+	for _, rep := range c.replicas {
+		k := &rep.stamp
+		lacks := !rep.stamped() && rep.state >= replicaSealed
+		if rep.holdsData() { // a takeover may still compare its stamp with others
+			lacks = rep.state == replicaLive && k.stored < s.issued
 		}
-		if lacks && cp.host == nil && !k.call.running && !cp.deferred {
-			k.call = call{running: true, life: cp.life}
-			cp.busy++
-			c.act(StoreStamp{Copy: cp, Stamp: s.issued})
+		if lacks && rep.host == nil && !k.call.running && !rep.deferred {
+			k.call = call{running: true, life: rep.life}
+			rep.busy++
+			c.act(StoreStamp{Replica: rep, Stamp: s.issued})
 		}
 	}
 }
 
 // need issues the stamp that tells a finished resync, migration or cleanup from a copy of the
 // disk that was taken earlier. The command that relies on that work carries it.
-func (s *stamps) need(c *Core, cp *Copy) {
-	cmp.Or(cp.host, cp).stamp.needed = s.issue()
+func (s *stamps) need(c *Core, rep *Replica) {
+	cmp.Or(rep.host, rep).stamp.needed = s.issue()
 	s.send(c)
 }
 
 // stamped reports whether a replica's disk has stored the stamp that stamps.need issued.
-func (cp *Copy) stamped() bool {
-	k := &cmp.Or(cp.host, cp).stamp
+func (rep *Replica) stamped() bool {
+	k := &cmp.Or(rep.host, rep).stamp
 	return k.stored >= k.needed
 }
 
 // StampStored takes the result of StoreStamp.
 func (c *Core) StampStored(a StoreStamp, err error) {
-	if c.answered(a.Copy, &a.Copy.stamp.call, "store the stamp", err) {
-		c.stamps.confirm(a.Copy, a.Stamp)
+	if c.answered(a.Replica, &a.Replica.stamp.call, "store the stamp", err) {
+		c.stamps.confirm(a.Replica, a.Stamp)
 		c.stamps.send(c)
 	}
 }
@@ -167,12 +167,12 @@ func (s *stamps) covering() block.Stamp {
 // only the "behind" bits show what a rolled-back replica lacks. A replica that is commit pending may
 // be marked in with an earlier stamp.
 func (s *stamps) witnessed(c *Core, stamp block.Stamp) bool {
-	return !slices.ContainsFunc(c.replicas, func(cp *Copy) bool { return cp.commitPending || cp.holdsData() && cp.stamp.witnessed < stamp })
+	return !slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.commitPending || rep.holdsData() && rep.stamp.witnessed < stamp })
 }
 
 // final returns the stamp for the replicas of a stopped core, or 0 if they need none.
 func (s *stamps) final(c *Core) block.Stamp {
-	unwitnessed := func(cp *Copy) bool { return cp.holdsData() && cp.stamp.witnessed < s.issued }
+	unwitnessed := func(rep *Replica) bool { return rep.holdsData() && rep.stamp.witnessed < s.issued }
 	if !s.due() && !slices.ContainsFunc(c.replicas, unwitnessed) {
 		return 0
 	}

@@ -23,13 +23,13 @@ type VolumeStatus struct {
 	// it.
 	Hung bool
 
-	Sessions int // open connections
-	InFlight int // requests sent to replicas
-	Queued   int // waiting for a conflicting request
-	Blocked  int // waiting for a replica
-	Births   int // waiting for allocation
-	Space    int // waiting for space
-	Syncing  int // waiting for a sync
+	Sessions    int // open connections
+	InFlight    int // requests sent to replicas
+	Queued      int // waiting for a conflicting request
+	Blocked     int // waiting for a replica
+	Allocations int // waiting for allocation
+	Space       int // waiting for space
+	Syncing     int // waiting for a sync
 
 	Throttled int // waiting for a rate limit
 	Yielding  int // waiting until fewer requests are in flight
@@ -39,8 +39,8 @@ type VolumeStatus struct {
 	// Overruns counts the requests that started beyond the limits, so as not to time out.
 	Overruns int64
 
-	Members []MemberStatus // in order of first mention
-	Copied  int64          // bytes copied by repairs since the volume was opened
+	Replicas []ReplicaStatus // in order of first mention
+	Copied   int64           // bytes copied by repairs since the volume was opened
 
 	// Wait is the latest long wait, for a few seconds after it has ended. It is zero if there is none,
 	// or if Problem explains it.
@@ -54,10 +54,10 @@ type Reconnects struct {
 	Links   int64 // to replicas on other servers
 }
 
-// MemberStatus describes one replica.
-type MemberStatus struct {
+// ReplicaStatus describes one replica.
+type ReplicaStatus struct {
 	Disk  block.DiskID
-	State MemberState
+	State ReportedState
 	Left  int64 // bytes left to compare in its resync
 	// Returning means that an unreachable replica has been reached again, and makes progress.
 	Returning bool
@@ -65,15 +65,15 @@ type MemberStatus struct {
 	Lags bool
 }
 
-// MemberState is a replica's state as operators see it.
-type MemberState string
+// ReportedState is a replica's state as operators see it.
+type ReportedState string
 
 // The states of a replica.
 const (
-	MemberIn      MemberState = "in"      // in sync and serving
-	MemberAway    MemberState = "away"    // in sync but not serving; requests wait for it
-	MemberJoining MemberState = "joining" // marked out and resyncing
-	MemberOut     MemberState = "out"     // marked out and not resyncing
+	StateIn          ReportedState = "in"      // in sync and serving
+	StateUnreachable ReportedState = "away"    // in sync but not serving; requests wait for it
+	StateResyncing   ReportedState = "joining" // marked out and resyncing
+	StateOut         ReportedState = "out"     // marked out and not resyncing
 )
 
 // Status returns the volume's current status.
@@ -81,13 +81,13 @@ func (c *Core) Status() VolumeStatus {
 	s := VolumeStatus{
 		ID: c.info.ID, Name: c.info.Name, Size: c.info.Size, Generation: c.generation, CacheEpoch: c.info.CacheEpoch,
 		InFlight: c.count[opRunning], Queued: c.count[opQueued], Blocked: c.count[opBlocked],
-		Births: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.watchdog.hung,
+		Allocations: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.watchdog.hung,
 		Throttled: c.count[opThrottled], Yielding: c.count[opYielding],
 		Limits: c.throttle.limits, ThrottledTime: c.throttle.waited, Overruns: c.throttle.overruns,
 	}
-	for _, cp := range c.replicas {
-		if cp.recorded {
-			s.Members = append(s.Members, c.memberStatus(cp))
+	for _, rep := range c.replicas {
+		if rep.recorded {
+			s.Replicas = append(s.Replicas, c.replicaStatus(rep))
 		}
 	}
 	for _, a := range c.sessions.attachments {
@@ -105,15 +105,15 @@ func (c *Core) Status() VolumeStatus {
 	return s
 }
 
-func (c *Core) memberStatus(cp *Copy) MemberStatus {
-	m := MemberStatus{Disk: cp.Disk, State: MemberOut, Lags: c.lags(cp)}
+func (c *Core) replicaStatus(rep *Replica) ReplicaStatus {
+	m := ReplicaStatus{Disk: rep.Disk, State: StateOut, Lags: c.lags(rep)}
 	switch {
-	case cp.resync != nil:
-		m.State, m.Left = MemberJoining, int64(cp.resync.total-cp.resync.done)*c.geometry.RegionSize()
-	case cp.inSync() && cp.state == replicaLive:
-		m.State = MemberIn
-	case cp.inSync():
-		m.State, m.Returning = MemberAway, c.returning(cp)
+	case rep.resync != nil:
+		m.State, m.Left = StateResyncing, int64(rep.resync.total-rep.resync.done)*c.geometry.RegionSize()
+	case rep.inSync() && rep.state == replicaLive:
+		m.State = StateIn
+	case rep.inSync():
+		m.State, m.Returning = StateUnreachable, c.returning(rep)
 	}
 	return m
 }
@@ -123,26 +123,26 @@ func (c *Core) diagnose() (problem, remedy string) {
 	if c.over != nil {
 		return "This server no longer serves the volume: " + c.over.Error() + ".", "Clients reconnect automatically."
 	}
-	for _, cp := range c.replicas {
-		if cp.holdsData() && cp.stamp.rejected {
-			return diagnoseRollback(cp)
+	for _, rep := range c.replicas {
+		if rep.holdsData() && rep.stamp.rejected {
+			return diagnoseRollback(rep)
 		}
-		if !cp.holdsData() || cp.problem == "" || cp.seal.switching {
+		if !rep.holdsData() || rep.problem == "" || rep.seal.switching {
 			continue
 		}
-		if cp.seal.corrupt {
-			return c.diagnoseCorrupt(cp)
+		if rep.seal.corrupt {
+			return c.diagnoseCorrupt(rep)
 		}
 		problem = fmt.Sprintf("Disk %s is unreachable (%s): all flushes and the writes to its %s are blocked.",
-			cp.Disk, cp.problem, text.Count(cp.runs, "extent group"))
-		if c.runs.partlyUnavailable() {
+			rep.Disk, rep.problem, text.Count(rep.groups, "extent group"))
+		if c.groups.partlyUnavailable() {
 			problem += " Some ranges have no reachable in-sync replica; `gabion volume map` shows which can be read."
 		}
 		return problem, "Bring the disk back online; requests resume automatically."
 	}
-	for _, cp := range c.replicas {
-		if n := len(cp.seal.Lost); n > 0 && cp.holdsData() {
-			return fmt.Sprintf("Disk %s has no valid record for %s: requests to that data are blocked.", cp.Disk, text.Count(n, "extent")),
+	for _, rep := range c.replicas {
+		if n := len(rep.seal.Lost); n > 0 && rep.holdsData() {
+			return fmt.Sprintf("Disk %s has no valid record for %s: requests to that data are blocked.", rep.Disk, text.Count(n, "extent")),
 				"Restore the volume from a backup, or detach it."
 		}
 	}
@@ -163,40 +163,40 @@ func (c *Core) diagnose() (problem, remedy string) {
 }
 
 // diagnoseCorrupt describes an in-sync replica that its disk cannot open.
-func (c *Core) diagnoseCorrupt(cp *Copy) (problem, remedy string) {
+func (c *Core) diagnoseCorrupt(rep *Replica) (problem, remedy string) {
 	lastResort := "restore the volume from a backup"
 	if c.info.Snapshot {
 		lastResort = "the snapshot is lost: delete it"
 	}
 	return fmt.Sprintf("Disk %s is online, but the replica's files are damaged (%s): requests to its %s are blocked.",
-			cp.Disk, cp.problem, text.Count(cp.runs, "extent group")),
+			rep.Disk, rep.problem, text.Count(rep.groups, "extent group")),
 		"If another in-sync replica is offline, bring it back; the damaged one is then rebuilt. Otherwise " + lastResort + "."
 }
 
 // degraded describes a problem that does not block clients: a replica that is out, or a failing
 // migration or clone.
 func (c *Core) degraded() (problem, remedy string) {
-	for _, cp := range c.replicas {
-		if !cp.recorded || cp.inSync() || cp.runs == 0 {
+	for _, rep := range c.replicas {
+		if !rep.recorded || rep.inSync() || rep.groups == 0 {
 			continue
 		}
-		if m := c.memberStatus(cp); m.State == MemberJoining {
-			return fmt.Sprintf("The replica on disk %s is resyncing: %d MiB left to compare.", cp.Disk, (m.Left+1<<20-1)>>20),
+		if m := c.replicaStatus(rep); m.State == StateResyncing {
+			return fmt.Sprintf("The replica on disk %s is resyncing: %d MiB left to compare.", rep.Disk, (m.Left+1<<20-1)>>20),
 				"No action is required."
 		}
-		if cp.waitsForRoom() && cp.state == replicaSealed {
-			return fmt.Sprintf("The replica on disk %s is marked out because the disk is full.", cp.Disk),
+		if rep.waitsForRoom() && rep.state == replicaSealed {
+			return fmt.Sprintf("The replica on disk %s is marked out because the disk is full.", rep.Disk),
 				"Free space on the disk, or add a disk; the replica resyncs or moves automatically."
 		}
-		if cp.seal.corrupt {
-			return fmt.Sprintf("The replica on disk %s is marked out, because its files are damaged: %s.", cp.Disk, cp.problem),
+		if rep.seal.corrupt {
+			return fmt.Sprintf("The replica on disk %s is marked out, because its files are damaged: %s.", rep.Disk, rep.problem),
 				"It is rebuilt automatically while the in-sync replicas are online."
 		}
-		if cp.lastFailure != "" {
-			return fmt.Sprintf("The replica on disk %s is marked out, and its resync failed: %s.", cp.Disk, cp.lastFailure),
+		if rep.lastFailure != "" {
+			return fmt.Sprintf("The replica on disk %s is marked out, and its resync failed: %s.", rep.Disk, rep.lastFailure),
 				"Fix the cause; the resync is retried automatically."
 		}
-		return fmt.Sprintf("The replica on disk %s is marked out, and the disk is unreachable: %s.", cp.Disk, cp.problem),
+		return fmt.Sprintf("The replica on disk %s is marked out, and the disk is unreachable: %s.", rep.Disk, rep.problem),
 			"Bring the disk back online or replace it; the replica recovers automatically."
 	}
 	if m := &c.migration; m.due && m.lastFailure != "" {

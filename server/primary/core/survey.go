@@ -11,12 +11,12 @@ import (
 // and migrations can skip them. See "Skipping holes" in server/primary/CHECKS.md.
 
 // Regions is a set of the regions of one extent group, with a bitmap per extent.
-type Regions [block.ExtentsPerRun]uint64
+type Regions [block.ExtentsPerGroup]uint64
 
 // Survey asks replicas which regions of an extent group may hold data. It locks nothing and cannot
 // fail: a replica that does not answer may have data anywhere. The result goes to Surveyed.
 type Survey struct {
-	Of             []*Copy
+	Of             []*Replica
 	Geometry       block.Geometry
 	Offset, Length int64 // the extent group, clipped to the volume's size
 	Dirty          bool  // regions with a dirty bit count as data
@@ -28,7 +28,7 @@ func (Survey) action() {}
 
 // survey is a Survey that is under way or has ended. Its owner cancels it by forgetting it.
 type survey struct {
-	run      block.RunIndex
+	group    block.GroupIndex
 	off, end int64
 	waits    int // replicas that have not answered
 	data     Regions
@@ -42,16 +42,16 @@ type survey struct {
 }
 
 // groupRange returns the bytes of an extent group, clipped to the volume's size.
-func (c *Core) runRange(run block.RunIndex) (off, end int64) {
-	return int64(run) << c.runs.shift, min(c.info.Size, int64(run+1)<<c.runs.shift)
+func (c *Core) groupRange(group block.GroupIndex) (off, end int64) {
+	return int64(group) << c.groups.shift, min(c.info.Size, int64(group+1)<<c.groups.shift)
 }
 
 // startSurvey surveys an extent group on some replicas. Without any, all regions count as data.
-func (c *Core) startSurvey(run block.RunIndex, of []*Copy, dirty bool) *survey {
-	off, end := c.runRange(run)
-	s := &survey{run: run, off: off, end: end}
+func (c *Core) startSurvey(group block.GroupIndex, of []*Replica, dirty bool) *survey {
+	off, end := c.groupRange(group)
+	s := &survey{group: group, off: off, end: end}
 	for n := range s.data { // the volume may grow into the regions that are not surveyed
-		x := run.First() + block.ExtentIndex(n)
+		x := group.First() + block.ExtentIndex(n)
 		if s.data[n] = ^uint64(0); len(of) > 0 && int64(x)*c.geometry.ExtentSize < end {
 			s.data[n] &^= c.geometry.Regions(x, off, end-off)
 		}
@@ -59,8 +59,8 @@ func (c *Core) startSurvey(run block.RunIndex, of []*Copy, dirty bool) *survey {
 	if len(of) == 0 || end <= off {
 		return s
 	}
-	for _, cp := range of {
-		cp.busy++
+	for _, rep := range of {
+		rep.busy++
 	}
 	s.waits = len(of)
 	c.act(Survey{Of: of, Geometry: c.geometry, Offset: off, Length: end - off, Dirty: dirty, into: s})
@@ -68,11 +68,11 @@ func (c *Core) startSurvey(run block.RunIndex, of []*Copy, dirty bool) *survey {
 }
 
 // Surveyed takes the result of a Survey from one of its replicas.
-func (c *Core) Surveyed(a Survey, cp *Copy, data Regions) {
-	cp.busy--
-	c.audit.returned(cp)
+func (c *Core) Surveyed(a Survey, rep *Replica, data Regions) {
+	rep.busy--
+	c.audit.returned(rep)
 	a.into.waits--
-	if r := a.into.relation; r != nil && r.Purpose.Adopts() && cp == r.Target {
+	if r := a.into.relation; r != nil && r.Purpose.Adopts() && rep == r.Target {
 		c.sequence++ // a sync that began during the adoption does not cover it
 		c.stamps.written = true
 	}
@@ -82,14 +82,14 @@ func (c *Core) Surveyed(a Survey, cp *Copy, data Regions) {
 }
 
 // current lists the replicas of a set that are in sync and can be read everywhere.
-func (s *replicaSet) current() []*Copy {
-	return slices.DeleteFunc(slices.Clone(s.replicas), func(cp *Copy) bool { return !isCurrent(cp) })
+func (s *replicaSet) current() []*Replica {
+	return slices.DeleteFunc(slices.Clone(s.replicas), func(rep *Replica) bool { return !isCurrent(rep) })
 }
 
 // nextData returns the next step at or after off: at most RepairStep bytes that begin and end in
 // regions with data. If there is none, it returns the end of the extent group twice.
 func (c *Core) nextData(s *survey, off int64) (start, stop int64) {
-	base, end := c.runRange(s.run)
+	base, end := c.groupRange(s.group)
 	size := c.geometry.RegionSize()
 	start, stop = end, end
 	for at := off; at < min(end, start+RepairStep); {
@@ -108,21 +108,21 @@ func (j *resync) surveying() bool { return j.survey != nil && !j.survey.applied 
 // skipHoles removes the regions without data from the next extent of a resync or migration, and from
 // the rest of its extent group. It returns false while it waits for the survey. Only a group with a
 // wholly dirty extent is worth one.
-func (c *Core) skipHoles(cp *Copy) bool {
-	j := cp.resync
+func (c *Core) skipHoles(rep *Replica) bool {
+	j := rep.resync
 	left := j.dirtyBits[j.next:]
-	run := left[0].Extent.RunOf()
-	if j.survey == nil || j.survey.run != run {
+	group := left[0].Extent.GroupOf()
+	if j.survey == nil || j.survey.group != group {
 		if left[0].Regions != ^uint64(0) {
 			return true
 		}
-		j.survey = c.surveyFor(cp, run)
+		j.survey = c.surveyFor(rep, group)
 	}
 	if j.survey.waits > 0 {
 		return false
 	}
-	for i := 0; i < len(left) && left[i].Extent.RunOf() == run; i++ {
-		holes := left[i].Regions &^ j.survey.data[left[i].Extent-run.First()]
+	for i := 0; i < len(left) && left[i].Extent.GroupOf() == group; i++ {
+		holes := left[i].Regions &^ j.survey.data[left[i].Extent-group.First()]
 		left[i].Regions &^= holes
 		j.done += bits.OnesCount64(holes)
 	}
@@ -132,18 +132,18 @@ func (c *Core) skipHoles(cp *Copy) bool {
 
 // surveyFor surveys an extent group for a replica that resyncs, or a guest. A guest starts empty, but
 // needs the dirty bits of its sources if the replicas that stay may differ from them; see mayDiffer.
-func (c *Core) surveyFor(cp *Copy, run block.RunIndex) *survey {
-	set := c.runs.committed(run)
-	r := Relation{Purpose: ForRebuild, Sources: set.current(), Target: cp}
-	if cp.host != nil {
+func (c *Core) surveyFor(rep *Replica, group block.GroupIndex) *survey {
+	set := c.groups.committed(group)
+	r := Relation{Purpose: ForRebuild, Sources: set.current(), Target: rep}
+	if rep.host != nil {
 		if from := c.migration.from; from != nil && from.required() {
 			r.Purpose = ForReplacement
 		}
-		off, end := c.runRange(run)
-		return c.startRelatedSurvey(run, r, c.parked() > 0 || c.mayDiffer(cp, set, off, end))
+		off, end := c.groupRange(group)
+		return c.startRelatedSurvey(group, r, c.parked() > 0 || c.mayDiffer(rep, set, off, end))
 	}
-	if j := cp.resync; len(r.Sources) > 0 && !c.whollyDirty(run, j.dirtyBits[j.next:]) {
-		return c.startSurvey(run, append(r.Sources, cp), false)
+	if j := rep.resync; len(r.Sources) > 0 && !c.whollyDirty(group, j.dirtyBits[j.next:]) {
+		return c.startSurvey(group, append(r.Sources, rep), false)
 	}
-	return c.startRelatedSurvey(run, r, false)
+	return c.startRelatedSurvey(group, r, false)
 }

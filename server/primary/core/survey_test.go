@@ -11,8 +11,8 @@ import (
 func TestGuestGetsWritesUntilHolesAreSkipped(t *testing.T) {
 	c := &Core{geometry: block.Geometry{ExtentSize: 64 << 20}}
 	answered := &survey{data: Regions{1}} // only the first region has data
-	guest := &Copy{host: new(Copy), state: replicaResyncing, resync: &resync{
-		phase: resyncComparing, survey: answered, dirtyBits: []block.ExtentMarks{{Regions: ^uint64(0)}},
+	guest := &Replica{host: new(Replica), state: replicaResyncing, resync: &resync{
+		phase: resyncComparing, survey: answered, dirtyBits: []block.DirtyExtent{{Regions: ^uint64(0)}},
 	}}
 	const data, hole = 0, 5 << 20
 	if c.copiesLater(guest, hole, hole+4096) {

@@ -32,8 +32,8 @@ func (c *Core) flush(op *Op) {
 		c.setState(op, opAllocating)
 		return
 	}
-	for _, cp := range c.replicas {
-		if cp.needsFlush() && !cp.syncable() {
+	for _, rep := range c.replicas {
+		if rep.needsFlush() && !rep.syncable() {
 			c.setState(op, opBlocked)
 			return
 		}
@@ -45,14 +45,14 @@ func (c *Core) flush(op *Op) {
 	c.setState(op, opSyncing)
 	op.pending = 0
 	leased := false
-	for _, cp := range c.replicas {
+	for _, rep := range c.replicas {
 		switch {
-		case !cp.needsFlush():
-		case c.earlySyncCoversFlush(cp):
-			cp.joinEarlySync(op)
+		case !rep.needsFlush():
+		case c.earlySyncCoversFlush(rep):
+			rep.joinEarlySync(op)
 			leased = true
 		default:
-			cp.syncFor(op)
+			rep.syncFor(op)
 		}
 	}
 	switch {
@@ -71,12 +71,12 @@ func (c *Core) awaitSyncs(op *Op) {
 	op.pending = 0
 	for i := range op.IOs {
 		io := &op.IOs[i]
-		switch cp, _ := io.owner(); {
-		case !cp.required(): // it is synced before it is marked in
+		switch rep, _ := io.owner(); {
+		case !rep.required(): // it is synced before it is marked in
 		case io.EarlySync:
-			cp.joinEarlySync(op)
+			rep.joinEarlySync(op)
 		default:
-			cp.syncFor(op)
+			rep.syncFor(op)
 		}
 	}
 	if op.pending == 0 {
@@ -85,11 +85,11 @@ func (c *Core) awaitSyncs(op *Op) {
 }
 
 // syncFor adds an op to the waiters for the replica's next sync.
-func (cp *Copy) syncFor(op *Op) {
-	if n := len(cp.sync.next); n > 0 && cp.sync.next[n-1] == op {
+func (rep *Replica) syncFor(op *Op) {
+	if n := len(rep.sync.next); n > 0 && rep.sync.next[n-1] == op {
 		return // already added for an earlier stretch
 	}
-	cp.sync.next = append(cp.sync.next, op)
+	rep.sync.next = append(rep.sync.next, op)
 	op.pending++
 }
 
@@ -104,57 +104,57 @@ func (c *Core) synced(op *Op) {
 }
 
 // startSync starts a sync for the ops in sync.next, unless one is already running.
-func (c *Core) startSync(cp *Copy) {
-	if !cp.sync.running {
-		c.beginSync(cp)
-		c.act(SyncCopy{Copy: cp})
+func (c *Core) startSync(rep *Replica) {
+	if !rep.sync.running {
+		c.beginSync(rep)
+		c.act(SyncReplica{Replica: rep})
 	}
 }
 
 // beginSync records the start of a sync.
-func (c *Core) beginSync(cp *Copy) {
-	cp.sync.diskChanged = false
-	cp.sync.waiters, cp.sync.next = cp.sync.next, cp.sync.waiters[:0]
-	cp.sync.call = call{running: true, life: cp.life, upto: c.sequence, covers: c.mutating == 0, barrier: c.barrier.number, expiry: c.expiry.number}
-	cp.busy++
+func (c *Core) beginSync(rep *Replica) {
+	rep.sync.diskChanged = false
+	rep.sync.waiters, rep.sync.next = rep.sync.next, rep.sync.waiters[:0]
+	rep.sync.call = call{running: true, life: rep.life, upto: c.sequence, covers: c.mutating == 0, barrier: c.barrier.number, expiry: c.expiry.number}
+	rep.busy++
 }
 
-// Synced takes the result of SyncCopy, or of a sync that the driver chained to a write.
-func (c *Core) Synced(cp *Copy, err error) {
-	if !c.answered(cp, &cp.sync.call, "sync", err) {
+// Synced takes the result of SyncReplica, or of a sync that the driver chained to a write.
+func (c *Core) Synced(rep *Replica, err error) {
+	if !c.answered(rep, &rep.sync.call, "sync", err) {
 		return
 	}
-	cp.sync.forClone, cp.sync.passed, cp.sync.secured = max(0, cp.sync.forClone-1), cp.sync.barrier, cp.sync.expiry
-	c.stamps.synced = c.stamps.synced || cp.sync.upto > 0 && !cp.sync.quiet.reached(cp.sync.upto)
-	if cp.sync.covers {
-		cp.sync.quiet = progress{cp.sync.upto, true}
+	rep.sync.forClone, rep.sync.passed, rep.sync.secured = max(0, rep.sync.forClone-1), rep.sync.barrier, rep.sync.expiry
+	c.stamps.synced = c.stamps.synced || rep.sync.upto > 0 && !rep.sync.quiet.reached(rep.sync.upto)
+	if rep.sync.covers {
+		rep.sync.quiet = progress{rep.sync.upto, true}
 	}
-	for i, op := range cp.sync.waiters {
-		cp.sync.waiters[i] = nil
+	for i, op := range rep.sync.waiters {
+		rep.sync.waiters[i] = nil
 		if op.pending--; op.pending == 0 {
 			c.synced(op)
 		}
 	}
-	cp.sync.waiters = cp.sync.waiters[:0]
+	rep.sync.waiters = rep.sync.waiters[:0]
 	switch {
-	case cp.state == replicaAdmitted:
-		c.live(cp)
-	case cp.resync != nil:
-		c.resyncSynced(cp)
+	case rep.state == replicaAdmitted:
+		c.live(rep)
+	case rep.resync != nil:
+		c.resyncSynced(rep)
 	}
 }
 
 // examineSyncing schedules all ops that wait for a replica's syncs to be examined again.
-func (c *Core) examineSyncing(cp *Copy) {
-	for len(cp.sync.waiters)+len(cp.sync.next) > 0 {
-		c.setState(append(cp.sync.waiters, cp.sync.next...)[0], opReady)
+func (c *Core) examineSyncing(rep *Replica) {
+	for len(rep.sync.waiters)+len(rep.sync.next) > 0 {
+		c.setState(append(rep.sync.waiters, rep.sync.next...)[0], opReady)
 	}
 }
 
 // unsync removes an op from the sync waiters of all replicas.
 func (c *Core) unsync(op *Op) {
-	for _, cp := range c.replicas {
-		for _, list := range []*[]*Op{&cp.sync.waiters, &cp.sync.next} {
+	for _, rep := range c.replicas {
+		for _, list := range []*[]*Op{&rep.sync.waiters, &rep.sync.next} {
 			if i := slices.Index(*list, op); i >= 0 {
 				*list = slices.Delete(*list, i, i+1)
 			}
@@ -164,7 +164,7 @@ func (c *Core) unsync(op *Op) {
 
 // FinalSync describes the sync that the driver performs after the core has stopped.
 type FinalSync struct {
-	Copies   []*Copy        // the replicas to sync
+	Replicas []*Replica     // the replicas to sync
 	Upto     block.Sequence // the last mutation
 	Complete bool           // every extent group is on one of Replicas
 	// Equal means that all replicas are in sync, so all dirty bits may be cleared afterwards.
@@ -177,13 +177,13 @@ type FinalSync struct {
 // PlanFinalSync returns the final sync of a stopped core.
 func (c *Core) PlanFinalSync() FinalSync {
 	s := FinalSync{Upto: c.sequence, Complete: true, Equal: c.ReplicasEqual(), Stamp: c.stamps.final(c)}
-	for _, cp := range c.replicas {
-		if cp.needsFlush() && cp.syncable() { // includes a replica whose MarkIn may be committed
-			s.Copies = append(s.Copies, cp)
-			s.Equal = s.Equal && cp.state == replicaLive
+	for _, rep := range c.replicas {
+		if rep.needsFlush() && rep.syncable() { // includes a replica whose MarkIn may be committed
+			s.Replicas = append(s.Replicas, rep)
+			s.Equal = s.Equal && rep.state == replicaLive
 		} else {
-			s.Complete = s.Complete && (!cp.holdsData() || c.runs.coveredElsewhere(cp, isComplete))
-			s.Equal = s.Equal && cp.runs == 0
+			s.Complete = s.Complete && (!rep.holdsData() || c.groups.coveredElsewhere(rep, isComplete))
+			s.Equal = s.Equal && rep.groups == 0
 		}
 	}
 	return s

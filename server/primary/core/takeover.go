@@ -17,18 +17,18 @@ type takeover struct {
 }
 
 // intact reports whether a sealed replica has all data that was acknowledged or read.
-func (t *takeover) intact(c *Core, cp *Copy) bool {
-	return cp.state == replicaSealed && len(cp.seal.Lost) == 0 && !cp.rolledBack() && !t.mayLack(c, cp)
+func (t *takeover) intact(c *Core, rep *Replica) bool {
+	return rep.state == replicaSealed && len(rep.seal.Lost) == 0 && !rep.rolledBack() && !t.mayLack(c, rep)
 }
 
 // command builds the Takeover command. It marks out replicas that lack data which others have, and
 // unreachable ones that are not needed. If an extent group has no intact replica, it raises the cache
 // epoch; the reconciliation may then choose any replica's content.
 func (t *takeover) command(c *Core) Takeover {
-	cmd := Takeover{Members: t.memberList(c)}
-	for _, cp := range c.replicas {
-		if cp.state == replicaSealed && cp.inSync() && !cp.rolledBack() && t.mayHaveLost(c, cp) &&
-			!c.runs.coveredElsewhere(cp, func(o *Copy) bool { return t.upToDate(c, o) }) {
+	cmd := Takeover{Replicas: t.replicaList(c)}
+	for _, rep := range c.replicas {
+		if rep.state == replicaSealed && rep.inSync() && !rep.rolledBack() && t.mayHaveLost(c, rep) &&
+			!c.groups.coveredElsewhere(rep, func(o *Replica) bool { return t.upToDate(c, o) }) {
 			cmd.RaiseCacheEpoch = true
 		}
 	}
@@ -36,45 +36,45 @@ func (t *takeover) command(c *Core) Takeover {
 }
 
 // upToDate reports whether a replica has all acknowledged data and is live or about to be.
-func (t *takeover) upToDate(c *Core, cp *Copy) bool {
-	return (cp.state == replicaLive || cp.state == replicaAdmitted) && len(cp.seal.Lost) == 0 || t.intact(c, cp)
+func (t *takeover) upToDate(c *Core, rep *Replica) bool {
+	return (rep.state == replicaLive || rep.state == replicaAdmitted) && len(rep.seal.Lost) == 0 || t.intact(c, rep)
 }
 
 // shouldMarkOut reports whether a takeover marks a replica out: because others have more data or,
 // when the volume opens, because only others are reachable.
-func (t *takeover) shouldMarkOut(c *Core, cp *Copy) bool {
+func (t *takeover) shouldMarkOut(c *Core, rep *Replica) bool {
 	switch {
-	case t.outranked(c, cp):
+	case t.outranked(c, rep):
 		return true
-	case t.intact(c, cp):
+	case t.intact(c, rep):
 		return false
 	case t.committed:
-		return cp.state == replicaSealed && c.runs.coveredElsewhere(cp, func(o *Copy) bool { return t.upToDate(c, o) })
-	case c.runs.coveredElsewhere(cp, func(o *Copy) bool { return t.intact(c, o) }):
+		return rep.state == replicaSealed && c.groups.coveredElsewhere(rep, func(o *Replica) bool { return t.upToDate(c, o) })
+	case c.groups.coveredElsewhere(rep, func(o *Replica) bool { return t.intact(c, o) }):
 		return true
 	}
-	sealed := func(o *Copy) bool { return o.state == replicaSealed && !o.rolledBack() && len(o.seal.Lost) == 0 }
-	return !sealed(cp) && c.runs.coveredElsewhere(cp, sealed)
+	sealed := func(o *Replica) bool { return o.state == replicaSealed && !o.rolledBack() && len(o.seal.Lost) == 0 }
+	return !sealed(rep) && c.groups.coveredElsewhere(rep, sealed)
 }
 
 // replicaList returns all replica records as a takeover would record them now, in order of Disk.
-func (t *takeover) memberList(c *Core) []Membership {
-	var list []Membership
-	for _, cp := range c.replicas {
-		if !cp.recorded {
+func (t *takeover) replicaList(c *Core) []ReplicaRecord {
+	var list []ReplicaRecord
+	for _, rep := range c.replicas {
+		if !rep.recorded {
 			continue
 		}
-		m := cp.membership
+		m := rep.record
 		switch {
 		case !m.In:
-		case t.shouldMarkOut(c, cp):
+		case t.shouldMarkOut(c, rep):
 			m.In = false
-		case cp.state == replicaSealed && !cp.rolledBack():
-			m = Membership{Disk: cp.Disk, In: true, Incarnation: cp.seal.Incarnation, Admitted: c.generation, Moved: m.Moved}
+		case rep.state == replicaSealed && !rep.rolledBack():
+			m = ReplicaRecord{Disk: rep.Disk, In: true, Incarnation: rep.seal.Incarnation, Admitted: c.generation, Moved: m.Moved}
 		}
 		list = append(list, m)
 	}
-	slices.SortFunc(list, func(a, b Membership) int { return a.Disk.Compare(b.Disk.UUID) })
+	slices.SortFunc(list, func(a, b ReplicaRecord) int { return a.Disk.Compare(b.Disk.UUID) })
 	return list
 }
 
@@ -82,15 +82,15 @@ func (t *takeover) memberList(c *Core) []Membership {
 // the seal of every in-sync replica has succeeded or failed.
 func (t *takeover) due(c *Core) bool {
 	due := !t.committed
-	for _, cp := range c.replicas {
+	for _, rep := range c.replicas {
 		switch {
-		case !cp.inSync():
-		case cp.state == replicaSealed && !cp.rolledBack():
-			if t.mayHaveLost(c, cp) && t.awaitsUnreachable(c, cp) {
+		case !rep.inSync():
+		case rep.state == replicaSealed && !rep.rolledBack():
+			if t.mayHaveLost(c, rep) && t.awaitsUnreachable(c, rep) {
 				return false
 			}
 			due = true
-		case !t.committed && cp.state != replicaSealed && (cp.problem == "" || c.watchdog.spares(c, cp)): // it may yet answer
+		case !t.committed && rep.state != replicaSealed && (rep.problem == "" || c.watchdog.spares(c, rep)): // it may yet answer
 			return false
 		}
 	}
@@ -99,13 +99,13 @@ func (t *takeover) due(c *Core) bool {
 
 // awaitsUnreachable reports whether data that rep may have lost could survive only on an unreachable
 // replica, and the takeover has not yet waited long enough for it.
-func (t *takeover) awaitsUnreachable(c *Core, cp *Copy) bool {
-	awaited := func(o *Copy) bool {
-		return o.inSync() && o.state <= replicaSealing && c.ticks-max(cp.seal.tick, o.seal.lastLive) < takeoverWaitTicks
+func (t *takeover) awaitsUnreachable(c *Core, rep *Replica) bool {
+	awaited := func(o *Replica) bool {
+		return o.inSync() && o.state <= replicaSealing && c.ticks-max(rep.seal.tick, o.seal.lastLive) < takeoverWaitTicks
 	}
-	return c.runs.some(func(replicas []*Copy) bool {
-		return slices.Contains(replicas, cp) &&
-			!slices.ContainsFunc(replicas, func(o *Copy) bool { return o.inSync() && t.upToDate(c, o) }) &&
+	return c.groups.some(func(replicas []*Replica) bool {
+		return slices.Contains(replicas, rep) &&
+			!slices.ContainsFunc(replicas, func(o *Replica) bool { return o.inSync() && t.upToDate(c, o) }) &&
 			slices.ContainsFunc(replicas, awaited)
 	})
 }
@@ -119,39 +119,39 @@ func (t *takeover) applied(c *Core, cmd Takeover, epoch block.CacheEpoch) {
 		c.report("CacheEpochRaised", block.DiskID{}, "acknowledged writes that were never flushed may be lost; existing clients must attach again")
 		c.sessions.raiseEpoch(c)
 	}
-	for _, m := range cmd.Members {
-		cp := c.replicaOn(m.Disk)
-		left, rolledBack := cp.inSync() && !m.In, cp.rolledBack()
-		cp.record(m)
+	for _, m := range cmd.Replicas {
+		rep := c.replicaOn(m.Disk)
+		left, rolledBack := rep.inSync() && !m.In, rep.rolledBack()
+		rep.setRecord(m)
 		switch {
 		case left:
-			c.reportMarkedOut(cp)
-		case m.In && cp.state == replicaSealed && cp.continuous() && m.Admitted == c.generation && !rolledBack:
-			cp.state, c.reconciliation.due = replicaAdmitted, true
-			c.reconciliation.require(c, cp)
-			c.restartResyncs(cp)
-		case m.In && cp.state == replicaSealed && cp.rolledBack():
-			c.rejectRolledBack(cp)
+			c.reportMarkedOut(rep)
+		case m.In && rep.state == replicaSealed && rep.continuous() && m.Admitted == c.generation && !rolledBack:
+			rep.state, c.reconciliation.due = replicaAdmitted, true
+			c.reconciliation.require(c, rep)
+			c.restartResyncs(rep)
+		case m.In && rep.state == replicaSealed && rep.rolledBack():
+			c.rejectRolledBack(rep)
 		}
 	}
 	c.wake(opBlocked)
 }
 
 // shares reports whether another in-sync replica holds any extent group of rep.
-func (c *Core) shares(cp *Copy) bool {
-	return slices.ContainsFunc(c.replicas, func(o *Copy) bool { return o != cp && o.inSync() && c.runs.share(cp, o) })
+func (c *Core) shares(rep *Replica) bool {
+	return slices.ContainsFunc(c.replicas, func(o *Replica) bool { return o != rep && o.inSync() && c.groups.share(rep, o) })
 }
 
 // mayLack reports whether a sealed replica may have lost data: its host or open instance has
 // restarted since it was admitted, and it has unflushed or lost extents, or missed recent writes. A
 // replica without committed extent groups has no data to lose.
-func (t *takeover) mayLack(c *Core, cp *Copy) bool {
-	return cp.runs > 0 && cp.seal.Incarnation.Since(cp.membership.Incarnation) == block.Rebooted &&
-		(cp.seal.Unflushed || len(cp.seal.Lost) > 0 || t.predatesWrites(c, cp))
+func (t *takeover) mayLack(c *Core, rep *Replica) bool {
+	return rep.groups > 0 && rep.seal.Incarnation.Since(rep.record.Incarnation) == block.Rebooted &&
+		(rep.seal.Unflushed || len(rep.seal.Lost) > 0 || t.predatesWrites(c, rep))
 }
 
 // mayHaveLost reports whether that loss may include data that was acknowledged or read. On a
 // write-through volume, clients observe only synced data.
-func (t *takeover) mayHaveLost(c *Core, cp *Copy) bool {
-	return !c.info.WriteThrough && t.mayLack(c, cp)
+func (t *takeover) mayHaveLost(c *Core, rep *Replica) bool {
+	return !c.info.WriteThrough && t.mayLack(c, rep)
 }

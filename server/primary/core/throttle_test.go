@@ -31,12 +31,12 @@ type submission struct {
 }
 
 func newLimited(t *testing.T, l block.Limits) *limited {
-	var runs []Run
-	for i := range block.RunIndex(4) {
-		runs = append(runs, Run{i, []block.DiskID{numbered(1)}})
+	var groups []ExtentGroup
+	for i := range block.GroupIndex(4) {
+		groups = append(groups, ExtentGroup{i, []block.DiskID{numbered(1)}})
 	}
 	m := &limited{
-		handled: byHand(t, Move{}, runs, 1), payload: make([]byte, 16*mib),
+		handled: byHand(t, Move{}, groups, 1), payload: make([]byte, 16*mib),
 		answered: map[*Conn]int{}, longest: map[*Conn]time.Duration{}, sent: map[*block.Request]submission{},
 	}
 	m.pump()

@@ -44,18 +44,18 @@ func (a AskTurn) Turn() *Turn { return &a.repair.pace }
 func (op *Op) Turn() Turn { return op.repair.pace }
 
 // RebuildYields reports whether the rebuild of a committed extent group is WorkSnapshotRebuild.
-func (c *Core) RebuildYields(run block.RunIndex) bool {
-	return c.rebuildYields(c.runs.committed(run).replicas)
+func (c *Core) RebuildYields(group block.GroupIndex) bool {
+	return c.rebuildYields(c.groups.committed(group).replicas)
 }
 
 // rebuildYields is true for a snapshot, unless it is down to the last of three or more replicas.
 // With two replicas, the live volumes that it would compete with are on their last one too.
-func (c *Core) rebuildYields(replicas []*Copy) bool {
+func (c *Core) rebuildYields(replicas []*Replica) bool {
 	var current, missing int
-	for _, cp := range replicas {
+	for _, rep := range replicas {
 		switch {
-		case cp.host != nil:
-		case isCurrent(cp):
+		case rep.host != nil:
+		case isCurrent(rep):
 			current++
 		default:
 			missing++
@@ -91,13 +91,13 @@ func (AskTurn) action() {}
 // startStep starts one repair of a resync, migration or scrub, when its turn comes.
 func (c *Core) startStep(m *repair) {
 	a := AskTurn{Length: m.length, repair: m}
-	replicas := c.runs.committed(block.RunIndex(m.off >> c.runs.shift)).replicas
+	replicas := c.groups.committed(block.GroupIndex(m.off >> c.groups.shift)).replicas
 	if a.To = replicas[len(replicas)-1].Disk; m.kind == kindResync {
 		a.To = m.resyncing.Disk
 	}
-	for _, cp := range replicas {
-		if cp.inSync() && isComplete(cp) && (a.From.IsZero() || cp.local) {
-			a.From = cp.Disk
+	for _, rep := range replicas {
+		if rep.inSync() && isComplete(rep) && (a.From.IsZero() || rep.local) {
+			a.From = rep.Disk
 		}
 	}
 	m.pace.Work = c.workOf(m, replicas)
@@ -105,8 +105,8 @@ func (c *Core) startStep(m *repair) {
 }
 
 // workOf classifies a step, given the replicas of its extent group.
-func (c *Core) workOf(m *repair, replicas []*Copy) Work {
-	degraded := slices.ContainsFunc(replicas, func(cp *Copy) bool { return cp.host == nil && !isCurrent(cp) })
+func (c *Core) workOf(m *repair, replicas []*Replica) Work {
+	degraded := slices.ContainsFunc(replicas, func(rep *Replica) bool { return rep.host == nil && !isCurrent(rep) })
 	switch {
 	case m.kind == kindScrub:
 		return WorkScrub
@@ -144,15 +144,15 @@ func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 }
 
 // Degraded reports whether a committed extent group has a replica that is out of sync or out of service.
-func (c *Core) Degraded(run block.RunIndex) bool {
-	return slices.ContainsFunc(c.runs.committed(run).replicas, func(cp *Copy) bool { return !isCurrent(cp) })
+func (c *Core) Degraded(group block.GroupIndex) bool {
+	return slices.ContainsFunc(c.groups.committed(group).replicas, func(rep *Replica) bool { return !isCurrent(rep) })
 }
 
 // CopyIsUrgent reports whether writes wait for the volume's migration, which is then not paced.
 func (c *Core) CopyIsUrgent() bool { return c.shortage.on || c.migration.plan.Urgent }
 
 // Migrates reports whether the repair is a step of a migration.
-func (a Equalise) Migrates() bool { return a.To.host != nil }
+func (a RepairRange) Migrates() bool { return a.To.host != nil }
 
 // mayBeSlow reports whether a repair is a step of a scrub or of a move that only balances space.
 func (c *Core) mayBeSlow(m *repair) bool {
@@ -160,4 +160,4 @@ func (c *Core) mayBeSlow(m *repair) bool {
 }
 
 // ServesClients reports whether requests go to the replica.
-func (cp *Copy) ServesClients() bool { return cp.state == replicaLive && cp.runs > 0 }
+func (rep *Replica) ServesClients() bool { return rep.state == replicaLive && rep.groups > 0 }

@@ -3,7 +3,7 @@ package core
 import "testing"
 
 func TestOnlyBalancingAndScrubsMayBeSlow(t *testing.T) {
-	out, guest := &Copy{recorded: true}, &Copy{host: new(Copy)}
+	out, guest := &Replica{recorded: true}, &Replica{host: new(Replica)}
 	for name, c := range map[string]struct {
 		step           *repair
 		balances, want bool

@@ -10,7 +10,7 @@ import (
 func (m *handled) holdSteps() {
 	m.hold = func(a Action) bool {
 		switch a.(type) {
-		case AskTurn, Check, Equalise:
+		case AskTurn, Check, RepairRange:
 			return true
 		}
 		return false
@@ -43,8 +43,10 @@ func TestMigrationTakesItsStreamAndFillsItsWindow(t *testing.T) {
 		"its last replica":      {lost: true, last: true, snapshot: true, want: WorkRebuild},
 	} {
 		t.Run(name, func(t *testing.T) {
-			m := byHand(t, moveOf(3, 4, 0), []Run{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
-			m.replace = func() (Run, error) { return Run{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil }
+			m := byHand(t, moveOf(3, 4, 0), []ExtentGroup{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
+			m.replace = func() (ExtentGroup, error) {
+				return ExtentGroup{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil
+			}
 			m.down[2], m.down[3], m.c.info.Snapshot = c.last, c.lost, c.snapshot
 			m.holdSteps()
 			m.pump()
@@ -60,9 +62,9 @@ func TestScrubStepsOverlapAndCountInOrder(t *testing.T) {
 	for unchecked, want := range map[bool]int{false: 9, true: 1} {
 		g := block.Geometry{ExtentSize: RepairStep}
 		m := &handled{t: t, version: 1, c: New(g, Map{
-			Generation: 2, Scrub: Scrub{ID: 1}, Runs: []Run{{0, []block.DiskID{numbered(1)}}},
-			Volume:  VolumeInfo{Size: g.RunSize(), WantedSize: g.RunSize(), Replicas: 1, Version: 1, Checksums: true, Unchecked: unchecked},
-			Members: []Membership{{Disk: numbered(1), In: true, Incarnation: present, Admitted: 1}},
+			Generation: 2, Scrub: Scrub{ID: 1}, ExtentGroups: []ExtentGroup{{0, []block.DiskID{numbered(1)}}},
+			Volume:   VolumeInfo{Size: g.GroupSize(), WantedSize: g.GroupSize(), Replicas: 1, Version: 1, Checksums: true, Unchecked: unchecked},
+			Replicas: []ReplicaRecord{{Disk: numbered(1), In: true, Incarnation: present, Admitted: 1}},
 		}, 0, Map{})}
 		m.c.CheckInvariants(func(err error) { t.Fatal(err) })
 		m.holdSteps()

@@ -18,12 +18,12 @@ const dropEvery = 2 * time.Second
 // drops is the progress of a drop, one batch of extent groups at a time. A group loses a replica only
 // when the others are verified, in sync and flushed.
 type drops struct {
-	runs       []block.RunIndex        // of the current batch
-	current    *verification           // of the last of them
-	batchEnds  time.Duration           // when the verified extent groups are dropped
-	held       map[block.RunIndex]bool // failed groups, which wait until the others are done; never iterated
-	why        string                  // the reason for the last of them
-	reconciled bool                    // this drop has repeated the reconciliation
+	groups     []block.GroupIndex        // of the current batch
+	current    *verification             // of the last of them
+	batchEnds  time.Duration             // when the verified extent groups are dropped
+	held       map[block.GroupIndex]bool // failed groups, which wait until the others are done; never iterated
+	why        string                    // the reason for the last of them
+	reconciled bool                      // this drop has repeated the reconciliation
 }
 
 // verification is the progress of checking one extent group.
@@ -35,22 +35,22 @@ type verification struct {
 
 	conflicts   []block.Range // the first that were found
 	mayBeIntact bool          // a lost block may be intact on a replica that could not be read
-	full        *Copy         // it had no room for a repair
+	full        *Replica      // it had no room for a repair
 }
 
 // verifyNext starts to verify the next extent group that can do without the replica, if there is one.
 func (d *drops) verifyNext(c *Core) bool {
 	m := &c.migration
-	for r, set := range c.plannedRuns() {
-		if set.restAre(m.from, isCurrent) && !d.held[r] && !slices.Contains(d.runs, r) {
-			if len(d.runs) > 0 && c.migrationHeld(r) { // the batch ends, and the next one waits
+	for r, set := range c.plannedGroups() {
+		if set.restAre(m.from, isCurrent) && !d.held[r] && !slices.Contains(d.groups, r) {
+			if len(d.groups) > 0 && c.migrationHeld(r) { // the batch ends, and the next one waits
 				return false
 			}
-			off, _ := c.runRange(r)
+			off, _ := c.groupRange(r)
 			sources := set.current()
 			relation := Relation{Purpose: ForDrop, Sources: sources, Target: keeperOfNotes(sources, m.from)}
 			d.current = &verification{survey: c.startRelatedSurvey(r, relation, false), offset: off}
-			d.runs = append(d.runs, r)
+			d.groups = append(d.groups, r)
 			return true
 		}
 	}
@@ -67,11 +67,11 @@ func (d *drops) advanceVerification(c *Core) {
 	for d.verifyAhead(c, d.current) {
 		if why := d.objection(c, d.current); why != "" {
 			if d.held == nil {
-				d.held = map[block.RunIndex]bool{}
+				d.held = map[block.GroupIndex]bool{}
 			}
-			d.held[d.current.survey.run], d.why, d.runs = true, why, d.runs[:len(d.runs)-1]
+			d.held[d.current.survey.group], d.why, d.groups = true, why, d.groups[:len(d.groups)-1]
 		}
-		if n := len(d.runs); n == MaxRunsPerBirth || n > 0 && c.clock.tick >= d.batchEnds || !d.verifyNext(c) {
+		if n := len(d.groups); n == MaxGroupsPerAllocation || n > 0 && c.clock.tick >= d.batchEnds || !d.verifyNext(c) {
 			d.endBatch(c)
 			return
 		}
@@ -83,7 +83,7 @@ func (d *drops) verifyAhead(c *Core, v *verification) bool {
 	if v.survey.waits > 0 {
 		return false
 	}
-	_, end := c.runRange(v.survey.run)
+	_, end := c.groupRange(v.survey.group)
 	for v.offset < end && v.running < v.lookahead.steps() {
 		var off int64
 		if off, v.offset = c.nextData(v.survey, v.offset); off < v.offset {
@@ -114,7 +114,7 @@ func (d *drops) objection(c *Core, v *verification) string {
 		return fmt.Sprintf("disk %s has no room to repair its replica, so the one on disk %s is kept", v.full.Disk, from)
 	case v.mayBeIntact:
 		return fmt.Sprintf("extent group %d has damaged blocks whose last copy may be on disk %s, which cannot be read; that replica is kept until it can be read or those blocks are overwritten",
-			v.survey.run, from)
+			v.survey.group, from)
 	}
 	return ""
 }
@@ -123,7 +123,7 @@ func (d *drops) objection(c *Core, v *verification) string {
 func (d *drops) endBatch(c *Core) {
 	m := &c.migration
 	switch {
-	case len(d.runs) > 0:
+	case len(d.groups) > 0:
 		m.phase = migrationDropping
 	case len(d.held) > 0:
 		d.held = nil
@@ -141,8 +141,8 @@ func (m *repair) compares(set *replicaSet) bool {
 }
 
 // leavingFor returns the replica that a guest replaces, or nil.
-func (c *Core) leavingFor(cp *Copy) *Copy {
-	if cp.host == nil {
+func (c *Core) leavingFor(rep *Replica) *Replica {
+	if rep.host == nil {
 		return nil
 	}
 	return c.migration.from

@@ -13,17 +13,17 @@ import (
 // verifyCase is a drop of the last of three replicas from two extent groups. The checks of group 0 have ended.
 type verifyCase struct {
 	*Core
-	kept, leaving *Copy
+	kept, leaving *Replica
 	first         *verification
 }
 
 func newVerifyCase(t *testing.T) verifyCase {
 	disks := []block.DiskID{numbered(1), numbered(2), numbered(3)}
-	c := verifyCase{Core: byHand(t, Move{}, []Run{{Disks: disks}, {Index: 1, Disks: disks}}, 1, 2, 3).c}
-	for _, cp := range c.replicas {
-		cp.state, cp.reconciled = replicaLive, 1
+	c := verifyCase{Core: byHand(t, Move{}, []ExtentGroup{{Disks: disks}, {Index: 1, Disks: disks}}, 1, 2, 3).c}
+	for _, rep := range c.replicas {
+		rep.state, rep.reconciled = replicaLive, 1
 	}
-	c.reconciliation.due, c.migration.plan = false, Move{From: disks[2], Runs: []block.RunIndex{0, 1}}
+	c.reconciliation.due, c.migration.plan = false, Move{From: disks[2], ExtentGroups: []block.GroupIndex{0, 1}}
 	c.drops.startDrop(c.Core)
 	c.kept, c.leaving, c.first = c.replicaOn(disks[1]), c.replicaOn(disks[2]), c.drops.current
 	c.endChecks()
@@ -46,7 +46,7 @@ func (c verifyCase) surveysEnd() {
 }
 
 // finds reports the result of a check of the current extent group, and then that of a clean one.
-func (c verifyCase) finds(r CheckResult, sources ...*Copy) {
+func (c verifyCase) finds(r CheckResult, sources ...*Replica) {
 	v := c.drops.current
 	a := Check{Sources: sources, Op: &Op{repair: dropRepair(0, 1, c.leaving, v)}}
 	v.add(a, &r)
@@ -58,9 +58,9 @@ func (c verifyCase) nextRun() { c.drops.advanceVerification(c.Core); c.endChecks
 func (c verifyCase) outcome() string {
 	switch m := c.migration; {
 	case m.phase == migrationVerifying:
-		return fmt.Sprint("verifies ", c.drops.runs)
+		return fmt.Sprint("verifies ", c.drops.groups)
 	case m.phase == migrationDropping:
-		return fmt.Sprint("drops ", c.drops.runs)
+		return fmt.Sprint("drops ", c.drops.groups)
 	case m.attempts > 0:
 		return "fails: " + m.lastFailure
 	case m.notBefore > 0:
@@ -71,7 +71,7 @@ func (c verifyCase) outcome() string {
 
 type holdLater struct{ Hold }
 
-func (holdLater) HoldsRun(run block.RunIndex, _ time.Duration) bool { return run > 0 }
+func (holdLater) HoldsExtentGroup(group block.GroupIndex, _ time.Duration) bool { return group > 0 }
 
 func TestVerificationRules(t *testing.T) {
 	const passes, isHeld, waits = "verifies [0 1]", "verifies [1]", "verifies [0]"
@@ -98,10 +98,10 @@ func TestVerificationRules(t *testing.T) {
 		"the primary hands over":         {func(c verifyCase) { c.handover = handoverNone + 1 }, "ends"},
 		"a reconciliation is due":        {func(c verifyCase) { c.reconciliation.due = true }, "ends"},
 		"a kept one is dead":             {func(c verifyCase) { c.kept.state = replicaUnreachable }, "ends"},
-		"the next run has no other":      {func(c verifyCase) { c.runs.put(1, c.runs.setOf([]*Copy{c.leaving})) }, "drops [0]"},
+		"the next run has no other":      {func(c verifyCase) { c.groups.put(1, c.groups.setOf([]*Replica{c.leaving})) }, "drops [0]"},
 		"the batch is due":               {func(c verifyCase) { c.clock.tick += dropEvery }, "drops [0]"},
 		"an empty batch is due":          {func(c verifyCase) { conflict(c); c.clock.tick += dropEvery }, isHeld},
-		"the batch is full":              {func(c verifyCase) { c.drops.runs = make([]block.RunIndex, MaxRunsPerBirth) }, "drops"},
+		"the batch is full":              {func(c verifyCase) { c.drops.groups = make([]block.GroupIndex, MaxGroupsPerAllocation) }, "drops"},
 		"the next run must wait":         {pace, "drops [0]"},
 		"it must wait in an empty batch": {func(c verifyCase) { conflict(c); pace(c) }, isHeld},
 		"both runs pass":                 {verifyCase.nextRun, "drops [0 1]"},
@@ -129,13 +129,13 @@ func TestVerificationChecksAllOfTheNextRun(t *testing.T) {
 	}
 	c.out = Output{}
 	c.surveysEnd()
-	checked := c.geometry.RunSize()
+	checked := c.geometry.GroupSize()
 	for _, a := range c.out.Actions {
 		if a, ok := a.(AskTurn); ok && a.repair.off == checked {
 			checked += a.repair.length
 		}
 	}
-	if checked != 2*c.geometry.RunSize() {
+	if checked != 2*c.geometry.GroupSize() {
 		t.Errorf("the checks end at %d", checked)
 	}
 }
@@ -192,10 +192,10 @@ func TestVerificationWithoutChecksums(t *testing.T) {
 		"one from the only source":        {kindResync, true, false, []int{0, 1}},
 		"a resync":                        {kindResync, false, false, nil},
 	} {
-		c, target := newVerifyCase(t), new(Copy)
-		set := c.runs.committed(0)
-		for i, cp := range set.replicas {
-			cp.membership.In = !slices.Contains(row.out, i)
+		c, target := newVerifyCase(t), new(Replica)
+		set := c.groups.committed(0)
+		for i, rep := range set.replicas {
+			rep.record.In = !slices.Contains(row.out, i)
 		}
 		if row.guest {
 			target.host = c.kept
@@ -218,7 +218,7 @@ func TestVerificationOfDamagedSources(t *testing.T) {
 		"a drop":                 {func(m *repair) { *m = *dropRepair(m.off, m.length, m.leaving, new(verification)) }, false},
 	} {
 		c, job := newVerifyCase(t), new(resync)
-		step := resyncRepair(c.geometry.RunSize(), 4096, &Copy{host: c.kept, resync: job}, c.leaving)
+		step := resyncRepair(c.geometry.GroupSize(), 4096, &Replica{host: c.kept, resync: job}, c.leaving)
 		row.change(step)
 		c.checkEnded(Check{Op: &Op{repair: step}, Offset: step.off, Length: step.length}, &CheckResult{SourceDamaged: true})
 		op := c.lists[opReady].tail

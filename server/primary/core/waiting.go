@@ -106,8 +106,8 @@ func (l *longWait) tick(c *Core) {
 // judge decides whether the slowest waiter is stuck. Behind a busy disk, a request can wait for
 // a minute while the disk works off its queue.
 func (l *longWait) judge(c *Core, slowest waiter) {
-	if _, cp := l.awaited(c, slowest.op); cp != nil {
-		l.advanced = max(l.advanced, min(cp.liveness.advanced, c.ticks-cp.liveness.still))
+	if _, rep := l.awaited(c, slowest.op); rep != nil {
+		l.advanced = max(l.advanced, min(rep.liveness.advanced, c.ticks-rep.liveness.still))
 	}
 	l.Stuck = time.Duration(min(slowest.active(), c.ticks-l.advanced))*TickEvery >= StuckWait
 }
@@ -142,26 +142,26 @@ func (l *longWait) isQueued(c *Core, w waiter) bool {
 // slowest one explains that queue.
 func (l *longWait) describe(c *Core, oldest, slowest waiter) Wait {
 	w := Wait{Age: time.Duration(oldest.ticks) * TickEvery, Connection: oldest.op == nil}
-	var cp *Copy
+	var rep *Replica
 	switch {
 	case 2*oldest.active() > oldest.ticks:
-		w.Reason, cp = l.awaited(c, oldest.op)
+		w.Reason, rep = l.awaited(c, oldest.op)
 	case 2*slowest.active() > oldest.ticks:
-		w.Reason, cp = l.awaited(c, slowest.op)
+		w.Reason, rep = l.awaited(c, slowest.op)
 	case slowest.active() > 0:
-		_, cp = l.awaited(c, slowest.op)
+		_, rep = l.awaited(c, slowest.op)
 		fallthrough
 	default:
 		w.Reason = WaitQueue
 	}
-	if cp != nil {
-		w.Disk = cp.Disk
+	if rep != nil {
+		w.Disk = rep.Disk
 	}
 	return w
 }
 
 // awaited returns what an op waits for now. A nil op is a new connection.
-func (l *longWait) awaited(c *Core, op *Op) (WaitReason, *Copy) {
+func (l *longWait) awaited(c *Core, op *Op) (WaitReason, *Replica) {
 	if op == nil {
 		return l.obstacle(c, true)
 	}
@@ -169,12 +169,12 @@ func (l *longWait) awaited(c *Core, op *Op) (WaitReason, *Copy) {
 	case opRunning:
 		return WaitReplica, op.unanswered()
 	case opSyncing:
-		return WaitFlush, c.firstReplica(func(cp *Copy) bool {
-			return slices.Contains(cp.sync.waiters, op) || slices.Contains(cp.sync.next, op)
+		return WaitFlush, c.firstReplica(func(rep *Replica) bool {
+			return slices.Contains(rep.sync.waiters, op) || slices.Contains(rep.sync.next, op)
 		})
 	case opAllocating:
 		if phase := c.allocation.phase; phase == allocSealing || phase == allocRunning {
-			return WaitReplica, c.firstReplica(func(cp *Copy) bool { return cp.allocate.running || cp.wanted && cp.state < replicaSealed })
+			return WaitReplica, c.firstReplica(func(rep *Replica) bool { return rep.allocate.running || rep.wanted && rep.state < replicaSealed })
 		}
 		return WaitMetadata, nil
 	case opBlocked:
@@ -184,14 +184,14 @@ func (l *longWait) awaited(c *Core, op *Op) (WaitReason, *Copy) {
 }
 
 // obstacle returns what keeps a blocked op or a new connection waiting.
-func (l *longWait) obstacle(c *Core, needsLease bool) (WaitReason, *Copy) {
-	if cp := c.firstReplica(func(cp *Copy) bool { return cp.required() && cp.lease.running && cp.lease.until <= c.clock.tick }); cp != nil && needsLease {
-		return WaitLease, cp
+func (l *longWait) obstacle(c *Core, needsLease bool) (WaitReason, *Replica) {
+	if rep := c.firstReplica(func(rep *Replica) bool { return rep.required() && rep.lease.running && rep.lease.until <= c.clock.tick }); rep != nil && needsLease {
+		return WaitLease, rep
 	}
-	if cp := c.firstReplica(func(cp *Copy) bool {
-		return cp.required() && (cp.state == replicaSealing || cp.state == replicaAdmitted || cp.layout.call.running)
-	}); cp != nil {
-		return WaitReplica, cp
+	if rep := c.firstReplica(func(rep *Replica) bool {
+		return rep.required() && (rep.state == replicaSealing || rep.state == replicaAdmitted || rep.layout.call.running)
+	}); rep != nil {
+		return WaitReplica, rep
 	}
 	if c.commands.pending != nil || c.reads.running || c.reads.wanted {
 		return WaitMetadata, nil
@@ -201,20 +201,20 @@ func (l *longWait) obstacle(c *Core, needsLease bool) (WaitReason, *Copy) {
 
 // firstReplica returns a replica that matches, or nil. It prefers a local one, whose delay no
 // network explains.
-func (c *Core) firstReplica(matches func(*Copy) bool) (found *Copy) {
-	for _, cp := range c.replicas {
-		if matches(cp) && (found == nil || cp.local) {
-			found = cp
+func (c *Core) firstReplica(matches func(*Replica) bool) (found *Replica) {
+	for _, rep := range c.replicas {
+		if matches(rep) && (found == nil || rep.local) {
+			found = rep
 		}
 	}
 	return found
 }
 
 // unanswered is like firstReplica, for the replicas that a running op waits for.
-func (op *Op) unanswered() (found *Copy) {
+func (op *Op) unanswered() (found *Replica) {
 	for i := range op.IOs {
-		if io := &op.IOs[i]; !io.answered && io.Copy != nil && (found == nil || !io.remote) {
-			found = io.Copy
+		if io := &op.IOs[i]; !io.answered && io.Replica != nil && (found == nil || !io.remote) {
+			found = io.Replica
 		}
 	}
 	return found

@@ -57,7 +57,7 @@ func (w *writes) note(r window, size int64, replicas int) {
 }
 
 // writtenRegions lists, in order, the regions with recent writes and those of the given extent groups.
-func (w *writes) writtenRegions(g block.Geometry, whole []block.RunIndex) (list []block.ExtentMarks) {
+func (w *writes) writtenRegions(g block.Geometry, whole []block.GroupIndex) (list []block.DirtyExtent) {
 	regions := map[block.ExtentIndex]uint64{}
 	for _, words := range []map[int64]uint64{w.older.words, w.newer.words} {
 		for n := range words { // the order does not matter
@@ -65,15 +65,15 @@ func (w *writes) writtenRegions(g block.Geometry, whole []block.RunIndex) (list 
 			regions[x] |= g.Regions(x, n*wordSize, wordSize)
 		}
 	}
-	for _, run := range whole {
-		for n := range block.ExtentIndex(block.ExtentsPerRun) {
-			regions[run.First()+n] = ^uint64(0)
+	for _, group := range whole {
+		for n := range block.ExtentIndex(block.ExtentsPerGroup) {
+			regions[group.First()+n] = ^uint64(0)
 		}
 	}
 	for x, some := range regions {
-		list = append(list, block.ExtentMarks{Extent: x, Regions: some})
+		list = append(list, block.DirtyExtent{Extent: x, Regions: some})
 	}
-	slices.SortFunc(list, func(a, b block.ExtentMarks) int { return cmp.Compare(a.Extent, b.Extent) })
+	slices.SortFunc(list, func(a, b block.DirtyExtent) int { return cmp.Compare(a.Extent, b.Extent) })
 	return list
 }
 

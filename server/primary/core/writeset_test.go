@@ -97,14 +97,14 @@ func TestWriteSetBlocks(t *testing.T) {
 func TestWriteSetRegions(t *testing.T) {
 	g := block.Geometry{ExtentSize: 64 << 20}
 	var w writes
-	w.note(wholeRange(g.ExtentSize+2*g.RegionSize(), g.ExtentSize+3*g.RegionSize()), g.RunSize(), 2)
+	w.note(wholeRange(g.ExtentSize+2*g.RegionSize(), g.ExtentSize+3*g.RegionSize()), g.GroupSize(), 2)
 	w.age()
-	w.note(wholeRange(g.ExtentSize-1, g.ExtentSize+1), g.RunSize(), 2)
-	want := []block.ExtentMarks{{Extent: 0, Regions: 1 << 63}, {Extent: 1, Regions: 0b101}}
-	for n := range block.ExtentIndex(block.ExtentsPerRun) {
-		want = append(want, block.ExtentMarks{Extent: block.RunIndex(2).First() + n, Regions: ^uint64(0)})
+	w.note(wholeRange(g.ExtentSize-1, g.ExtentSize+1), g.GroupSize(), 2)
+	want := []block.DirtyExtent{{Extent: 0, Regions: 1 << 63}, {Extent: 1, Regions: 0b101}}
+	for n := range block.ExtentIndex(block.ExtentsPerGroup) {
+		want = append(want, block.DirtyExtent{Extent: block.GroupIndex(2).First() + n, Regions: ^uint64(0)})
 	}
-	if got := w.writtenRegions(g, []block.RunIndex{2}); !slices.Equal(got, want) {
+	if got := w.writtenRegions(g, []block.GroupIndex{2}); !slices.Equal(got, want) {
 		t.Errorf("got %x", got)
 	}
 }
@@ -113,8 +113,8 @@ func TestWriteSetRegions(t *testing.T) {
 func TestWriteSetRegionsOfSmallExtents(t *testing.T) {
 	g := block.Geometry{ExtentSize: 4 * block.MinExtentSize}
 	var w writes
-	w.note(wholeRange(2*wordSize-1, 2*wordSize), g.RunSize(), 2)
-	want := []block.ExtentMarks{{Extent: g.Extent(wordSize), Regions: g.Regions(g.Extent(wordSize), wordSize, wordSize)}}
+	w.note(wholeRange(2*wordSize-1, 2*wordSize), g.GroupSize(), 2)
+	want := []block.DirtyExtent{{Extent: g.Extent(wordSize), Regions: g.Regions(g.Extent(wordSize), wordSize, wordSize)}}
 	if got := w.writtenRegions(g, nil); !slices.Equal(got, want) || bits.OnesCount64(got[0].Regions) < 2 {
 		t.Errorf("got %x, want %x", got, want)
 	}
@@ -123,9 +123,9 @@ func TestWriteSetRegionsOfSmallExtents(t *testing.T) {
 // withOneWrite returns a volume whose write set is known, and has the first block. Three live replicas
 // hold the data, and a fourth has none.
 func withOneWrite(t *testing.T) *Core {
-	c := byHand(t, Move{}, []Run{{Disks: []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3, 4).c
-	for _, cp := range c.replicas {
-		cp.state = replicaLive
+	c := byHand(t, Move{}, []ExtentGroup{{Disks: []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3, 4).c
+	for _, rep := range c.replicas {
+		rep.state = replicaLive
 	}
 	c.reconciliation.due, c.out.Actions, c.expiry.writes = false, nil, writes{}
 	c.expiry.writes.note(wholeRange(0, block.FillBlock), c.info.Size, 3)
@@ -165,15 +165,15 @@ func TestWriteSetForgetsAtTheEndOfARound(t *testing.T) {
 		c.clock.tick, c.stamps = time.Minute, stamps{issued: 7, written: true, nextAt: time.Minute + syncBeforeStamp}
 		forgets := 0
 		for tick := 1; tick <= 5; tick++ {
-			for _, cp := range c.replicas {
-				if !cp.holdsData() {
+			for _, rep := range c.replicas {
+				if !rep.holdsData() {
 					continue
 				}
 				switch tick {
 				case 3:
-					cp.sync.secured = 1
+					rep.sync.secured = 1
 				case 5:
-					cp.stamp.witnessed = 8
+					rep.stamp.witnessed = 8
 				}
 			}
 			if tick == row.tick {
@@ -186,10 +186,10 @@ func TestWriteSetForgetsAtTheEndOfARound(t *testing.T) {
 		var syncs, clears int
 		for _, a := range c.out.Actions {
 			switch a := a.(type) {
-			case SyncCopy:
+			case SyncReplica:
 				syncs++
-			case ClearMarks:
-				if a == (ClearMarks{Copy: a.Copy, Upto: upto, Equal: true, Expire: true}) {
+			case ClearDirtyBits:
+				if a == (ClearDirtyBits{Replica: a.Replica, Upto: upto, Equal: true, Expire: true}) {
 					clears++
 				}
 			}
@@ -202,37 +202,37 @@ func TestWriteSetForgetsAtTheEndOfARound(t *testing.T) {
 
 // The write set has extent 0. The replicas' dirty bits have extent 1, and one of another group.
 func TestWriteSetReplacesDirtyBits(t *testing.T) {
-	suspect := func(_ *Core, cp *Copy) { cp.seal.checksums, cp.seal.Suspect = true, true }
+	suspect := func(_ *Core, rep *Replica) { rep.seal.checksums, rep.seal.Suspect = true, true }
 	for name, row := range map[string]struct {
-		change                    func(*Core, *Copy)
+		change                    func(*Core, *Replica)
 		asked, extents, uncertain int // replicas whose dirty bits are read; extents to compare, and to check later
 		first                     block.ExtentIndex
 	}{
-		"it is known":              {func(*Core, *Copy) {}, 1, 1, 0, 0},
-		"it is unknown":            {func(c *Core, cp *Copy) { suspect(c, cp); c.expiry.writes.older.unknown = true }, 3, 1, 0, 1},
-		"the volume is a snapshot": {func(c *Core, _ *Copy) { c.info.Snapshot = true }, 3, 1, 0, 1},
+		"it is known":              {func(*Core, *Replica) {}, 1, 1, 0, 0},
+		"it is unknown":            {func(c *Core, rep *Replica) { suspect(c, rep); c.expiry.writes.older.unknown = true }, 3, 1, 0, 1},
+		"the volume is a snapshot": {func(c *Core, _ *Replica) { c.info.Snapshot = true }, 3, 1, 0, 1},
 		"the replica has crashed":  {suspect, 1, 1, 2, 0},
-		"it also lacked extents":   {func(c *Core, cp *Copy) { suspect(c, cp); cp.restored = []block.RunIndex{0} }, 1, block.ExtentsPerRun, 1, 0},
-		"it is a move's target": {func(c *Core, cp *Copy) {
-			cp.host, cp.resync.survey = c.replicas[3], &survey{data: allData()}
-		}, 0, block.ExtentsPerRun, 0, 0},
-		"it is lost meanwhile": {func(c *Core, cp *Copy) { c.info.Snapshot, cp.state = true, replicaUnreachable }, 3, 0, 0, 0},
+		"it also lacked extents":   {func(c *Core, rep *Replica) { suspect(c, rep); rep.restored = []block.GroupIndex{0} }, 1, block.ExtentsPerGroup, 1, 0},
+		"it is a move's target": {func(c *Core, rep *Replica) {
+			rep.host, rep.resync.survey = c.replicas[3], &survey{data: allData()}
+		}, 0, block.ExtentsPerGroup, 0, 0},
+		"it is lost meanwhile": {func(c *Core, rep *Replica) { c.info.Snapshot, rep.state = true, replicaUnreachable }, 3, 0, 0, 0},
 	} {
 		c := withOneWrite(t)
-		cp, j := c.replicas[2], &resync{}
-		cp.state, cp.resync = replicaResyncing, j
-		row.change(c, cp)
-		c.findRegions(cp, slices.Clone(c.replicas[:2]))
-		c.resyncMarked(cp, []block.ExtentMarks{{Extent: 1, Regions: 1}, {Extent: block.ExtentsPerRun, Regions: 1}})
-		c.resyncMarked(cp, nil) // a stray answer
-		var asked []*Copy
+		rep, j := c.replicas[2], &resync{}
+		rep.state, rep.resync = replicaResyncing, j
+		row.change(c, rep)
+		c.findRegions(rep, slices.Clone(c.replicas[:2]))
+		c.resyncDirtyBitsRead(rep, []block.DirtyExtent{{Extent: 1, Regions: 1}, {Extent: block.ExtentsPerGroup, Regions: 1}})
+		c.resyncDirtyBitsRead(rep, nil) // a stray answer
+		var asked []*Replica
 		for _, a := range c.out.Actions {
-			if a, ok := a.(ReadMarks); ok {
+			if a, ok := a.(ReadDirtyBits); ok {
 				asked = append(asked, a.Of...)
 			}
 		}
-		if len(asked) != row.asked || slices.Contains(asked, cp) != (asked != nil) || j.exact != (row.asked == 1) ||
-			(j.running > 0) != (cp.host != nil) ||
+		if len(asked) != row.asked || slices.Contains(asked, rep) != (asked != nil) || j.exact != (row.asked == 1) ||
+			(j.running > 0) != (rep.host != nil) ||
 			len(j.dirtyBits) != row.extents ||
 			len(j.uncertain) != row.uncertain || row.extents > 0 && (j.dirtyBits[0].Extent != row.first || j.phase != resyncComparing) {
 			t.Errorf("%s: %d replicas are asked; the resync is %+v", name, len(asked), j)

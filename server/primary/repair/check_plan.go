@@ -7,7 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/primary/repair/internal/vote"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 const (
@@ -214,7 +214,7 @@ func (p *checkPlan) planLoss(at int64, blocks []block.Inspected) {
 func (p *checkPlan) resolutions() (calls []Call) {
 	for i, verdicts := range p.verdicts {
 		if len(verdicts) > 0 {
-			calls = append(calls, callOn(p.replicas[i], Resolves, func(ctx context.Context, v member.Replica) error {
+			calls = append(calls, callOn(p.replicas[i], Resolves, func(ctx context.Context, v replicaio.Replica) error {
 				return v.Resolve(ctx, p.generation, verdicts)
 			}))
 		}
@@ -227,8 +227,8 @@ func (p *checkPlan) stores() (calls []Call) {
 	if !p.Store {
 		return nil
 	}
-	for _, cp := range p.Targets {
-		calls = append(calls, callOn(cp, Resolves, func(ctx context.Context, v member.Replica) error {
+	for _, rep := range p.Targets {
+		calls = append(calls, callOn(rep, Resolves, func(ctx context.Context, v replicaio.Replica) error {
 			return v.Resolve(ctx, p.generation, nil)
 		}))
 	}
@@ -237,17 +237,17 @@ func (p *checkPlan) stores() (calls []Call) {
 
 // writes returns the calls that copy the winners from the buffer.
 func (p *checkPlan) writes() (calls []Call) {
-	for i, cp := range p.replicas {
+	for i, rep := range p.replicas {
 		if p.Resync {
-			calls = append(calls, p.fills(cp, &p.wrong[i])...)
+			calls = append(calls, p.fills(rep, &p.wrong[i])...)
 			continue
 		}
 		zeros := p.wrong[i].Without(p.data)
 		for start, end := range zeros.Ranges() {
-			calls = append(calls, p.write(cp, start, end, true))
+			calls = append(calls, p.write(rep, start, end, true))
 		}
 		for start, end := range p.wrong[i].Without(zeros).Ranges() {
-			calls = append(calls, p.write(cp, start, end, false))
+			calls = append(calls, p.write(rep, start, end, false))
 			p.outcome.Copied += end - start
 		}
 	}
@@ -255,11 +255,11 @@ func (p *checkPlan) writes() (calls []Call) {
 }
 
 // fills returns the calls that copy some blocks to a target that is not in sync.
-func (p *checkPlan) fills(cp *core.Copy, blocks *block.BlockSet) (calls []Call) {
+func (p *checkPlan) fills(rep *core.Replica, blocks *block.BlockSet) (calls []Call) {
 	add := func(start, end int64, skip block.BlockSet) {
 		written := new(int64)
 		p.filled = append(p.filled, written)
-		calls = append(calls, p.fill(cp, start, end, skip, p.onlyZeros(start, end), written))
+		calls = append(calls, p.fill(rep, start, end, skip, p.onlyZeros(start, end), written))
 	}
 	switch length := p.end - p.off; {
 	case blocks.Empty():
@@ -296,7 +296,7 @@ func (p *checkPlan) onlyZeros(start, end int64) bool {
 
 // reads returns the calls that fill the buffer with the winners that some replica needs.
 func (p *checkPlan) reads() (calls []Call) {
-	for i, cp := range p.replicas {
+	for i, rep := range p.replicas {
 		if i == 0 && p.fetched {
 			continue
 		}
@@ -310,7 +310,7 @@ func (p *checkPlan) reads() (calls []Call) {
 			if p.onlyZeros(start, end) {
 				clear(p.buffer[start:end])
 			} else {
-				calls = append(calls, p.read(cp, start, end))
+				calls = append(calls, p.read(rep, start, end))
 			}
 		}
 	}
@@ -318,9 +318,9 @@ func (p *checkPlan) reads() (calls []Call) {
 }
 
 // refusedBy notes that a replica has not taken its verdicts, and so has accepted no block.
-func (p *checkPlan) refusedBy(cp *core.Copy) {
+func (p *checkPlan) refusedBy(rep *core.Replica) {
 	p.outcome.Findings = slices.DeleteFunc(p.outcome.Findings, func(f core.Finding) bool {
-		return f.Type == core.EventBlocksUnverified && f.Disk == cp.Disk
+		return f.Type == core.EventBlocksUnverified && f.Disk == rep.Disk
 	})
 }
 

@@ -7,7 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Checker is the Task of a core.Check. It works on one MiB at a time.
@@ -16,7 +16,7 @@ type Checker struct {
 	generation block.Generation
 	seed       uint64
 	buffer     []byte
-	replicas   []*core.Copy // the sources, then the other targets
+	replicas   []*core.Replica // the sources, then the other targets
 	result     core.CheckResult
 
 	off, end int64               // the present step
@@ -31,9 +31,9 @@ type Checker struct {
 // of block.MaxFill bytes, until it has ended.
 func NewChecker(a core.Check, g block.Generation, seed uint64, buffer []byte) *Checker {
 	k := &Checker{Check: a, generation: g, seed: seed, buffer: buffer, replicas: slices.Clone(a.Sources), end: a.Offset}
-	for _, cp := range a.Targets {
-		if !slices.Contains(k.replicas, cp) {
-			k.replicas = append(k.replicas, cp)
+	for _, rep := range a.Targets {
+		if !slices.Contains(k.replicas, rep) {
+			k.replicas = append(k.replicas, rep)
 		}
 	}
 	return k
@@ -72,7 +72,7 @@ func (k *Checker) Next() []Call {
 func (k *Checker) Failed(c Call, err error) {
 	ranged := core.IsRangeError(err)
 	if c.Kind == Inspects && ranged {
-		i := slices.Index(k.replicas, c.Copy)
+		i := slices.Index(k.replicas, c.Replica)
 		for n := range k.found[i] {
 			k.found[i][n] = block.Inspected{Condition: block.Unreadable}
 		}
@@ -80,10 +80,10 @@ func (k *Checker) Failed(c Call, err error) {
 		return
 	}
 	if k.planned != nil && k.planned.resolving {
-		k.planned.refusedBy(c.Copy)
+		k.planned.refusedBy(c.Replica)
 	}
 	if r := &k.result; r.Err == nil || errors.Is(err, block.ErrStale) {
-		r.Err, r.Of, r.SourceFailed = err, c.Copy, c.Kind == Reads && ranged
+		r.Err, r.Of, r.SourceFailed = err, c.Replica, c.Kind == Reads && ranged
 	}
 }
 
@@ -95,10 +95,10 @@ func (k *Checker) inspect() (calls []Call) {
 	k.off, k.end, k.blind = k.end, min(k.end+block.MaxFill, k.Offset+k.Length), false
 	k.skip, k.fetched = k.Skipped(k.off, k.end), false
 	q := block.Inspection{Generation: k.generation, Seed: k.seed, Offset: k.off, Length: k.end - k.off, Uncached: k.Uncached, Skip: k.skip}
-	for i, cp := range k.replicas {
+	for i, rep := range k.replicas {
 		found := make([]block.Inspected, q.Length/block.ChecksumBlock)
 		k.found = append(k.found, found)
-		calls = append(calls, callOn(cp, Inspects, func(ctx context.Context, v member.Replica) error {
+		calls = append(calls, callOn(rep, Inspects, func(ctx context.Context, v replicaio.Replica) error {
 			if i == 0 && k.Fetches { // a copy then reads the blocks once
 				err := v.Fetch(ctx, q, found, k.buffer[:q.Length])
 				k.fetched = err == nil
@@ -111,29 +111,29 @@ func (k *Checker) inspect() (calls []Call) {
 }
 
 // read returns the call that reads [start, end) of the step into the buffer.
-func (k *Checker) read(cp *core.Copy, start, end int64) Call {
+func (k *Checker) read(rep *core.Replica, start, end int64) Call {
 	p, off := k.buffer[start:end], k.off+start
-	return callOn(cp, Reads, func(_ context.Context, from member.Replica) error {
+	return callOn(rep, Reads, func(_ context.Context, from replicaio.Replica) error {
 		return from.Read(k.generation, p, off)
 	})
 }
 
 // write returns the call that writes [start, end) of the buffer, or zeros, to a replica.
-func (k *Checker) write(cp *core.Copy, start, end int64, zeros bool) Call {
+func (k *Checker) write(rep *core.Replica, start, end int64, zeros bool) Call {
 	io := &block.IO{Generation: k.generation, Sequence: k.Sequence, Op: block.OpZero, Offset: k.off + start, Length: end - start}
 	if !zeros {
 		io.Op, io.Data = block.OpWrite, k.buffer[start:end]
 	}
-	return callOn(cp, Writes, func(_ context.Context, to member.Replica) error { return reserveAndWrite(to, io) })
+	return callOn(rep, Writes, func(_ context.Context, to replicaio.Replica) error { return reserveAndWrite(to, io) })
 }
 
 // fill is like write, for a target that is not in sync. It stores the bytes that took space.
-func (k *Checker) fill(cp *core.Copy, start, end int64, skip block.BlockSet, zeros bool, written *int64) Call {
+func (k *Checker) fill(rep *core.Replica, start, end int64, skip block.BlockSet, zeros bool, written *int64) Call {
 	f := &block.Fill{Generation: k.generation, Sequence: k.Sequence, Offset: k.off + start, Length: end - start, Skip: skip, Dirty: k.All}
 	if !zeros {
 		f.Data = k.buffer[start:end]
 	}
-	return callOn(cp, Writes, func(_ context.Context, target member.Replica) error {
+	return callOn(rep, Writes, func(_ context.Context, target replicaio.Replica) error {
 		blocks, err := target.Fill(f)
 		*written = blocks.Bytes()
 		return err

@@ -19,9 +19,9 @@ func TestAFailedStepReportsOnlyWhatItAccepted(t *testing.T) {
 		{"another replica's verdict", 0, 1, true},
 		{"the read of the winner", 1, 0, true},
 	} {
-		replicas := []*core.Copy{{}, {}}
-		for n, cp := range replicas {
-			cp.Disk = block.DiskID{UUID: block.UUID{byte(n + 1)}}
+		replicas := []*core.Replica{{}, {}}
+		for n, rep := range replicas {
+			rep.Disk = block.DiskID{UUID: block.UUID{byte(n + 1)}}
 		}
 		check := core.Check{Length: 2 * checkBlock, Sequence: 1, Sources: replicas, Targets: replicas, Preferred: true}
 		k := NewChecker(check, 1, 0, make([]byte, block.MaxFill))

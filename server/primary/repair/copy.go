@@ -6,17 +6,17 @@ import (
 	"errors"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // fill copies a range to a target that is not in sync, and keeps it thin.
 func (s *Step) fill(r block.Range) []Call {
 	j := &s.job
 	f := &block.Fill{Generation: s.generation, Sequence: j.Sequence, Offset: r.Offset, Length: r.Length, Dirty: j.All}
-	return s.transfer(func(_ context.Context, from member.Replica) (err error) {
+	return s.transfer(func(_ context.Context, from replicaio.Replica) (err error) {
 		f.Data, err = s.readUnlessHole(from, s.buffer[:r.Length], r.Offset)
 		return err
-	}, func(_ context.Context, to member.Replica) error {
+	}, func(_ context.Context, to replicaio.Replica) error {
 		written, err := to.Fill(f)
 		if err == nil {
 			s.result.Copied += written.Bytes()
@@ -26,7 +26,7 @@ func (s *Step) fill(r block.Range) []Call {
 }
 
 // readUnlessHole reads into p and returns it, or returns nil if the whole range is a hole.
-func (s *Step) readUnlessHole(from member.Replica, p []byte, off int64) ([]byte, error) {
+func (s *Step) readUnlessHole(from replicaio.Replica, p []byte, off int64) ([]byte, error) {
 	hole, err := from.IsHole(s.generation, off, int64(len(p)))
 	if hole || err != nil && !errors.Is(err, block.ErrUnsupported) { // the file system may not report holes
 		return nil, err
@@ -38,13 +38,13 @@ func (s *Step) readUnlessHole(from member.Replica, p []byte, off int64) ([]byte,
 func (s *Step) write(r block.Range) []Call {
 	p := s.buffer[:r.Length]
 	return s.transfer(
-		func(_ context.Context, from member.Replica) error { return from.Read(s.generation, p, r.Offset) },
-		func(_ context.Context, to member.Replica) error { return s.writeSparse(to, p, r.Offset) },
+		func(_ context.Context, from replicaio.Replica) error { return from.Read(s.generation, p, r.Offset) },
+		func(_ context.Context, to replicaio.Replica) error { return s.writeSparse(to, p, r.Offset) },
 	)
 }
 
 // writeSparse writes p to the target. Chunks of zeros become holes.
-func (s *Step) writeSparse(to member.Replica, p []byte, off int64) error {
+func (s *Step) writeSparse(to replicaio.Replica, p []byte, off int64) error {
 	j := &s.job
 	for len(p) > 0 {
 		n, zero := uniformPrefix(p)

@@ -20,17 +20,17 @@ const (
 type Lineage interface {
 	// Sibling returns the nearest other snapshot of the same source that was taken from identical
 	// replicas, and has an extent group in sync on all the disks. It returns zero if there is none.
-	Sibling(id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID
+	Sibling(id block.VolumeID, group block.GroupIndex, disks []block.DiskID) block.VolumeID
 	// SharesScrub reports whether a scrub may leave the shared blocks to the scrubs of other volumes.
 	SharesScrub(id block.VolumeID, scrub uint64) bool
 }
 
-// RelationDriver schedules the calls of a relation. Call and ReadRunMap pass their result to then,
+// RelationDriver schedules the calls of a relation. Call and ReadGroupMap pass their result to then,
 // at once or later.
 type RelationDriver interface {
 	Lineage
-	Call(cp *core.Copy, do func(context.Context) error, then func(error))
-	ReadRunMap(id block.VolumeID, run block.RunIndex, then func(core.Map, error))
+	Call(rep *core.Replica, do func(context.Context) error, then func(error))
+	ReadGroupMap(id block.VolumeID, group block.GroupIndex, then func(core.Map, error))
 }
 
 // relating carries out a core.Relation, one call at a time.
@@ -38,7 +38,7 @@ type relating struct {
 	*core.Relation
 	driver     RelationDriver
 	survey     core.Survey
-	run        block.RunIndex
+	group      block.GroupIndex
 	generation block.Generation
 	done       func()
 
@@ -50,13 +50,13 @@ type relating struct {
 // comparison is one kind of call on one replica, for the whole extent group.
 type comparison struct {
 	kind block.ComparisonKind
-	on   *core.Copy
+	on   *core.Replica
 }
 
 // Relate carries out the part of a Survey that precedes FindData, and then calls done. It cannot
 // fail: FindData then finds all data.
 func Relate(a core.Survey, g block.Generation, driver RelationDriver, done func()) {
-	r := &relating{Relation: a.Relation(), driver: driver, survey: a, run: a.Geometry.Run(a.Offset), generation: g, done: done}
+	r := &relating{Relation: a.Relation(), driver: driver, survey: a, group: a.Geometry.ExtentGroup(a.Offset), generation: g, done: done}
 	switch {
 	case r.Relation == nil || len(r.Sources) > len(block.Comparison{}.Verified):
 		done()
@@ -69,9 +69,9 @@ func Relate(a core.Survey, g block.Generation, driver RelationDriver, done func(
 	}
 }
 
-func onEach(kind block.ComparisonKind, replicas []*core.Copy) (list []comparison) {
-	for _, cp := range replicas {
-		list = append(list, comparison{kind, cp})
+func onEach(kind block.ComparisonKind, replicas []*core.Replica) (list []comparison) {
+	for _, rep := range replicas {
+		list = append(list, comparison{kind, rep})
 	}
 	return list
 }
@@ -95,7 +95,7 @@ func (r *relating) attempt() {
 		r.done()
 		return
 	}
-	r.driver.ReadRunMap(id, r.run, func(m core.Map, err error) {
+	r.driver.ReadGroupMap(id, r.group, func(m core.Map, err error) {
 		r.sibling = m
 		if calls := r.plan(); err == nil && len(calls) > 0 {
 			r.compare(calls, r.confirm)
@@ -106,8 +106,8 @@ func (r *relating) attempt() {
 }
 
 func (r *relating) chooseSibling() (id block.VolumeID) {
-	nearestOn := func(replicas ...*core.Copy) block.VolumeID {
-		return r.driver.Sibling(r.Volume.ID, r.run, sortedDisks(replicas))
+	nearestOn := func(replicas ...*core.Replica) block.VolumeID {
+		return r.driver.Sibling(r.Volume.ID, r.group, sortedDisks(replicas))
 	}
 	switch r.Purpose {
 	case core.ForHeir:
@@ -121,9 +121,9 @@ func (r *relating) chooseSibling() (id block.VolumeID) {
 	return nearestOn(r.Target)
 }
 
-func sortedDisks(replicas []*core.Copy) (disks []block.DiskID) {
-	for _, cp := range replicas {
-		disks = append(disks, cp.Disk)
+func sortedDisks(replicas []*core.Replica) (disks []block.DiskID) {
+	for _, rep := range replicas {
+		disks = append(disks, rep.Disk)
 	}
 	slices.SortFunc(disks, func(a, b block.DiskID) int { return a.Compare(b.UUID) })
 	return disks
@@ -136,7 +136,7 @@ func (r *relating) plan() []comparison {
 		other.Checksums != own.Checksums || other.Unchecked != own.Unchecked || other.Size < r.survey.Offset+r.survey.Length {
 		return nil
 	}
-	sources := slices.DeleteFunc(slices.Clone(r.Sources), func(cp *core.Copy) bool { return !r.siblingOn(cp).In })
+	sources := slices.DeleteFunc(slices.Clone(r.Sources), func(rep *core.Replica) bool { return !r.siblingOn(rep).In })
 	switch {
 	case r.Purpose == core.ForHeir && len(sources) == len(r.Sources):
 		return onEach(block.AddDifferences, sources)
@@ -152,20 +152,22 @@ func (r *relating) plan() []comparison {
 }
 
 // siblingOn returns the sibling's record on a replica's disk, or zero if its group is not there.
-func (r *relating) siblingOn(cp *core.Copy) core.Membership {
-	n := slices.IndexFunc(r.sibling.Members, func(m core.Membership) bool { return m.Disk == cp.Disk })
-	if n < 0 || !slices.ContainsFunc(r.sibling.Runs, func(run core.Run) bool { return run.Index == r.run && slices.Contains(run.Disks, cp.Disk) }) {
-		return core.Membership{}
+func (r *relating) siblingOn(rep *core.Replica) core.ReplicaRecord {
+	n := slices.IndexFunc(r.sibling.Replicas, func(m core.ReplicaRecord) bool { return m.Disk == rep.Disk })
+	if n < 0 || !slices.ContainsFunc(r.sibling.ExtentGroups, func(group core.ExtentGroup) bool {
+		return group.Index == r.group && slices.Contains(group.Disks, rep.Disk)
+	}) {
+		return core.ReplicaRecord{}
 	}
-	return r.sibling.Members[n]
+	return r.sibling.Replicas[n]
 }
 
 // confirm uses the comparisons if the sibling has not changed meanwhile.
 func (r *relating) confirm(ok bool) {
-	r.driver.ReadRunMap(r.sibling.Volume.ID, r.run, func(m core.Map, err error) {
+	r.driver.ReadGroupMap(r.sibling.Volume.ID, r.group, func(m core.Map, err error) {
 		switch {
 		case err != nil || m.Volume.Version != r.sibling.Volume.Version:
-			if ok && err == nil && len(m.Move.Runs) < len(r.sibling.Move.Runs) {
+			if ok && err == nil && len(m.Move.ExtentGroups) < len(r.sibling.Move.ExtentGroups) {
 				r.attempts = 0 // it is moving its other groups, which will end
 			}
 			r.attempt()
@@ -195,7 +197,7 @@ func (r *relating) call(list []comparison, at int64, then func(ok bool)) {
 		then(true)
 		return
 	}
-	replica := list[0].on.Member
+	replica := list[0].on.Handle
 	q := r.request(list[0], at)
 	blocks := r.blocks[at/block.MaxFill : (at+q.Length+block.MaxFill-1)/block.MaxFill]
 	r.driver.Call(list[0].on, func(ctx context.Context) error { return replica.Compare(ctx, q, blocks) }, func(err error) {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Task is a Step or a Checker. Its driver repeats: call Next, run the calls, and report each error to
@@ -24,9 +24,9 @@ type Task interface {
 
 // Call is work on one replica.
 type Call struct {
-	Copy *core.Copy
-	Kind Kind
-	Do   func(context.Context) error
+	Replica *core.Replica
+	Kind    Kind
+	Do      func(context.Context) error
 }
 
 // Kind says what a Call does.
@@ -41,12 +41,12 @@ const (
 )
 
 // callOn returns a call on the Handle that the replica has now.
-func callOn(cp *core.Copy, kind Kind, do func(context.Context, member.Replica) error) Call {
-	replica := cp.Member
-	return Call{Copy: cp, Kind: kind, Do: func(ctx context.Context) error { return do(ctx, replica) }}
+func callOn(rep *core.Replica, kind Kind, do func(context.Context, replicaio.Replica) error) Call {
+	replica := rep.Handle
+	return Call{Replica: rep, Kind: kind, Do: func(ctx context.Context) error { return do(ctx, replica) }}
 }
 
-func reserveAndWrite(to member.Replica, io *block.IO) error {
+func reserveAndWrite(to replicaio.Replica, io *block.IO) error {
 	if err := to.Reserve(io); err != nil {
 		return err
 	}

@@ -5,7 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 const (
@@ -18,7 +18,7 @@ const (
 
 // Split divides an action into parts of at most size bytes. The driver runs a Step for each, in order,
 // until one fails.
-func Split(a core.Equalise, size int64) (parts []core.Equalise) {
+func Split(a core.RepairRange, size int64) (parts []core.RepairRange) {
 	for end := a.Offset + a.Length; a.Offset < end; a.Offset += size {
 		a.Length = min(size, end-a.Offset)
 		parts = append(parts, a)
@@ -30,12 +30,12 @@ func Split(a core.Equalise, size int64) (parts []core.Equalise) {
 type Result struct {
 	Copied int64 // bytes, without zeros and without blocks that the target shares with a relative
 	Err    error
-	Of     *core.Copy // the replica that caused Err
+	Of     *core.Replica // the replica that caused Err
 }
 
 // Step is the Task of a core.RepairRange of at most MaxStep bytes. It uses no block checksums.
 type Step struct {
-	job        core.Equalise
+	job        core.RepairRange
 	generation block.Generation
 	seed       uint64
 	buffer     []byte
@@ -48,7 +48,7 @@ type Step struct {
 
 // NewStep returns the Step of an action in generation g. seed should be random. The step uses buffer,
 // of at least the action's length, until it has ended.
-func NewStep(a core.Equalise, g block.Generation, seed uint64, buffer []byte) *Step {
+func NewStep(a core.RepairRange, g block.Generation, seed uint64, buffer []byte) *Step {
 	s := &Step{job: a, generation: g, seed: seed, buffer: buffer}
 	s.next = s.begin
 	return s
@@ -65,7 +65,7 @@ func (s *Step) Next() []Call {
 
 // Failed implements Task.
 func (s *Step) Failed(c Call, err error) {
-	if c.Copy == s.job.From {
+	if c.Replica == s.job.From {
 		s.sourceErr = err
 	} else {
 		s.targetErr = err
@@ -104,8 +104,8 @@ func (s *Step) compare() []Call {
 	j := &s.job
 	chunks := (j.Length + block.DigestBlock - 1) / block.DigestBlock
 	var source, target [MaxStep / block.DigestBlock]uint64
-	digest := func(cp *core.Copy, sums []uint64) Call {
-		return callOn(cp, Inspects, func(ctx context.Context, r member.Replica) error {
+	digest := func(rep *core.Replica, sums []uint64) Call {
+		return callOn(rep, Inspects, func(ctx context.Context, r replicaio.Replica) error {
 			return r.Digest(ctx, s.generation, s.seed, j.Offset, j.Length, sums)
 		})
 	}
@@ -150,7 +150,7 @@ func (s *Step) copyNext() []Call {
 }
 
 // transfer reads from the source, writes to the target, and goes on to the next range.
-func (s *Step) transfer(read, write func(context.Context, member.Replica) error) []Call {
+func (s *Step) transfer(read, write func(context.Context, replicaio.Replica) error) []Call {
 	onSuccess := func(then func() []Call) func() []Call {
 		return func() []Call {
 			if s.failed() {

@@ -5,7 +5,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // surveyEntries limits the descriptors that a survey asks for at a time.
@@ -14,7 +14,7 @@ const surveyEntries = 4096
 // FindData carries out a Survey on one replica. It relies on Replica.Status, which reports a hole only
 // where the checksums expect zeros. After an error, the rest of the range counts as data: the repairs
 // that visit it deal with the cause.
-func FindData(ctx context.Context, a core.Survey, g block.Generation, m member.Replica) (data core.Regions) {
+func FindData(ctx context.Context, a core.Survey, g block.Generation, m replicaio.Replica) (data core.Regions) {
 	first, region, end := a.Geometry.Extent(a.Offset), a.Geometry.RegionSize(), a.Offset+a.Length
 	add := func(from, to int64) {
 		for x := a.Geometry.Extent(from); x <= a.Geometry.Extent(to-1); x++ {
@@ -54,12 +54,12 @@ func FindData(ctx context.Context, a core.Survey, g block.Generation, m member.R
 	if !a.Dirty {
 		return data
 	}
-	dirtyBits, err := m.Marks(ctx, g)
+	dirtyBits, err := m.DirtyExtents(ctx, g)
 	if err != nil {
 		add(a.Offset, end)
 	}
 	for _, d := range dirtyBits {
-		if d.Extent.RunOf() == first.RunOf() {
+		if d.Extent.GroupOf() == first.GroupOf() {
 			data[d.Extent-first] |= d.Regions
 		}
 	}

@@ -30,7 +30,7 @@ func (b *batch) Complete(err error) {
 func (b *batch) Settle() {}
 
 // rounds returns a function that posts depth operations and waits for them.
-func rounds(tb testing.TB, m *memCopy, op block.Op, size int64, depth int) func() {
+func rounds(tb testing.TB, m *memReplica, op block.Op, size int64, depth int) func() {
 	c := dial(tb, m)
 	ios := make([]block.IO, depth)
 	for i := range ios {
@@ -54,7 +54,7 @@ func TestNothingIsAllocatedPerRequest(t *testing.T) {
 		for _, op := range []block.Op{block.OpRead, block.OpWrite} {
 			for _, size := range []int64{4096, 64 << 10} {
 				t.Run(fmt.Sprintf("%v of %d slow=%v", op, size, slow), func(t *testing.T) {
-					m := newCopy()
+					m := newReplica()
 					m.slow = slow
 					run := rounds(t, m, op, size, 32)
 					for range 20 {
@@ -113,7 +113,7 @@ func (a *again) Settle() {
 }
 
 func benchmark(b *testing.B, op block.Op, size int64, depth int, slow bool) {
-	m := newCopy()
+	m := newReplica()
 	m.slow = slow
 	for _, transport := range []struct {
 		name string

@@ -30,7 +30,7 @@ func TestBrokenConnection(t *testing.T) {
 		"by the client": func(c *Client, _ *Server) { c.Close() },
 	} {
 		t.Run(name, func(t *testing.T) {
-			m := newCopy()
+			m := newReplica()
 			m.gate = make(chan struct{})
 			defer close(m.gate)
 			s := server(t, m)
@@ -62,7 +62,7 @@ func TestBrokenConnection(t *testing.T) {
 // and releases their credit.
 func TestServerEndsWhatItBegan(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newCopy()
+		m := newReplica()
 		m.gate = make(chan struct{})
 		s := server(t, m)
 		c := pipe(t, s)
@@ -95,7 +95,7 @@ func TestServerEndsWhatItBegan(t *testing.T) {
 // A closing connection also waits for posted operations, which have no worker.
 func TestServerEndsWhatWasPosted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newCopy()
+		m := newReplica()
 		m.posts, m.gate = true, make(chan struct{})
 		s := server(t, m)
 		c := pipe(t, s)
@@ -126,7 +126,7 @@ func TestServerEndsWhatWasPosted(t *testing.T) {
 // A client that does not read its replies does not block the disk's completions, which other
 // clients share. It gets the replies intact later.
 func TestAClientThatDoesNotReadHoldsUpNoDisk(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	m.posts, m.slow = true, true
 	copy(m.data, noise()[:smallSize])
 	conn := raw(t, listen(t, server(t, m)))
@@ -157,7 +157,7 @@ func TestAClientThatDoesNotReadHoldsUpNoDisk(t *testing.T) {
 // A disk failure is reported even to an idle primary, but only if it has a replica on that disk.
 func TestDiskChanged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := server(t, newCopy())
+		s := server(t, newReplica())
 		c := pipe(t, s)
 		defer c.Close()
 		s.DiskChanged(block.DiskID{UUID: id(99)})
@@ -201,7 +201,7 @@ func (h *held) Close() error {
 
 func TestSilence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newCopy()
+		m := newReplica()
 		s := server(t, m)
 		a, b := net.Pipe()
 		s.accept(b)
@@ -239,7 +239,7 @@ func TestSilence(t *testing.T) {
 func TestSlowIsNotDead(t *testing.T) {
 	for _, kind := range []struct{ cached, posts bool }{{}, {cached: true}, {posts: true}} {
 		synctest.Test(t, func(t *testing.T) {
-			m := newCopy()
+			m := newReplica()
 			m.cached, m.posts, m.gate = kind.cached, kind.posts, make(chan struct{})
 			s := server(t, m)
 			c := pipe(t, s)
@@ -267,7 +267,7 @@ func TestSlowIsNotDead(t *testing.T) {
 // link.
 func TestStatusDoesNotWaitForAHungDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newCopy()
+		m := newReplica()
 		m.gate = make(chan struct{})
 		c := pipe(t, server(t, m))
 		defer c.Close()
@@ -303,7 +303,7 @@ func (s slowly) Read(p []byte) (int, error) {
 // The server sends keepalives while a payload takes longer than the silence timeout.
 func TestALongPayloadIsNoSilence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newCopy()
+		m := newReplica()
 		a, b := net.Pipe()
 		server(t, m).accept(slowly{b})
 		c, err := new(Dialer).Connect(context.Background(), a, hello)

@@ -70,7 +70,7 @@ func (c *Client) closeIfLate(ctx context.Context, err error) error {
 // Seal seals the replica, and may be called once per Client. If ctx ends first the connection is
 // closed, because the replica's generation is then unknown.
 func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
-	payload := le.AppendUint64(putRuns(by.Born), uint64(by.Stamp))
+	payload := le.AppendUint64(putGroups(by.Allocated), uint64(by.Stamp))
 	flags := bit(by.Renew, flagRenew) | bit(by.Heir, flagHeir) | bit(by.Checksums, flagChecksums) | bit(by.Layouts, flagLayouts)
 	answer, err := c.do(ctx, request{
 		op: opSeal, flags: uint8(flags), generation: by.Generation, number: uint64(by.Admitted),
@@ -86,67 +86,67 @@ func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) 
 	return s, err
 }
 
-// Promise requests a read lease: for block.PromiseTime from the request's arrival, the replica
+// GrantLease requests a read lease: for block.LeaseTime from the request's arrival, the replica
 // answers no seal of a generation above g.
-func (c *Client) Promise(ctx context.Context, g block.Generation) error {
-	return c.run(ctx, request{op: opPromise, generation: g}, nil)
+func (c *Client) GrantLease(ctx context.Context, g block.Generation) error {
+	return c.run(ctx, request{op: opGrantLease, generation: g}, nil)
 }
 
-// EndPromise releases the read lease of generation g, ahead of any later request. It does not
+// EndLease releases the read lease of generation g, ahead of any later request. It does not
 // block.
-func (c *Client) EndPromise(g block.Generation) {
-	c.post(request{op: opEndPromise, generation: g}, nil, c.dialer.waiter())
+func (c *Client) EndLease(g block.Generation) {
+	c.post(request{op: opEndLease, generation: g}, nil, c.dialer.waiter())
 }
 
-// Birth durably allocates the extent groups, zero-filled.
-func (c *Client) Birth(ctx context.Context, g block.Generation, runs []block.RunIndex) error {
-	return c.run(ctx, request{op: opBirth, generation: g, payload: 4 * len(runs)}, putRuns(runs))
+// Allocate durably allocates the extent groups, zero-filled.
+func (c *Client) Allocate(ctx context.Context, g block.Generation, groups []block.GroupIndex) error {
+	return c.run(ctx, request{op: opAllocate, generation: g, payload: 4 * len(groups)}, putGroups(groups))
 }
 
 // Restore durably allocates the groups' missing extents, zero-filled and marked behind.
-func (c *Client) Restore(ctx context.Context, g block.Generation, runs []block.RunIndex) error {
-	return c.run(ctx, request{op: opRestore, generation: g, payload: 4 * len(runs)}, putRuns(runs))
+func (c *Client) Restore(ctx context.Context, g block.Generation, groups []block.GroupIndex) error {
+	return c.run(ctx, request{op: opRestore, generation: g, payload: 4 * len(groups)}, putGroups(groups))
 }
 
 // Arrive durably allocates zero-filled extent groups as migration targets, which the disk does not
 // own yet. If ctx ends first the connection is closed, because a late Arrive would discard later
 // writes.
-func (c *Client) Arrive(ctx context.Context, g block.Generation, runs []block.RunIndex) error {
-	return c.move(ctx, request{op: opArrive, generation: g}, runs)
+func (c *Client) Arrive(ctx context.Context, g block.Generation, groups []block.GroupIndex) error {
+	return c.move(ctx, request{op: opArrive, generation: g}, groups)
 }
 
 // Settle durably keeps the extent groups in here and removes those in gone. It handles cancellation
 // like Arrive.
-func (c *Client) Settle(ctx context.Context, g block.Generation, here, gone []block.RunIndex) error {
+func (c *Client) Settle(ctx context.Context, g block.Generation, here, gone []block.GroupIndex) error {
 	return c.move(ctx, request{op: opSettle, generation: g, number: uint64(len(here))}, slices.Concat(here, gone))
 }
 
-func (c *Client) move(ctx context.Context, r request, runs []block.RunIndex) error {
-	r.payload = 4 * len(runs)
-	return c.closeIfLate(ctx, c.run(ctx, r, putRuns(runs)))
+func (c *Client) move(ctx context.Context, r request, groups []block.GroupIndex) error {
+	r.payload = 4 * len(groups)
+	return c.closeIfLate(ctx, c.run(ctx, r, putGroups(groups)))
 }
 
-// Cut starts a snapshot or clone of the current contents of clone.ExtentGroups. If ctx ends
+// StartClone starts a snapshot or clone of the current contents of clone.ExtentGroups. If ctx ends
 // first, the connection is closed, because a late StartClone would capture the wrong point in time.
-func (c *Client) Cut(ctx context.Context, g block.Generation, cut block.Cut) error {
-	if len(cut.Name) > maxName {
-		return fmt.Errorf("%w: a name of %d bytes", block.ErrTooLarge, len(cut.Name))
+func (c *Client) StartClone(ctx context.Context, g block.Generation, clone block.Clone) error {
+	if len(clone.Name) > maxName {
+		return fmt.Errorf("%w: a name of %d bytes", block.ErrTooLarge, len(clone.Name))
 	}
-	payload := putClone(cut)
-	flags := uint8(flagDescribed | bit(cut.Snapshot, flagSnapshot) | bit(cut.Identical, flagIdentical))
+	payload := putClone(clone)
+	flags := uint8(flagDescribed | bit(clone.Snapshot, flagSnapshot) | bit(clone.Identical, flagIdentical))
 	return c.closeIfLate(ctx, c.run(ctx, request{
-		op: opCut, flags: flags, generation: g, number: uint64(cut.Generation), offset: int64(len(cut.Name)), length: cut.Size, payload: len(payload),
+		op: opStartClone, flags: flags, generation: g, number: uint64(clone.Generation), offset: int64(len(clone.Name)), length: clone.Size, payload: len(payload),
 	}, payload))
 }
 
-// FinishCut returns when the new volume is complete and durable, which may take minutes.
-func (c *Client) FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error {
-	return c.run(ctx, request{op: opFinishCut, generation: g, payload: volumeSize}, volume.UUID[:])
+// FinishClone returns when the new volume is complete and durable, which may take minutes.
+func (c *Client) FinishClone(ctx context.Context, g block.Generation, volume block.VolumeID) error {
+	return c.run(ctx, request{op: opFinishClone, generation: g, payload: volumeSize}, volume.UUID[:])
 }
 
-// EndCut aborts the clone that StartClone started. It does not block.
-func (c *Client) EndCut(g block.Generation, volume block.VolumeID) {
-	c.post(request{op: opEndCut, generation: g, payload: volumeSize}, volume.UUID[:], c.dialer.waiter())
+// AbortClone aborts the clone that StartClone started. It does not block.
+func (c *Client) AbortClone(g block.Generation, volume block.VolumeID) {
+	c.post(request{op: opAbortClone, generation: g, payload: volumeSize}, volume.UUID[:], c.dialer.waiter())
 }
 
 // Grow makes the image at least size bytes long, durably.
@@ -159,16 +159,16 @@ func (c *Client) Sync(ctx context.Context, g block.Generation) error {
 	return c.run(ctx, request{op: opSync, generation: g}, nil)
 }
 
-// ClearMarks clears the dirty bits that a completed Sync made redundant, up to a sequence number.
+// ClearDirtyBits clears the dirty bits that a completed Sync made redundant, up to a sequence number.
 // It clears the behind bits only if equal is set.
-func (c *Client) ClearMarks(ctx context.Context, g block.Generation, upto block.Sequence, equal bool) error {
-	return c.run(ctx, request{op: opClearMarks, flags: uint8(bit(equal, flagEqual)), generation: g, number: uint64(upto)}, nil)
+func (c *Client) ClearDirtyBits(ctx context.Context, g block.Generation, upto block.Sequence, equal bool) error {
+	return c.run(ctx, request{op: opClearDirtyBits, flags: uint8(bit(equal, flagEqual)), generation: g, number: uint64(upto)}, nil)
 }
 
-// ExpireMarks is ClearMarks for equal replicas that are being written. The replica may keep the bits
+// ExpireDirtyBits is ClearDirtyBits for equal replicas that are being written. The replica may keep the bits
 // on its disk, so that later writes find them set.
-func (c *Client) ExpireMarks(ctx context.Context, g block.Generation, upto block.Sequence) error {
-	return c.run(ctx, request{op: opClearMarks, flags: flagEqual | flagExpire, generation: g, number: uint64(upto)}, nil)
+func (c *Client) ExpireDirtyBits(ctx context.Context, g block.Generation, upto block.Sequence) error {
+	return c.run(ctx, request{op: opClearDirtyBits, flags: flagEqual | flagExpire, generation: g, number: uint64(upto)}, nil)
 }
 
 // StoreStamp durably raises the replica's stamp.
@@ -186,14 +186,14 @@ func (c *Client) StoreLayout(ctx context.Context, g block.Generation, l *block.L
 	return c.run(ctx, request{op: opStoreLayout, generation: g, payload: len(record)}, record)
 }
 
-// Marks returns the extents with regions marked behind, in order. ErrTooLarge: there are 2.8
+// DirtyExtents returns the extents with regions marked behind, in order. ErrTooLarge: there are 2.8
 // million or more.
-func (c *Client) Marks(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error) {
-	answer, err := c.do(ctx, request{op: opMarks, generation: g}, nil)
+func (c *Client) DirtyExtents(ctx context.Context, g block.Generation) ([]block.DirtyExtent, error) {
+	answer, err := c.do(ctx, request{op: opDirtyExtents, generation: g}, nil)
 	if err != nil {
 		return nil, err
 	}
-	return decodeMarks(answer)
+	return decodeDirtyExtents(answer)
 }
 
 // Digest fills sums with the XXH64 of each DigestBlock of [off, off+length), at most 1 GiB; the

@@ -45,12 +45,12 @@ func (c *Client) Resolve(ctx context.Context, g block.Generation, verdicts []blo
 }
 
 // Stale lists the regions whose checksums a crash would make uncertain now.
-func (c *Client) Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error) {
+func (c *Client) Stale(ctx context.Context, g block.Generation) ([]block.DirtyExtent, error) {
 	answer, err := c.do(ctx, request{op: opStale, generation: g}, nil)
 	if err != nil {
 		return nil, err
 	}
-	return decodeMarks(answer)
+	return decodeDirtyExtents(answer)
 }
 
 // verify executes the operations on block checksums.
@@ -58,17 +58,17 @@ func (c *conn) verify(j *job) (answer []byte, err error) {
 	switch j.op {
 	case opInspect:
 		found := make([]block.Inspected, j.length/block.ChecksumBlock)
-		err = c.copy.Inspect(c.ctx, j.inspection(), found)
+		err = c.replica.Inspect(c.ctx, j.inspection(), found)
 		return putInspected(found), err
 	case opResolve:
 		verdicts := decodeVerdicts(j.io.Data)
 		if err := block.ValidateVerdicts(verdicts); err != nil {
 			return nil, err
 		}
-		return nil, c.copy.Resolve(c.ctx, j.generation, verdicts)
+		return nil, c.replica.Resolve(c.ctx, j.generation, verdicts)
 	}
-	marks, err := c.copy.Stale(c.ctx, j.generation)
-	return putMarks(marks), err
+	dirty, err := c.replica.Stale(c.ctx, j.generation)
+	return putDirtyExtents(dirty), err
 }
 
 // inspection returns the fields of an inspection or a fetch that are in the header.

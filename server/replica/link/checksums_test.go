@@ -19,26 +19,26 @@ var (
 		{Condition: block.Corrupt, Hash: 2, Sum: 3, Expected: 4, Expects: true},
 		{Condition: block.Unreadable},
 	}
-	someStale = []block.ExtentMarks{{Extent: 9, Regions: 1<<63 | 1}}
+	someStale = []block.DirtyExtent{{Extent: 9, Regions: 1<<63 | 1}}
 )
 
-func (m *memCopy) Inspect(_ context.Context, q block.Inspection, found []block.Inspected) error {
+func (m *memReplica) Inspect(_ context.Context, q block.Inspection, found []block.Inspected) error {
 	m.note("inspect %+v", q)
 	copy(found, someBlocks)
 	return m.stale(q.Generation)
 }
 
-func (m *memCopy) Resolve(_ context.Context, g block.Generation, verdicts []block.Verdict) error {
+func (m *memReplica) Resolve(_ context.Context, g block.Generation, verdicts []block.Verdict) error {
 	m.note("resolve %v", verdicts)
 	return m.stale(g)
 }
 
-func (m *memCopy) Stale(_ context.Context, g block.Generation) ([]block.ExtentMarks, error) {
+func (m *memReplica) Stale(_ context.Context, g block.Generation) ([]block.DirtyExtent, error) {
 	return someStale, m.stale(g)
 }
 
 func TestChecksumCalls(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	c := dial(t, m)
 	seal := block.Seal{Generation: 2, Size: hello.Size, Checksums: true}
 	if s, err := c.Seal(t.Context(), seal); err != nil || !s.Suspect || !s.Unflushed || len(s.Unsettled) != 2 {

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Client is a primary's handle to a replica on another node: one connection, sealed once. It is
@@ -65,7 +65,7 @@ type Client struct {
 	watch
 }
 
-var _ member.Replica = (*Client)(nil)
+var _ replicaio.Replica = (*Client)(nil)
 
 // op tracks a request from post until its completion.
 type op struct {

@@ -14,51 +14,51 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Every call arrives as it was made, and its answer comes back as it was given.
 func TestCalls(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	c := dial(t, m)
 	ctx := t.Context()
 	if m.hello.Name != hello.Name || m.hello.Size != hello.Size || m.hello.Version != 7 || m.hello.Policy["replicas"] != "3" || c.Disk() != hello.Disk {
 		t.Errorf("hello arrived as %+v", m.hello)
 	}
-	s, err := c.Seal(ctx, block.Seal{Generation: 5, Admitted: 3, Size: 1 << 30, Born: []block.RunIndex{0, 7}, Moved: 4, Renew: true, Heir: true, Stamp: 6})
+	s, err := c.Seal(ctx, block.Seal{Generation: 5, Admitted: 3, Size: 1 << 30, Allocated: []block.GroupIndex{0, 7}, Moved: 4, Renew: true, Heir: true, Stamp: 6})
 	testkit.Check(t, err)
-	if s.Generation != 1 || !s.Unflushed || !slices.Equal(s.Lost, []block.ExtentIndex{3, 1 << 20}) || !slices.Equal(s.Unsettled, []block.RunIndex{4, 1 << 16}) ||
+	if s.Generation != 1 || !s.Unflushed || !slices.Equal(s.Lost, []block.ExtentIndex{3, 1 << 20}) || !slices.Equal(s.Unsettled, []block.GroupIndex{4, 1 << 16}) ||
 		s.Incarnation != (block.Incarnation{Boot: id(4), Process: id(5), Instance: id(6)}) {
 		t.Errorf("sealed: %+v", s)
 	}
-	testkit.Check(t, c.Promise(ctx, 5))
-	c.EndPromise(4)
-	testkit.Check(t, c.Birth(ctx, 5, []block.RunIndex{2}))
-	testkit.Check(t, c.Arrive(ctx, 5, []block.RunIndex{8, 9}))
-	testkit.Check(t, c.Settle(ctx, 5, []block.RunIndex{8}, []block.RunIndex{9, 10}))
-	cut := block.Cut{Volume: block.VolumeID{UUID: id(7)}, Name: "copy", Size: block.MaxVolumeSize, Generation: 3, Runs: []block.RunIndex{0, 7}}
-	testkit.Check(t, c.Cut(ctx, 5, cut))
-	testkit.Check(t, c.FinishCut(ctx, 5, cut.Volume))
-	c.EndCut(5, cut.Volume)
+	testkit.Check(t, c.GrantLease(ctx, 5))
+	c.EndLease(4)
+	testkit.Check(t, c.Allocate(ctx, 5, []block.GroupIndex{2}))
+	testkit.Check(t, c.Arrive(ctx, 5, []block.GroupIndex{8, 9}))
+	testkit.Check(t, c.Settle(ctx, 5, []block.GroupIndex{8}, []block.GroupIndex{9, 10}))
+	clone := block.Clone{Volume: block.VolumeID{UUID: id(7)}, Name: "copy", Size: block.MaxVolumeSize, Generation: 3, ExtentGroups: []block.GroupIndex{0, 7}}
+	testkit.Check(t, c.StartClone(ctx, 5, clone))
+	testkit.Check(t, c.FinishClone(ctx, 5, clone.Volume))
+	c.AbortClone(5, clone.Volume)
 	testkit.Check(t, c.Grow(ctx, 5, 2<<30))
 	testkit.Check(t, c.Sync(ctx, 5))
-	testkit.Check(t, c.ClearMarks(ctx, 5, 99, true))
-	testkit.Check(t, c.ExpireMarks(ctx, 5, 100))
+	testkit.Check(t, c.ClearDirtyBits(ctx, 5, 99, true))
+	testkit.Check(t, c.ExpireDirtyBits(ctx, 5, 100))
 	testkit.Check(t, c.Write(&block.IO{Generation: 5, Sequence: 8, Op: block.OpTrim, Offset: 4096, Length: 1 << 20}))
 	testkit.Check(t, c.Write(&block.IO{Generation: 5, Sequence: 9, Op: block.OpZero, Offset: 0, Length: 512, NoHole: true}))
 	want := []string{
-		"seal {Generation:5 Admitted:3 Heir:true Size:1073741824 Born:[0 7] Moved:4 Renew:true Checksums:false Layouts:false Stamp:6}", "promise 5", "end promise 4",
+		"seal {Generation:5 Admitted:3 Heir:true Size:1073741824 Allocated:[0 7] Moved:4 Renew:true Checksums:false Layouts:false Stamp:6}", "promise 5", "end promise 4",
 		"birth 5 [2]", "arrive 5 [8 9]", "settle 5 [8] [9 10]",
-		fmt.Sprintf("cut 5 %+v", cut), fmt.Sprintf("finish cut 5 %v", cut.Volume), fmt.Sprintf("end cut 5 %v", cut.Volume), "grow 5 2147483648", "sync 5", "clear 5 99 true", "expire 5 100",
+		fmt.Sprintf("cut 5 %+v", clone), fmt.Sprintf("finish cut 5 %v", clone.Volume), fmt.Sprintf("end cut 5 %v", clone.Volume), "grow 5 2147483648", "sync 5", "clear 5 99 true", "expire 5 100",
 		"trim 4096 1048576 nohole=false seq=8", "zero 0 512 nohole=true seq=9",
 	}
 	if !slices.Equal(m.calls, want) {
 		t.Errorf("the copy saw %q", m.calls)
 	}
-	marks, err := c.Marks(ctx, 5)
+	dirty, err := c.DirtyExtents(ctx, 5)
 	testkit.Check(t, err)
-	if !slices.Equal(marks, []block.ExtentMarks{{Extent: 1, Regions: 1 << 63}, {Extent: 9, Regions: 5}}) {
-		t.Errorf("marks: %v", marks)
+	if !slices.Equal(dirty, []block.DirtyExtent{{Extent: 1, Regions: 1 << 63}, {Extent: 9, Regions: 5}}) {
+		t.Errorf("marks: %v", dirty)
 	}
 	got, sums := make([]uint64, 3), make([]uint64, 3)
 	testkit.Check(t, c.Digest(ctx, 5, 42, 4096, 2*block.DigestBlock+1, got))
@@ -115,7 +115,7 @@ func writeAndVerify(t *testing.T, c *Client) {
 func TestContent(t *testing.T) {
 	for _, kind := range []struct{ slow, cached, posts bool }{{}, {slow: true}, {slow: true, cached: true}, {slow: true, posts: true}} {
 		t.Run(fmt.Sprintf("%+v", kind), func(t *testing.T) {
-			m := newCopy()
+			m := newReplica()
 			m.slow, m.cached, m.posts = kind.slow, kind.cached, kind.posts
 			writeAndVerify(t, dial(t, m))
 			m.mu.Lock()
@@ -128,7 +128,7 @@ func TestContent(t *testing.T) {
 }
 
 func TestTheLargestPayload(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	c := dial(t, m)
 	p := bytes.Repeat([]byte("gabion"), block.MaxPayload/6+1)[:block.MaxPayload]
 	done := newPosted()
@@ -149,7 +149,7 @@ func TestTheLargestPayload(t *testing.T) {
 }
 
 func TestErrors(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	c := dial(t, m)
 	w := &block.IO{Op: block.OpWrite, Generation: 1, Length: 4096, Data: make([]byte, 4096)}
 	m.full = true
@@ -182,16 +182,16 @@ func TestErrors(t *testing.T) {
 // A call ends with its context, and its late reply is dropped. Cancelling a seal or a call that
 // removes data also closes the connection.
 func TestCallsEndWithTheirContext(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	m.gate = make(chan struct{})
 	c, other := dial(t, m), dial(t, m)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if err := other.Arrive(ctx, 1, []block.RunIndex{1}); !errors.Is(err, context.Canceled) || !errors.Is(other.Err(), block.ErrUnavailable) {
+	if err := other.Arrive(ctx, 1, []block.GroupIndex{1}); !errors.Is(err, context.Canceled) || !errors.Is(other.Err(), block.ErrUnavailable) {
 		t.Errorf("an arrival that was given up: %v; after it the connection is %v", err, other.Err())
 	}
 	third := dial(t, m)
-	if err := third.Cut(ctx, 1, block.Cut{Size: 4096}); !errors.Is(err, context.Canceled) || !errors.Is(third.Err(), block.ErrUnavailable) {
+	if err := third.StartClone(ctx, 1, block.Clone{Size: 4096}); !errors.Is(err, context.Canceled) || !errors.Is(third.Err(), block.ErrUnavailable) {
 		t.Errorf("a cut that was given up: %v; after it the connection is %v", err, third.Err())
 	}
 	if err := c.Sync(ctx, 1); !errors.Is(err, block.ErrUnavailable) || !errors.Is(err, context.Canceled) {
@@ -209,7 +209,7 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 
 // A fault at "link.request" fails a request before it reaches the replica.
 func TestFaults(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	s := server(t, m)
 	s.cfg.Fault = new(fault.Set)
 	testkit.Check(t, s.cfg.Fault.Arm(fault.Rule{Point: "link.request", Match: hello.Volume.String(), Error: "nospace", Count: 1}))
@@ -228,7 +228,7 @@ func TestFaults(t *testing.T) {
 }
 
 func TestRefusedHellos(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	s := server(t, m)
 	addr := listen(t, s)
 	for name, c := range map[string]struct {
@@ -246,7 +246,7 @@ func TestRefusedHellos(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	s.cfg.Open = func(context.Context, Hello) (member.Local, error) {
+	s.cfg.Open = func(context.Context, Hello) (replicaio.Local, error) {
 		return nil, fmt.Errorf("%w: the disk is away", block.ErrUnavailable)
 	}
 	if _, err := new(Dialer).Dial(t.Context(), addr, hello); !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), "the disk is away") {
@@ -258,7 +258,7 @@ func TestRefusedHellos(t *testing.T) {
 }
 
 func TestSealOfTheLargestVolumeAfterAMove(t *testing.T) {
-	c := dial(t, newCopy())
+	c := dial(t, newReplica())
 	_, err := c.Seal(t.Context(), block.Seal{Generation: 5, Size: block.MaxVolumeSize, Moved: 4})
 	testkit.Check(t, err)
 }

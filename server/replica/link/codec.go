@@ -11,40 +11,40 @@ import (
 
 var errPayload = fmt.Errorf("link: %w: malformed payload", block.ErrCorrupt)
 
-func putRuns(runs []block.RunIndex) []byte {
-	p := make([]byte, 0, 4*len(runs))
-	for _, r := range runs {
+func putGroups(groups []block.GroupIndex) []byte {
+	p := make([]byte, 0, 4*len(groups))
+	for _, r := range groups {
 		p = le.AppendUint32(p, uint32(r))
 	}
 	return p
 }
 
-func decodeRuns(p []byte) []block.RunIndex {
-	runs := make([]block.RunIndex, len(p)/4)
-	for i := range runs {
-		runs[i] = block.RunIndex(le.Uint32(p[4*i:]))
+func decodeGroups(p []byte) []block.GroupIndex {
+	groups := make([]block.GroupIndex, len(p)/4)
+	for i := range groups {
+		groups[i] = block.GroupIndex(le.Uint32(p[4*i:]))
 	}
-	return runs
+	return groups
 }
 
 // putClone encodes the fields of a clone request that are not in the header. The description comes
 // last, as whole words: its text, padding, and the text's length.
-func putClone(c block.Cut) []byte {
-	p := slices.Concat(c.Volume.UUID[:], []byte(c.Name), putRuns(c.Runs), []byte(c.Description), make([]byte, -len(c.Description)&3))
+func putClone(c block.Clone) []byte {
+	p := slices.Concat(c.Volume.UUID[:], []byte(c.Name), putGroups(c.ExtentGroups), []byte(c.Description), make([]byte, -len(c.Description)&3))
 	return le.AppendUint32(p, uint32(len(c.Description)))
 }
 
 // decodeClone reads a request that check has accepted.
-func decodeClone(r *request, p []byte) (block.Cut, error) {
+func decodeClone(r *request, p []byte) (block.Clone, error) {
 	words := p[volumeSize+r.offset : len(p)-4]
 	length := int64(le.Uint32(p[len(p)-4:]))
 	description := int64(len(words)) - (length+3)&^3
 	if description < 0 {
-		return block.Cut{}, errPayload
+		return block.Clone{}, errPayload
 	}
-	return block.Cut{
+	return block.Clone{
 		Volume: decodeVolume(p), Name: string(p[volumeSize:][:r.offset]), Size: r.length, Generation: block.Generation(r.number),
-		Runs: decodeRuns(words[:description]), Description: string(words[description:][:length]),
+		ExtentGroups: decodeGroups(words[:description]), Description: string(words[description:][:length]),
 		Snapshot: r.flags&flagSnapshot != 0, Identical: r.flags&flagIdentical != 0,
 	}, nil
 }
@@ -67,7 +67,7 @@ func putSealed(s block.Sealed) []byte {
 	for _, e := range s.Lost {
 		p = le.AppendUint32(p, uint32(e))
 	}
-	return le.AppendUint64(append(p, putRuns(s.Unsettled)...), uint64(s.Stamp))
+	return le.AppendUint64(append(p, putGroups(s.Unsettled)...), uint64(s.Stamp))
 }
 
 func decodeSealed(p []byte) (s block.Sealed, err error) {
@@ -86,7 +86,7 @@ func decodeSealed(p []byte) (s block.Sealed, err error) {
 		return s, errPayload
 	}
 	if lost < len(p) {
-		s.Unsettled = decodeRuns(p[lost:])
+		s.Unsettled = decodeGroups(p[lost:])
 	}
 	for p = p[:lost]; len(p) > 0; p = p[4:] {
 		s.Lost = append(s.Lost, block.ExtentIndex(le.Uint32(p)))
@@ -100,24 +100,24 @@ func splitStamp(p []byte) (rest []byte, s block.Stamp) {
 	return p[:n], block.Stamp(le.Uint64(p[n:]))
 }
 
-func putMarks(marks []block.ExtentMarks) []byte {
-	p := make([]byte, 0, marksSize*len(marks))
-	for _, m := range marks {
+func putDirtyExtents(dirty []block.DirtyExtent) []byte {
+	p := make([]byte, 0, dirtyExtentSize*len(dirty))
+	for _, m := range dirty {
 		p = le.AppendUint32(p, uint32(m.Extent))
 		p = le.AppendUint64(p, m.Regions)
 	}
 	return p
 }
 
-func decodeMarks(p []byte) ([]block.ExtentMarks, error) {
-	if len(p)%marksSize != 0 {
+func decodeDirtyExtents(p []byte) ([]block.DirtyExtent, error) {
+	if len(p)%dirtyExtentSize != 0 {
 		return nil, errPayload
 	}
-	marks := make([]block.ExtentMarks, len(p)/marksSize)
-	for i := range marks {
-		marks[i] = block.ExtentMarks{Extent: block.ExtentIndex(le.Uint32(p[marksSize*i:])), Regions: le.Uint64(p[marksSize*i+4:])}
+	dirty := make([]block.DirtyExtent, len(p)/dirtyExtentSize)
+	for i := range dirty {
+		dirty[i] = block.DirtyExtent{Extent: block.ExtentIndex(le.Uint32(p[dirtyExtentSize*i:])), Regions: le.Uint64(p[dirtyExtentSize*i+4:])}
 	}
-	return marks, nil
+	return dirty, nil
 }
 
 func putSums(sums []uint64) []byte {

@@ -16,13 +16,13 @@ func TestPayloadsOfVersion9(t *testing.T) {
 		want string
 	}{
 		"clone": {
-			putClone(block.Cut{Volume: block.VolumeID{UUID: id(7)}, Name: "abc", Runs: []block.RunIndex{1, 2}, Description: "hello"}),
+			putClone(block.Clone{Volume: block.VolumeID{UUID: id(7)}, Name: "abc", ExtentGroups: []block.GroupIndex{1, 2}, Description: "hello"}),
 			uuid("07") + " 616263 01000000 02000000 68656c6c6f 000000 05000000",
 		},
 		"sealed": {
 			putSealed(block.Sealed{
 				Incarnation: block.Incarnation{Boot: id(1), Process: id(2), Instance: id(3)}, Generation: 4, Unflushed: true, Layouts: true,
-				Lost: []block.ExtentIndex{5, 6}, Unsettled: []block.RunIndex{7}, Stamp: 8,
+				Lost: []block.ExtentIndex{5, 6}, Unsettled: []block.GroupIndex{7}, Stamp: 8,
 			}),
 			uuid("01") + uuid("02") + uuid("03") + " 0400000000000000 05 010000 05000000 06000000 07000000 0800000000000000",
 		},

@@ -15,22 +15,22 @@ import (
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/server/iosched"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // conn is a Server's side of one connection. Its reader starts the requests, and never waits for a
 // disk without a replacement (see turn), so that pings are answered even if the disk hangs.
 type conn struct {
-	srv    *Server
-	nc     net.Conn // the socket
-	entry  *socket.Entry
-	ctx    context.Context // ends with the connection
-	cancel context.CancelFunc
-	volume string // for faults and the log
-	disk   string
-	copy   member.Local
-	memory *budget.Conn // set with replica
-	name   linkName     // guarded by the Server's mu
+	srv     *Server
+	nc      net.Conn // the socket
+	entry   *socket.Entry
+	ctx     context.Context // ends with the connection
+	cancel  context.CancelFunc
+	volume  string // for faults and the log
+	disk    string
+	replica replicaio.Local
+	memory  *budget.Conn // set with replica
+	name    linkName     // guarded by the Server's mu
 
 	// Owned by the reader goroutine.
 	in        input
@@ -95,7 +95,7 @@ func (c *conn) readOn(err error) {
 		return
 	}
 	defer c.srv.gone(c)
-	if c.copy != nil && (errors.Is(err, block.ErrInvalid) || errors.Is(err, block.ErrCorrupt)) {
+	if c.replica != nil && (errors.Is(err, block.ErrInvalid) || errors.Is(err, block.ErrCorrupt)) {
 		c.srv.cfg.Log.Warn("closing a primary's connection after a protocol error",
 			"volume_id", c.volume, "disk_id", c.disk, "remote", c.nc.RemoteAddr().String(), "err", err)
 	}
@@ -103,8 +103,8 @@ func (c *conn) readOn(err error) {
 	c.entry.Leave()
 	c.startAll()
 	c.drain()
-	if c.copy != nil {
-		c.copy.Close()
+	if c.replica != nil {
+		c.replica.Close()
 		c.memory.Leave()
 	}
 	c.in.close()
@@ -151,7 +151,7 @@ func (c *conn) open(h Hello) error {
 	c.srv.leadsTo(c, h.Disk)
 	replica, err := c.srv.cfg.Open(ctx, h)
 	if err == nil {
-		c.copy = replica
+		c.replica = replica
 		c.srv.counters.accepted.Add(1)
 		c.joinBudget()
 	}
@@ -227,7 +227,7 @@ func (c *conn) small(r request, payload []byte) error {
 }
 
 func (r *request) needsNoDisk() bool {
-	return r.op == opPromise || r.op == opEndPromise || r.op == opEndCut
+	return r.op == opGrantLease || r.op == opEndLease || r.op == opAbortClone
 }
 
 // large receives a long payload directly into its final buffer, and starts the request.
@@ -298,10 +298,10 @@ func (c *conn) reply(cookie uint64, err error) {
 
 // flags returns the current reply flags.
 func (c *conn) flags() (flags uint16) {
-	if c.copy.Congested() || c.memory.Flowing() {
+	if c.replica.Congested() || c.memory.Flowing() {
 		flags |= flagCongested
 	}
-	if c.copy.Shared() {
+	if c.replica.Shared() {
 		flags |= flagShared
 	}
 	if c.entry.State() != nil {

@@ -14,43 +14,43 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 	case opSeal:
 		answer, err = c.seal(j)
 	case opStoreStamp:
-		err = c.copy.StoreStamp(c.ctx, g, block.Stamp(j.number))
-	case opPromise:
-		err = c.copy.Promise(c.ctx, g)
-	case opEndPromise:
-		c.copy.EndPromise(g)
-	case opBirth:
-		err = c.copy.Birth(c.ctx, g, decodeRuns(payload))
+		err = c.replica.StoreStamp(c.ctx, g, block.Stamp(j.number))
+	case opGrantLease:
+		err = c.replica.GrantLease(c.ctx, g)
+	case opEndLease:
+		c.replica.EndLease(g)
+	case opAllocate:
+		err = c.replica.Allocate(c.ctx, g, decodeGroups(payload))
 	case opRestore:
-		err = c.copy.Restore(c.ctx, g, decodeRuns(payload))
+		err = c.replica.Restore(c.ctx, g, decodeGroups(payload))
 	case opArrive:
-		err = c.copy.Arrive(c.ctx, g, decodeRuns(payload))
+		err = c.replica.Arrive(c.ctx, g, decodeGroups(payload))
 	case opSettle:
-		runs := decodeRuns(payload)
-		err = c.copy.Settle(c.ctx, g, runs[:j.number], runs[j.number:])
-	case opCut:
+		groups := decodeGroups(payload)
+		err = c.replica.Settle(c.ctx, g, groups[:j.number], groups[j.number:])
+	case opStartClone:
 		err = c.clone(j)
 	case opStoreLayout:
 		err = c.storeLayout(j)
-	case opFinishCut:
-		err = c.copy.FinishCut(c.ctx, g, decodeVolume(payload))
-	case opEndCut:
-		c.copy.EndCut(g, decodeVolume(payload))
+	case opFinishClone:
+		err = c.replica.FinishClone(c.ctx, g, decodeVolume(payload))
+	case opAbortClone:
+		c.replica.AbortClone(g, decodeVolume(payload))
 	case opGrow:
-		err = c.copy.Grow(c.ctx, g, j.length)
+		err = c.replica.Grow(c.ctx, g, j.length)
 	case opStatus:
 		var list []block.Status
-		list, err = c.copy.Status(nil, j.offset, j.length, int(j.number))
+		list, err = c.replica.Status(nil, j.offset, j.length, int(j.number))
 		answer = putStatus(list)
-	case opClearMarks:
-		err = c.clearMarks(j)
-	case opMarks:
-		var marks []block.ExtentMarks
-		marks, err = c.copy.Marks(c.ctx, g)
-		answer = putMarks(marks)
+	case opClearDirtyBits:
+		err = c.clearDirtyBits(j)
+	case opDirtyExtents:
+		var dirty []block.DirtyExtent
+		dirty, err = c.replica.DirtyExtents(c.ctx, g)
+		answer = putDirtyExtents(dirty)
 	case opDigest:
 		sums := make([]uint64, digests(j.length))
-		err = c.copy.Digest(c.ctx, g, j.number, j.offset, j.length, sums)
+		err = c.replica.Digest(c.ctx, g, j.number, j.offset, j.length, sums)
 		answer = putSums(sums)
 	case opFill, opOffer, opIsHole:
 		answer, err = c.fill(j)
@@ -68,10 +68,10 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 }
 
 func (c *conn) seal(j *job) ([]byte, error) {
-	runs, stamp := splitStamp(j.io.Data)
-	s, err := c.copy.Seal(c.ctx, block.Seal{
+	groups, stamp := splitStamp(j.io.Data)
+	s, err := c.replica.Seal(c.ctx, block.Seal{
 		Generation: j.generation, Admitted: block.Generation(j.number), Heir: j.flags&flagHeir != 0,
-		Size: j.length, Born: decodeRuns(runs), Moved: block.Generation(j.offset), Renew: j.flags&flagRenew != 0,
+		Size: j.length, Allocated: decodeGroups(groups), Moved: block.Generation(j.offset), Renew: j.flags&flagRenew != 0,
 		Checksums: j.flags&flagChecksums != 0, Layouts: j.flags&flagLayouts != 0, Stamp: stamp,
 	})
 	return putSealed(s), err
@@ -82,15 +82,15 @@ func (c *conn) clone(j *job) error {
 	if err != nil {
 		return err
 	}
-	return c.copy.Cut(c.ctx, j.generation, clone)
+	return c.replica.StartClone(c.ctx, j.generation, clone)
 }
 
-func (c *conn) clearMarks(j *job) error {
+func (c *conn) clearDirtyBits(j *job) error {
 	upto, equal := block.Sequence(j.number), j.flags&flagEqual != 0
 	if equal && j.flags&flagExpire != 0 {
-		return c.copy.ExpireMarks(c.ctx, j.generation, upto)
+		return c.replica.ExpireDirtyBits(c.ctx, j.generation, upto)
 	}
-	return c.copy.ClearMarks(c.ctx, j.generation, upto, equal)
+	return c.replica.ClearDirtyBits(c.ctx, j.generation, upto, equal)
 }
 
 func (c *conn) storeLayout(j *job) error {
@@ -98,5 +98,5 @@ func (c *conn) storeLayout(j *job) error {
 	if j.payload > 0 && errors.Is(err, block.ErrCorrupt) {
 		return err
 	}
-	return c.copy.StoreLayout(c.ctx, j.generation, l) // nil if it is empty or of a newer version
+	return c.replica.StoreLayout(c.ctx, j.generation, l) // nil if it is empty or of a newer version
 }

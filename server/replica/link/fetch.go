@@ -38,7 +38,7 @@ func (c *conn) fetch(j *job) ([]byte, error) {
 	}
 	q, found := j.inspection(), make([]block.Inspected, j.length/block.ChecksumBlock)
 	q.Skip = q.Blocks().Without(blocks)
-	if err := c.copy.Fetch(c.ctx, q, found, data); err != nil {
+	if err := c.replica.Fetch(c.ctx, q, found, data); err != nil {
 		return nil, err
 	}
 	return putFetched(blocks, found, data), nil

@@ -53,18 +53,18 @@ func (c *conn) fill(j *job) (answer []byte, err error) {
 	var blocks block.BlockSet
 	switch j.op {
 	case opIsHole:
-		hole, err := c.copy.IsHole(j.generation, j.offset, j.length)
+		hole, err := c.replica.IsHole(j.generation, j.offset, j.length)
 		return []byte{byte(bit(hole, 1))}, err
 	case opOffer:
 		words := make([]uint64, len(payload)/8)
 		if err = decodeSums(payload, words); err == nil {
-			blocks, err = c.copy.Offer(f, words[0], words[1:])
+			blocks, err = c.replica.Offer(f, words[0], words[1:])
 		}
 	case opFill:
 		scratch := c.srv.pools.Get(int(f.Length))
 		defer c.srv.pools.Put(scratch)
 		if err = decodeFill(f, payload, scratch.Data); err == nil {
-			blocks, err = c.copy.Fill(f)
+			blocks, err = c.replica.Fill(f)
 		}
 	}
 	return putSums(blocks[:]), err

@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
-func (m *memCopy) Fill(f *block.Fill) (written block.BlockSet, err error) {
+func (m *memReplica) Fill(f *block.Fill) (written block.BlockSet, err error) {
 	m.note("fill %d %d %v", f.Sequence, f.Blocks().Bytes()/block.FillBlock, f.Dirty)
 	data := f.Data
 	if data == nil {
@@ -22,12 +22,12 @@ func (m *memCopy) Fill(f *block.Fill) (written block.BlockSet, err error) {
 	})
 }
 
-func (m *memCopy) Offer(f *block.Fill, seed uint64, sums []uint64) (missing block.BlockSet, err error) {
+func (m *memReplica) Offer(f *block.Fill, seed uint64, sums []uint64) (missing block.BlockSet, err error) {
 	m.note("offer %d %v", f.Sequence, f.Dirty)
 	return m.selectBlocks(f, func(at int64, p []byte) bool { return le.Uint64(putOffer(p, seed)[8:]) != sums[at/block.FillBlock] })
 }
 
-func (m *memCopy) selectBlocks(f *block.Fill, differs func(at int64, p []byte) bool) (s block.BlockSet, err error) {
+func (m *memReplica) selectBlocks(f *block.Fill, differs func(at int64, p []byte) bool) (s block.BlockSet, err error) {
 	m.begin()
 	defer m.end()
 	if err := errors.Join(m.stale(f.Generation), m.check(f.Offset, f.Length)); err != nil {
@@ -41,12 +41,12 @@ func (m *memCopy) selectBlocks(f *block.Fill, differs func(at int64, p []byte) b
 	return s, nil
 }
 
-func (m *memCopy) IsHole(_ block.Generation, off, length int64) (bool, error) {
+func (m *memReplica) IsHole(_ block.Generation, off, length int64) (bool, error) {
 	return off == 0, m.check(off, length)
 }
 
 func TestFillSendsOnlyMissingBlocks(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	c := dial(t, m)
 	for _, step := range []struct {
 		blocks  string // one letter per block; empty for zeros

@@ -18,21 +18,21 @@ const (
 	opTrim
 	opZero
 	opSeal
-	opBirth
+	opAllocate
 	opGrow
 	opSync
 	opStatus
-	opClearMarks
-	opMarks
+	opClearDirtyBits
+	opDirtyExtents
 	opDigest
 	opRestore
-	opPromise
-	opEndPromise
+	opGrantLease
+	opEndLease
 	opArrive
 	opSettle
-	opCut
-	opFinishCut
-	opEndCut
+	opStartClone
+	opFinishClone
+	opAbortClone
 	opFill
 	opOffer
 	opIsHole
@@ -53,7 +53,7 @@ const (
 const (
 	_          = 1 << iota // not used
 	flagNoHole             // for opZero
-	flagEqual              // for opClearMarks
+	flagEqual              // for opClearDirtyBits
 	flagRenew              // for opSeal
 	flagHeir               // for opSeal
 	flagDirty              // for opFill and opOffer
@@ -65,10 +65,10 @@ const (
 	flagData        = flagDirty     // for opFetch: the reply has the blocks too
 	flagLayouts     = flagDirty     // for opSeal
 	flagSyncFollows = flagDirty     // for opWrite: the next request is an opChainedSync
-	flagSnapshot    = flagEqual     // for opCut
-	flagIdentical   = flagRenew     // for opCut
-	flagExpire      = flagHeir      // for opClearMarks, with flagEqual
-	flagDescribed   = flagDirty     // for opCut, which requires it: the payload ends with a description
+	flagSnapshot    = flagEqual     // for opStartClone
+	flagIdentical   = flagRenew     // for opStartClone
+	flagExpire      = flagHeir      // for opClearDirtyBits, with flagEqual
+	flagDescribed   = flagDirty     // for opStartClone, which requires it: the payload ends with a description
 )
 
 const (
@@ -85,9 +85,9 @@ const (
 	maxDigest = 1 << 30 // bytes compared by one request
 	maxName   = 4 << 10 // bytes of a new volume's name
 
-	volumeSize = 16 // bytes of a volume's id
-	statusSize = 16 // bytes of a descriptor
-	marksSize  = 12 // bytes of an extent's dirty-bit entry
+	volumeSize      = 16 // bytes of a volume's id
+	statusSize      = 16 // bytes of a descriptor
+	dirtyExtentSize = 12 // bytes of an extent's dirty-bit entry
 
 	blockSetSize = 32 // bytes of a block.BlockSet
 )
@@ -102,7 +102,7 @@ type request struct {
 	payload    int    // bytes that follow
 	cookie     uint64 // echoed in the reply; 0 for pings only
 	generation block.Generation
-	// number is the sequence for mutations and ClearMarks, the limit for status, the seed
+	// number is the sequence for mutations and ClearDirtyBits, the limit for status, the seed
 	// for digest, Seal.Admitted for seal, the count of extent groups to keep for settle, the
 	// new volume's generation for StartClone, the stamp to store, and the channel to bind.
 	number uint64
@@ -169,7 +169,7 @@ func decodeRequest(p []byte) (r request, sum uint32, err error) {
 // check rejects malformed requests. It bounds every value for which a server allocates memory.
 func (r *request) check() error {
 	// A seal's offset is a generation, and that of a StartClone is checked below.
-	if r.offset < 0 || r.length < 0 || r.length > block.MaxVolumeSize || r.op != opSeal && r.op != opCut && r.offset > block.MaxVolumeSize-r.length {
+	if r.offset < 0 || r.length < 0 || r.length > block.MaxVolumeSize || r.op != opSeal && r.op != opStartClone && r.offset > block.MaxVolumeSize-r.length {
 		return fmt.Errorf("%w: %d bytes at %d are beyond any volume", block.ErrInvalid, r.length, r.offset)
 	}
 	ok := false
@@ -196,14 +196,14 @@ func (r *request) check() error {
 		ok = r.payload == 0 && r.length > 0
 	case opSeal:
 		ok = r.payload%4 == 0 && r.payload <= block.MaxPayload && r.payload >= stampSize
-	case opBirth, opRestore, opArrive:
+	case opAllocate, opRestore, opArrive:
 		ok = r.payload%4 == 0 && r.payload <= block.MaxPayload
 	case opSettle:
 		ok = r.payload%4 == 0 && r.payload <= block.MaxPayload && r.number <= uint64(r.payload/4)
-	case opCut:
+	case opStartClone:
 		words := int64(r.payload) - volumeSize - r.offset
 		ok = r.payload <= block.MaxPayload && r.offset <= maxName && words > 0 && words%4 == 0 && r.flags&flagDescribed != 0
-	case opFinishCut, opEndCut:
+	case opFinishClone, opAbortClone:
 		ok = r.payload == volumeSize
 	case opName, opBind:
 		ok = r.payload == len(linkName{}) && r.number <= maxChannels
@@ -211,7 +211,7 @@ func (r *request) check() error {
 		ok = r.payload == 0 && r.length > 0 && r.number > 0 && r.number <= maxStatus
 	case opDigest:
 		ok = r.payload == 0 && r.length > 0 && r.length <= maxDigest
-	case opPing, opGrow, opSync, opChainedSync, opClearMarks, opMarks, opPromise, opEndPromise, opStartTLS, opStale, opStoreStamp:
+	case opPing, opGrow, opSync, opChainedSync, opClearDirtyBits, opDirtyExtents, opGrantLease, opEndLease, opStartTLS, opStale, opStoreStamp:
 		ok = r.payload == 0
 	}
 	if !ok || r.channel != 0 && !r.suitsTrunk() {
@@ -256,7 +256,7 @@ func (r *request) maxAnswer() int {
 		return maxBlocks*inspectedSize + int(r.length)
 	case opCompare:
 		return blockSets(r.length) * blockSetSize
-	case opSeal, opMarks, opStale:
+	case opSeal, opDirtyExtents, opStale:
 		return block.MaxPayload
 	}
 	return 0

@@ -33,7 +33,7 @@ func raw(tb testing.TB, addr string) net.Conn {
 
 // A server closes a connection that violates the protocol, and keeps serving.
 func TestHostileClients(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	m.gate = make(chan struct{})
 	defer close(m.gate)
 	addr := listen(t, server(t, m))
@@ -50,13 +50,13 @@ func TestHostileClients(t *testing.T) {
 		"negative":          frame(request{op: opTrim, cookie: 1, offset: -1 << 40, length: 1 << 41}, nil),
 		"endless read":      frame(request{op: opRead, cookie: 1, length: block.MaxPayload + 1}, nil),
 		"endless digest":    frame(request{op: opDigest, cookie: 1, length: maxDigest + 1}, nil),
-		"odd runs":          frame(request{op: opBirth, cookie: 1}, []byte{1, 2, 3}),
+		"odd runs":          frame(request{op: opAllocate, cookie: 1}, []byte{1, 2, 3}),
 		"more than all":     frame(request{op: opSettle, cookie: 1, number: 2}, []byte{1, 0, 0, 0}),
-		"a name and no id":  frame(request{op: opCut, flags: flagDescribed, cookie: 1, offset: 4}, make([]byte, 16)),
-		"no description":    frame(request{op: opCut, cookie: 1}, make([]byte, 20)),
+		"a name and no id":  frame(request{op: opStartClone, flags: flagDescribed, cookie: 1, offset: 4}, make([]byte, 16)),
+		"no description":    frame(request{op: opStartClone, cookie: 1}, make([]byte, 20)),
 		"no stamp":          frame(request{op: opSeal, cookie: 1}, make([]byte, 4)),
-		"a long name":       frame(request{op: opCut, flags: flagDescribed, cookie: 1, offset: maxName + 4}, make([]byte, 16+maxName+8)),
-		"a short id":        frame(request{op: opEndCut, cookie: 1}, make([]byte, 15)),
+		"a long name":       frame(request{op: opStartClone, flags: flagDescribed, cookie: 1, offset: maxName + 4}, make([]byte, 16+maxName+8)),
+		"a short id":        frame(request{op: opAbortClone, cookie: 1}, make([]byte, 15)),
 		"unbound channel":   frame(request{op: opSync, cookie: 1, channel: 1}, nil),
 		"long on a channel": frame(request{op: opWrite, cookie: 1, channel: 1, length: 2 * smallSize}, make([]byte, 2*smallSize)),
 		"a short link name": frame(request{op: opName, cookie: 1}, make([]byte, 15)),
@@ -163,7 +163,7 @@ func (f *flipping) Write(p []byte) (int, error) {
 
 // A corrupt frame never changes the replica or is accepted as a reply, wherever the damage is.
 func TestDamagedFrames(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	s := server(t, m)
 	p := bytes.Repeat([]byte{7}, 64)
 	for at := range requestSize + len(p) {
@@ -207,9 +207,9 @@ func FuzzServer(f *testing.F) {
 	name := make([]byte, len(linkName{}))
 	f.Add(slices.Concat(frame(request{op: opName, cookie: 1}, name), frame(request{op: opBind, cookie: 2, number: 1}, name),
 		frame(request{op: opRead, cookie: 3, channel: 1, generation: 1, length: 512}, nil)))
-	cut := block.Cut{Name: "copy", Runs: []block.RunIndex{0, 7}}
-	f.Add(frame(request{op: opCut, flags: flagDescribed, cookie: 1, generation: 1, offset: 4, length: 4096}, putClone(cut)))
-	f.Add(frame(request{op: opFinishCut, cookie: 1, generation: 1}, make([]byte, volumeSize)))
+	clone := block.Clone{Name: "copy", ExtentGroups: []block.GroupIndex{0, 7}}
+	f.Add(frame(request{op: opStartClone, flags: flagDescribed, cookie: 1, generation: 1, offset: 4, length: 4096}, putClone(clone)))
+	f.Add(frame(request{op: opFinishClone, cookie: 1, generation: 1}, make([]byte, volumeSize)))
 	f.Add(frame(request{op: opResolve, cookie: 1, generation: 1}, putVerdicts([]block.Verdict{{Kind: block.Save, Offset: 4096}})))
 	f.Add(frame(request{op: opOffer, cookie: 1, generation: 1, length: 4096}, putOffer(make([]byte, 4096), 7)))
 	f.Add(frame(request{op: opFill, cookie: 1, generation: 1, length: 8192}, putSums([]uint64{2, 0, 0, 0})))
@@ -222,7 +222,7 @@ func FuzzServer(f *testing.F) {
 			le.PutUint32(q[52:], checksum(q[:52]))
 			at += requestSize + n
 		}
-		m := &memCopy{data: make([]byte, 64<<10), sealed: 1}
+		m := &memReplica{data: make([]byte, 64<<10), sealed: 1}
 		s := server(t, m)
 		a, b := net.Pipe()
 		s.accept(b)
@@ -240,9 +240,9 @@ func FuzzServer(f *testing.F) {
 
 // FuzzReply sends a client anything in answer to a call.
 func FuzzReply(f *testing.F) {
-	f.Add([]byte{}, uint8(opMarks))
+	f.Add([]byte{}, uint8(opDirtyExtents))
 	f.Add(make([]byte, sealedSize+stampSize), uint8(opSeal))
-	f.Add(putSealed(block.Sealed{Lost: []block.ExtentIndex{1, 2}, Unsettled: []block.RunIndex{3}}), uint8(opSeal))
+	f.Add(putSealed(block.Sealed{Lost: []block.ExtentIndex{1, 2}, Unsettled: []block.GroupIndex{3}}), uint8(opSeal))
 	f.Fuzz(func(t *testing.T, p []byte, op uint8) {
 		switch opcode(op) {
 		case opSeal:
@@ -252,8 +252,8 @@ func FuzzReply(f *testing.F) {
 			if s, err := decodeSealed(p); err == nil && !bytes.HasSuffix(p, le.AppendUint64(nil, uint64(s.Stamp))) {
 				t.Error("not the same stamp")
 			}
-		case opMarks:
-			if marks, err := decodeMarks(p); err == nil && !bytes.Equal(putMarks(marks), p) {
+		case opDirtyExtents:
+			if dirty, err := decodeDirtyExtents(p); err == nil && !bytes.Equal(putDirtyExtents(dirty), p) {
 				t.Error("not the same")
 			}
 		case opStatus:
@@ -278,7 +278,7 @@ func TestServerAcceptsOnlyClientsWithItsVersion(t *testing.T) {
 		{10, 10, block.ErrUnsupported},
 	} {
 		a, b := net.Pipe()
-		server(t, newCopy()).accept(b)
+		server(t, newReplica()).accept(b)
 		testkit.Check(t, greeting{newest: c.newest, oldest: c.oldest, payload: text}.send(a))
 		g := testkit.Must(receive(a))
 		if err := errorOf(g.status, g.payload); !errors.Is(err, c.want) || g.newest != 9 || g.oldest != 9 {

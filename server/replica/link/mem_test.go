@@ -13,7 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/iosched"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 	"go.uber.org/goleak"
 )
 
@@ -26,9 +26,9 @@ var hello = Hello{
 	Name: "data", Size: 64 << 20, Version: 7, Policy: map[string]string{"replicas": "3"},
 }
 
-// memCopy is an in-memory replica: quick, slow (nothing completes inline) or held (nothing
+// memReplica is an in-memory replica: quick, slow (nothing completes inline) or held (nothing
 // completes until the gate is closed). It can accept cached writes, or posted reads and writes.
-type memCopy struct {
+type memReplica struct {
 	hello  Hello
 	slow   bool
 	cached bool
@@ -39,26 +39,26 @@ type memCopy struct {
 
 	reserveWaits bool // for the gate
 
-	mu      sync.Mutex
-	data    []byte
-	sealed  block.Generation
-	born    []block.RunIndex
-	credits int
-	full    bool
-	calls   []string
-	running int
-	err     error // of every write
+	mu        sync.Mutex
+	data      []byte
+	sealed    block.Generation
+	allocated []block.GroupIndex
+	credits   int
+	full      bool
+	calls     []string
+	running   int
+	err       error // of every write
 }
 
-func newCopy() *memCopy { return &memCopy{data: make([]byte, hello.Size), sealed: 1} }
+func newReplica() *memReplica { return &memReplica{data: make([]byte, hello.Size), sealed: 1} }
 
-// handle is one connection's access to a memCopy.
+// handle is one connection's access to a memReplica.
 type handle struct {
-	*memCopy
+	*memReplica
 	queue *iosched.Queue
 }
 
-func (m *memCopy) open() handle { return handle{m, iosched.New(nil).Queue(m)} }
+func (m *memReplica) open() handle { return handle{m, iosched.New(nil).Queue(m)} }
 
 func (h handle) Start(r iosched.Request, in *iosched.Batch) { h.queue.Start(r, in) }
 
@@ -70,28 +70,28 @@ func (handle) Shared() bool              { return false }
 func (handle) Err() error                { return nil }
 func (handle) Close()                    {}
 
-func (m *memCopy) check(off, length int64) error {
+func (m *memReplica) check(off, length int64) error {
 	if off+length > int64(len(m.data)) {
 		return fmt.Errorf("%w: beyond the end", block.ErrInvalid)
 	}
 	return nil
 }
 
-func (m *memCopy) stale(g block.Generation) error {
+func (m *memReplica) stale(g block.Generation) error {
 	if g != m.sealed {
 		return fmt.Errorf("%w: generation %d at %d", block.ErrStale, g, m.sealed)
 	}
 	return nil
 }
 
-func (m *memCopy) note(format string, args ...any) {
+func (m *memReplica) note(format string, args ...any) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.calls = append(m.calls, fmt.Sprintf(format, args...))
 }
 
 // begin counts an operation that may block, holds it, and takes mu; end ends it.
-func (m *memCopy) begin() {
+func (m *memReplica) begin() {
 	m.mu.Lock()
 	m.running++
 	m.mu.Unlock()
@@ -101,12 +101,12 @@ func (m *memCopy) begin() {
 	m.mu.Lock()
 }
 
-func (m *memCopy) end() {
+func (m *memReplica) end() {
 	m.running--
 	m.mu.Unlock()
 }
 
-func (m *memCopy) Seal(_ context.Context, by block.Seal) (block.Sealed, error) {
+func (m *memReplica) Seal(_ context.Context, by block.Seal) (block.Sealed, error) {
 	m.begin()
 	defer m.end()
 	if by.Generation < m.sealed {
@@ -114,92 +114,92 @@ func (m *memCopy) Seal(_ context.Context, by block.Seal) (block.Sealed, error) {
 	}
 	s := block.Sealed{
 		Incarnation: block.Incarnation{Boot: id(4), Process: id(5), Instance: id(6)},
-		Generation:  m.sealed, Suspect: by.Checksums, Layouts: by.Layouts, Unflushed: true, Lost: []block.ExtentIndex{3, 1 << 20}, Unsettled: []block.RunIndex{4, 1 << 16},
+		Generation:  m.sealed, Suspect: by.Checksums, Layouts: by.Layouts, Unflushed: true, Lost: []block.ExtentIndex{3, 1 << 20}, Unsettled: []block.GroupIndex{4, 1 << 16},
 	}
-	m.sealed, m.born = by.Generation, by.Born
+	m.sealed, m.allocated = by.Generation, by.Allocated
 	m.calls = append(m.calls, fmt.Sprintf("seal %+v", by))
 	return s, nil
 }
 
-func (m *memCopy) Promise(_ context.Context, g block.Generation) error {
+func (m *memReplica) GrantLease(_ context.Context, g block.Generation) error {
 	m.note("promise %d", g)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.stale(g)
 }
 
-func (m *memCopy) EndPromise(g block.Generation) { m.note("end promise %d", g) }
+func (m *memReplica) EndLease(g block.Generation) { m.note("end promise %d", g) }
 
-func (m *memCopy) Birth(_ context.Context, g block.Generation, runs []block.RunIndex) error {
-	m.note("birth %d %v", g, runs)
+func (m *memReplica) Allocate(_ context.Context, g block.Generation, groups []block.GroupIndex) error {
+	m.note("birth %d %v", g, groups)
 	return nil
 }
 
-func (m *memCopy) Restore(_ context.Context, g block.Generation, runs []block.RunIndex) error {
-	m.note("birth %d %v", g, runs)
+func (m *memReplica) Restore(_ context.Context, g block.Generation, groups []block.GroupIndex) error {
+	m.note("birth %d %v", g, groups)
 	return nil
 }
 
-func (m *memCopy) Arrive(_ context.Context, g block.Generation, runs []block.RunIndex) error {
+func (m *memReplica) Arrive(_ context.Context, g block.Generation, groups []block.GroupIndex) error {
 	m.begin()
 	defer m.end()
-	m.calls = append(m.calls, fmt.Sprintf("arrive %d %v", g, runs))
+	m.calls = append(m.calls, fmt.Sprintf("arrive %d %v", g, groups))
 	return nil
 }
 
-func (m *memCopy) Settle(_ context.Context, g block.Generation, here, gone []block.RunIndex) error {
+func (m *memReplica) Settle(_ context.Context, g block.Generation, here, gone []block.GroupIndex) error {
 	m.note("settle %d %v %v", g, here, gone)
 	return nil
 }
 
-func (m *memCopy) Cut(_ context.Context, g block.Generation, cut block.Cut) error {
+func (m *memReplica) StartClone(_ context.Context, g block.Generation, clone block.Clone) error {
 	m.begin()
 	defer m.end()
-	m.calls = append(m.calls, fmt.Sprintf("cut %d %+v", g, cut))
+	m.calls = append(m.calls, fmt.Sprintf("cut %d %+v", g, clone))
 	return nil
 }
 
-func (m *memCopy) FinishCut(_ context.Context, g block.Generation, volume block.VolumeID) error {
+func (m *memReplica) FinishClone(_ context.Context, g block.Generation, volume block.VolumeID) error {
 	m.note("finish cut %d %v", g, volume)
 	return nil
 }
 
-func (m *memCopy) EndCut(g block.Generation, volume block.VolumeID) {
+func (m *memReplica) AbortClone(g block.Generation, volume block.VolumeID) {
 	m.note("end cut %d %v", g, volume)
 }
 
-func (m *memCopy) Grow(_ context.Context, g block.Generation, size int64) error {
+func (m *memReplica) Grow(_ context.Context, g block.Generation, size int64) error {
 	m.note("grow %d %d", g, size)
 	return nil
 }
 
-func (m *memCopy) StoreStamp(_ context.Context, g block.Generation, s block.Stamp) error {
+func (m *memReplica) StoreStamp(_ context.Context, g block.Generation, s block.Stamp) error {
 	m.note("stamp %d %d", g, s)
 	return nil
 }
 
-func (m *memCopy) Sync(_ context.Context, g block.Generation) error {
+func (m *memReplica) Sync(_ context.Context, g block.Generation) error {
 	m.begin()
 	defer m.end()
 	m.calls = append(m.calls, fmt.Sprintf("sync %d", g))
 	return m.err
 }
 
-func (m *memCopy) ExpireMarks(_ context.Context, g block.Generation, upto block.Sequence) error {
+func (m *memReplica) ExpireDirtyBits(_ context.Context, g block.Generation, upto block.Sequence) error {
 	m.note("expire %d %d", g, upto)
 	return nil
 }
 
-func (m *memCopy) ClearMarks(_ context.Context, g block.Generation, upto block.Sequence, equal bool) error {
+func (m *memReplica) ClearDirtyBits(_ context.Context, g block.Generation, upto block.Sequence, equal bool) error {
 	m.note("clear %d %d %v", g, upto, equal)
 	return nil
 }
 
-func (m *memCopy) Marks(context.Context, block.Generation) ([]block.ExtentMarks, error) {
-	return []block.ExtentMarks{{Extent: 1, Regions: 1 << 63}, {Extent: 9, Regions: 5}}, nil
+func (m *memReplica) DirtyExtents(context.Context, block.Generation) ([]block.DirtyExtent, error) {
+	return []block.DirtyExtent{{Extent: 1, Regions: 1 << 63}, {Extent: 9, Regions: 5}}, nil
 }
 
-func (m *memCopy) Digest(_ context.Context, _ block.Generation, seed uint64, off, length int64, sums []uint64) error {
+func (m *memReplica) Digest(_ context.Context, _ block.Generation, seed uint64, off, length int64, sums []uint64) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := m.check(off, length); err != nil {
@@ -214,9 +214,9 @@ func (m *memCopy) Digest(_ context.Context, _ block.Generation, seed uint64, off
 	return nil
 }
 
-func (m *memCopy) TryReserve(io *block.IO) bool { return !m.reserveWaits && m.Reserve(io) == nil }
+func (m *memReplica) TryReserve(io *block.IO) bool { return !m.reserveWaits && m.Reserve(io) == nil }
 
-func (m *memCopy) Reserve(*block.IO) error {
+func (m *memReplica) Reserve(*block.IO) error {
 	if m.reserveWaits {
 		<-m.gate
 	}
@@ -229,13 +229,13 @@ func (m *memCopy) Reserve(*block.IO) error {
 	return nil
 }
 
-func (m *memCopy) Release(*block.IO) {
+func (m *memReplica) Release(*block.IO) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.credits--
 }
 
-func (m *memCopy) Execute(t block.Transfer) (bool, error) {
+func (m *memReplica) Execute(t block.Transfer) (bool, error) {
 	switch io := t.IO; {
 	case t.Wait == block.WaitForNothing:
 		return m.TryPost(io, t.Done), nil
@@ -250,16 +250,16 @@ func (m *memCopy) Execute(t block.Transfer) (bool, error) {
 	}
 }
 
-func (*memCopy) TrySync(block.Generation) bool { return false }
+func (*memReplica) TrySync(block.Generation) bool { return false }
 
-func (m *memCopy) WriteCached(io *block.IO) (bool, error) {
+func (m *memReplica) WriteCached(io *block.IO) (bool, error) {
 	if !m.cached && (m.slow || m.posts || m.gate != nil) {
 		return false, nil
 	}
 	return true, m.Write(io)
 }
 
-func (m *memCopy) TryPost(io *block.IO, c block.Completion) bool {
+func (m *memReplica) TryPost(io *block.IO, c block.Completion) bool {
 	if !m.posts {
 		return false
 	}
@@ -277,7 +277,7 @@ func (m *memCopy) TryPost(io *block.IO, c block.Completion) bool {
 	return true
 }
 
-func (m *memCopy) Submit(bool) {
+func (m *memReplica) Submit(bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, f := range m.begun {
@@ -286,13 +286,13 @@ func (m *memCopy) Submit(bool) {
 	m.begun = nil
 }
 
-func (m *memCopy) Write(io *block.IO) error {
+func (m *memReplica) Write(io *block.IO) error {
 	m.begin()
 	defer m.end()
 	return m.write(io)
 }
 
-func (m *memCopy) write(io *block.IO) error {
+func (m *memReplica) write(io *block.IO) error {
 	m.credits--
 	if m.err != nil {
 		return m.err
@@ -312,7 +312,7 @@ func (m *memCopy) write(io *block.IO) error {
 	return nil
 }
 
-func (m *memCopy) TryRead(g block.Generation, p []byte, off int64) (bool, error) {
+func (m *memReplica) TryRead(g block.Generation, p []byte, off int64) (bool, error) {
 	if m.slow || m.gate != nil {
 		return false, nil
 	}
@@ -321,13 +321,13 @@ func (m *memCopy) TryRead(g block.Generation, p []byte, off int64) (bool, error)
 	return true, m.read(g, p, off)
 }
 
-func (m *memCopy) Read(g block.Generation, p []byte, off int64) error {
+func (m *memReplica) Read(g block.Generation, p []byte, off int64) error {
 	m.begin()
 	defer m.end()
 	return m.read(g, p, off)
 }
 
-func (m *memCopy) read(g block.Generation, p []byte, off int64) error {
+func (m *memReplica) read(g block.Generation, p []byte, off int64) error {
 	if err := m.check(off, int64(len(p))); err != nil {
 		return err
 	}
@@ -335,17 +335,17 @@ func (m *memCopy) read(g block.Generation, p []byte, off int64) error {
 	return m.stale(g)
 }
 
-func (m *memCopy) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
+func (m *memReplica) Status(dst []block.Status, off, length int64, limit int) ([]block.Status, error) {
 	m.begin()
 	defer m.end()
 	return append(dst, block.Status{Length: off, Zero: true}, block.Status{Length: length, Hole: true, Zero: true}, block.Status{Length: int64(limit)}), nil
 }
 
 // server returns a Server that exports the replica.
-func server(tb testing.TB, m *memCopy) *Server {
+func server(tb testing.TB, m *memReplica) *Server {
 	s := New(Config{
 		Cluster: hello.Cluster, Log: slog.New(slog.DiscardHandler),
-		Open: func(_ context.Context, h Hello) (member.Local, error) {
+		Open: func(_ context.Context, h Hello) (replicaio.Local, error) {
 			m.mu.Lock()
 			defer m.mu.Unlock()
 			m.hello = h
@@ -378,7 +378,7 @@ func listen(tb testing.TB, s *Server) string {
 }
 
 // dial returns a Client of the replica over loopback.
-func dial(tb testing.TB, m *memCopy) *Client {
+func dial(tb testing.TB, m *memReplica) *Client {
 	c, err := new(Dialer).Dial(tb.Context(), listen(tb, server(tb, m)), hello)
 	if err != nil {
 		tb.Fatal(err)

@@ -14,7 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/iosched"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 const mib = 1 << 20
@@ -23,17 +23,19 @@ const mib = 1 << 20
 type node struct {
 	*Server
 	t     *testing.T
-	disks [2]*memCopy
+	disks [2]*memReplica
 }
 
 const goodDisk, hungDisk = 0, 1
 
 func newNode(t *testing.T) *node {
 	n := &node{t: t, Server: server(t, nil)}
-	n.disks[goodDisk] = &memCopy{data: make([]byte, block.MaxPayload), sealed: 1}
-	n.disks[hungDisk], _ = hungCopy(t, false)
+	n.disks[goodDisk] = &memReplica{data: make([]byte, block.MaxPayload), sealed: 1}
+	n.disks[hungDisk], _ = hungReplica(t, false)
 	n.cfg.Budget = budget.New(budget.Minimum)
-	n.cfg.Open = func(_ context.Context, h Hello) (member.Local, error) { return n.disks[h.Disk.UUID[0]-1].open(), nil }
+	n.cfg.Open = func(_ context.Context, h Hello) (replicaio.Local, error) {
+		return n.disks[h.Disk.UUID[0]-1].open(), nil
+	}
 	return n
 }
 
@@ -151,7 +153,7 @@ func TestLeaseDoesNotWaitBehindReads(t *testing.T) {
 		if u := n.cfg.Budget.Usage(budget.Link); u.Waiting == 0 {
 			t.Errorf("%+v", u)
 		}
-		testkit.Check(t, c.Promise(t.Context(), 1))
+		testkit.Check(t, c.GrantLease(t.Context(), 1))
 	})
 }
 
@@ -159,7 +161,7 @@ func TestLeaseDoesNotWaitBehindReads(t *testing.T) {
 func TestQueuedReadsDoNotDeadlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t)
-		slow := &memCopy{data: make([]byte, mib), sealed: 1, gate: make(chan struct{})}
+		slow := &memReplica{data: make([]byte, mib), sealed: 1, gate: make(chan struct{})}
 		n.disks[goodDisk] = slow
 		post(n.link(hungDisk, 1), block.OpWrite, mib, 64)
 		c := n.link(goodDisk, 2)
@@ -177,7 +179,7 @@ func TestQueuedReadsDoNotDeadlock(t *testing.T) {
 
 func TestTrunkNeedsNoMemory(t *testing.T) {
 	b := newBundle(t)
-	m := smallCopy(true)
+	m := smallReplica(true)
 	c := b.link(m)
 	for range 2 { // the volume's guarantee, and all that it may borrow
 		hog := b.budget.Join(budget.Options{Source: budget.Link, Disk: c.hello.Disk.String(), Volume: c.hello.Volume.String()})

@@ -16,7 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/internal/testkit"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // A silent connection lives for as long as its server is heard on others, up to 30 s.
@@ -48,20 +48,20 @@ func TestBusyServerIsNotSilent(t *testing.T) {
 	}
 }
 
-type congestedCopy struct {
+type congestedReplica struct {
 	handle
 	congested atomic.Bool
 }
 
-func (c *congestedCopy) Congested() bool { return c.congested.Load() }
+func (c *congestedReplica) Congested() bool { return c.congested.Load() }
 
 func TestRepliesTellOfCongestion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := &congestedCopy{handle: newCopy().open()}
+		m := &congestedReplica{handle: newReplica().open()}
 		m.gate = make(chan struct{})
 		defer close(m.gate)
-		s := server(t, m.memCopy)
-		s.cfg.Open = func(context.Context, Hello) (member.Local, error) { return m, nil }
+		s := server(t, m.memReplica)
+		s.cfg.Open = func(context.Context, Hello) (replicaio.Local, error) { return m, nil }
 		c := pipe(t, s)
 		defer c.Close()
 		c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())
@@ -76,10 +76,10 @@ func TestRepliesTellOfCongestion(t *testing.T) {
 
 // A greeting that times out is repeated only if the server was heard meanwhile.
 func TestDialWithin(t *testing.T) {
-	m, d := newCopy(), new(Dialer)
+	m, d := newReplica(), new(Dialer)
 	s := server(t, m)
 	var hold atomic.Pointer[func()] // what the next greeting does instead of answering
-	s.cfg.Open = func(ctx context.Context, _ Hello) (member.Local, error) {
+	s.cfg.Open = func(ctx context.Context, _ Hello) (replicaio.Local, error) {
 		if f := hold.Swap(nil); f != nil {
 			(*f)()
 			<-ctx.Done()
@@ -90,7 +90,7 @@ func TestDialWithin(t *testing.T) {
 	other, err := d.Dial(t.Context(), addr, hello)
 	testkit.Check(t, err)
 	defer other.Close()
-	silent, busy := func() {}, func() { _ = other.Promise(t.Context(), 1) }
+	silent, busy := func() {}, func() { _ = other.GrantLease(t.Context(), 1) }
 	hold.Store(&silent)
 	if _, err := d.DialWithin(t.Context(), addr, hello, time.Second); !errors.Is(err, block.ErrUnavailable) {
 		t.Fatalf("a silent server: %v", err)
@@ -103,7 +103,7 @@ func TestDialWithin(t *testing.T) {
 
 // A connection that loses its packets ends although its server is heard on others.
 func TestDeadPathIsNotABusyServer(t *testing.T) {
-	c := dial(t, newCopy())
+	c := dial(t, newReplica())
 	raw, err := c.conn.(syscall.Conn).SyscallConn()
 	testkit.Check(t, err)
 	dropAll := &unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}}
@@ -127,20 +127,20 @@ func TestDeadPathIsNotABusyServer(t *testing.T) {
 	}
 }
 
-type sharedCopy struct {
+type sharedReplica struct {
 	handle
 	shared atomic.Bool
 }
 
-func (c *sharedCopy) Shared() bool { return c.shared.Load() }
+func (c *sharedReplica) Shared() bool { return c.shared.Load() }
 
 func TestRepliesTellOfSharedDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := &sharedCopy{handle: newCopy().open()}
+		m := &sharedReplica{handle: newReplica().open()}
 		m.gate = make(chan struct{})
 		defer close(m.gate)
-		s := server(t, m.memCopy)
-		s.cfg.Open = func(context.Context, Hello) (member.Local, error) { return m, nil }
+		s := server(t, m.memReplica)
+		s.cfg.Open = func(context.Context, Hello) (replicaio.Local, error) { return m, nil }
 		c := pipe(t, s)
 		defer c.Close()
 		c.start(&block.IO{Op: block.OpTrim, Generation: 1, Length: 4096}, newPosted())

@@ -15,7 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/wait"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Config configures a Server.
@@ -23,7 +23,7 @@ type Config struct {
 	Cluster block.ClusterID
 	// Open finds the requested replica without writing anything. It is called once per connection
 	// and must return a separate handle each time, because a handle holds the fence ticket of its seal.
-	Open func(ctx context.Context, h Hello) (member.Local, error)
+	Open func(ctx context.Context, h Hello) (replicaio.Local, error)
 	Log  *slog.Logger
 	// Fault delays or fails requests at "link.request", with the volume's id; nil in production.
 	Fault *fault.Set

@@ -10,7 +10,7 @@ import (
 
 // A posted write and a call are answered together: the write is settled, whichever answer comes last.
 func TestSettledBesideACall(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	m.slow = true
 	c := dial(t, m)
 	for i := range 5000 {

@@ -44,7 +44,7 @@ func (c *conn) compare(j *job) ([]byte, error) {
 	if _, err := binary.Decode(j.io.Data, le, &h); err != nil || addBlockSets(blocks, j.io.Data[comparisonSize:], j.length) != nil {
 		return nil, errPayload
 	}
-	err := c.copy.Compare(c.ctx, block.Comparison{
+	err := c.replica.Compare(c.ctx, block.Comparison{
 		Kind: h.Kind, Generation: j.generation, Sequence: block.Sequence(j.number), Offset: j.offset, Length: j.length,
 		Sibling: h.Sibling, Admitted: h.Admitted, Stamp: h.Stamp, Verified: h.Verified,
 	}, blocks)

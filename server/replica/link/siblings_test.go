@@ -11,21 +11,21 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
-func (m *memCopy) Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
+func (m *memReplica) Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
 	for i := range data {
 		data[i] = byte(1 + i/block.FillBlock)
 	}
 	return m.Inspect(ctx, q, found)
 }
 
-func (m *memCopy) Compare(_ context.Context, q block.Comparison, blocks []block.BlockSet) error {
+func (m *memReplica) Compare(_ context.Context, q block.Comparison, blocks []block.BlockSet) error {
 	m.note("compare %+v %v", q, blocks)
 	blocks[len(blocks)-1].Add(0)
 	return m.stale(q.Generation)
 }
 
 func TestFetchAndCompare(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	c := dial(t, m)
 	_, err := c.Seal(t.Context(), block.Seal{Generation: 2, Size: hello.Size})
 	testkit.Check(t, err)

@@ -23,7 +23,7 @@ func writeOf(size int64) *block.IO {
 func TestChainedSync(t *testing.T) {
 	for _, size := range []int64{4096, 2 * smallSize} {
 		synctest.Test(t, func(t *testing.T) {
-			m := newCopy()
+			m := newReplica()
 			m.gate = make(chan struct{})
 			c := pipe(t, server(t, m))
 			w, written, synced := writeOf(size), newPosted(), newPosted()
@@ -32,10 +32,10 @@ func TestChainedSync(t *testing.T) {
 			if m.running != 1 {
 				t.Errorf("%d operations run while the write hangs", m.running)
 			}
-			testkit.Check(t, c.Promise(t.Context(), 1))
+			testkit.Check(t, c.GrantLease(t.Context(), 1))
 			m.gate <- struct{}{}
 			testkit.Check(t, <-written.wake)
-			testkit.Check(t, c.Promise(t.Context(), 1))
+			testkit.Check(t, c.GrantLease(t.Context(), 1))
 			if !bytes.Equal(m.data[:size], w.Data) || synced.told != 0 {
 				t.Errorf("the write of %d bytes is missing, or the sync was answered early", size)
 			}
@@ -50,7 +50,7 @@ func TestChainedSync(t *testing.T) {
 
 // The sync covers earlier writes even if its own write is refused.
 func TestChainedSyncOfARefusedWrite(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	m.full = true
 	written, synced := &waiter{done: make(chan struct{}, 1)}, &waiter{done: make(chan struct{}, 1)}
 	dial(t, m).startTransfer(nil, writeOf(4096), written, synced)
@@ -62,7 +62,7 @@ func TestChainedSyncOfARefusedWrite(t *testing.T) {
 }
 
 func TestWriteWithoutItsChainedSyncKeepsNoCredit(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	s := server(t, m)
 	a, b := net.Pipe()
 	s.accept(b)
@@ -81,7 +81,7 @@ func TestWriteWithoutItsChainedSyncKeepsNoCredit(t *testing.T) {
 // request that has arrived only in part.
 func TestBlockedReaderIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newCopy()
+		m := newReplica()
 		m.cached, m.gate = true, make(chan struct{})
 		a, b := net.Pipe()
 		defer a.Close()
@@ -104,7 +104,7 @@ func TestBlockedReaderIsReplaced(t *testing.T) {
 			slices.Sort(cookies)
 			return cookies
 		}
-		stream := slices.Concat(write(1), write(2), write(3), frame(request{op: opPromise, cookie: 4, generation: 1}, nil))
+		stream := slices.Concat(write(1), write(2), write(3), frame(request{op: opGrantLease, cookie: 4, generation: 1}, nil))
 		began, split := time.Now(), 3*len(write(1))-1
 		for _, part := range [][]byte{stream[:split], stream[split:]} {
 			_, err = a.Write(part)

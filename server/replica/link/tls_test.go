@@ -27,7 +27,7 @@ type guarded struct {
 	addr               string
 }
 
-func newGuarded(tb testing.TB, m *memCopy, accepting, dialing tlstest.Mode) *guarded {
+func newGuarded(tb testing.TB, m *memReplica, accepting, dialing tlstest.Mode) *guarded {
 	s, p := server(tb, m), tlstest.New(tb, accepting)
 	s.cfg.Guard = socket.NewGuard(p, s.cfg.Log)
 	tb.Cleanup(s.cfg.Guard.Close)
@@ -54,7 +54,7 @@ func session(c *Client) *socket.TLSConn {
 func TestUpgradeAndKeyRenewalUnderLoad(t *testing.T) {
 	for _, kind := range []struct{ slow, posts bool }{{}, {slow: true}, {slow: true, posts: true}} {
 		t.Run(fmt.Sprintf("%+v", kind), func(t *testing.T) {
-			m := newCopy()
+			m := newReplica()
 			m.slow, m.posts = kind.slow, kind.posts
 			g := newGuarded(t, m, tlstest.Preparing, tlstest.Preparing)
 			g.keyLimit = 1 << 20
@@ -82,7 +82,7 @@ func TestUpgradeAndKeyRenewalUnderLoad(t *testing.T) {
 }
 
 func TestUpgradeDoesNotWaitForTrafficOrDisks(t *testing.T) {
-	m := newCopy()
+	m := newReplica()
 	m.gate = make(chan struct{})
 	release := sync.OnceFunc(func() { close(m.gate) })
 	defer release()
@@ -114,7 +114,7 @@ func (p slowPolicy) ClientTLS() (*tls.Config, error) {
 }
 
 func TestUpgradeOutlastsASlowHandshake(t *testing.T) {
-	g := newGuarded(t, newCopy(), tlstest.Preparing, tlstest.Preparing)
+	g := newGuarded(t, newReplica(), tlstest.Preparing, tlstest.Preparing)
 	g.TLS = slowPolicy{g.dialing}
 	c := g.dial(t)
 	g.dialing.Set(tlstest.Optional)
@@ -142,7 +142,7 @@ func TestRefusalsAreRetryable(t *testing.T) {
 		"server without TLS": {tlstest.Off, tlstest.Optional, "TLS handshake"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			g := newGuarded(t, newCopy(), tlstest.Off, tlstest.Off)
+			g := newGuarded(t, newReplica(), tlstest.Off, tlstest.Off)
 			c := g.dial(t)
 			g.accepting.Set(test.accepting)
 			g.dialing.Set(test.dialing)
@@ -155,7 +155,7 @@ func TestRefusalsAreRetryable(t *testing.T) {
 }
 
 func TestUpgradeTrustsNoPlainInput(t *testing.T) {
-	g := newGuarded(t, newCopy(), tlstest.Optional, tlstest.Optional)
+	g := newGuarded(t, newReplica(), tlstest.Optional, tlstest.Optional)
 	start := frame(request{op: opStartTLS, cookie: 1}, nil)
 	t.Run("a request behind the upgrade", func(t *testing.T) {
 		conn := raw(t, g.addr)
@@ -196,7 +196,7 @@ func (p cheapPolicy) ClientTLS() (*tls.Config, error) {
 }
 
 func TestBurstOfLinksPassesStalledHandshakes(t *testing.T) {
-	g := newGuarded(t, newCopy(), tlstest.Required, tlstest.Required)
+	g := newGuarded(t, newReplica(), tlstest.Required, tlstest.Required)
 	g.TLS = cheapPolicy{g.dialing}
 	for range 2100 { // more than the guard keeps
 		conn, err := net.Dial("tcp", g.addr)

@@ -33,7 +33,7 @@ func (c *Client) enqueueIn(in *round.Round, err error, list ...submission) {
 
 // suitsTrunk reports whether a channel may carry the request.
 func (r *request) suitsTrunk() bool {
-	return (r.op == opRead || r.op == opWrite) && r.length <= smallSize || r.op == opSync || r.op == opChainedSync || r.op == opPromise
+	return (r.op == opRead || r.op == opWrite) && r.length <= smallSize || r.op == opSync || r.op == opChainedSync || r.op == opGrantLease
 }
 
 // seekTrunk starts to get a channel in the background, unless that is under way or impossible.

@@ -18,7 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // bundle is a server with many replicas, and a dialer.
@@ -29,31 +29,31 @@ type bundle struct {
 	addr   string
 	budget *budget.Budget
 
-	mu     sync.Mutex
-	copies map[block.VolumeID]*memCopy
+	mu       sync.Mutex
+	replicas map[block.VolumeID]*memReplica
 }
 
 func newBundle(t *testing.T) *bundle {
-	b := &bundle{t: t, policy: tlstest.New(t, tlstest.Preparing), copies: map[block.VolumeID]*memCopy{}}
+	b := &bundle{t: t, policy: tlstest.New(t, tlstest.Preparing), replicas: map[block.VolumeID]*memReplica{}}
 	s := server(t, nil)
 	s.cfg.Guard = socket.NewGuard(tlstest.New(t, tlstest.Preparing), s.cfg.Log)
 	t.Cleanup(s.cfg.Guard.Close)
-	s.cfg.Open = func(_ context.Context, h Hello) (member.Local, error) {
+	s.cfg.Open = func(_ context.Context, h Hello) (replicaio.Local, error) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		return b.copies[h.Volume].open(), nil
+		return b.replicas[h.Volume].open(), nil
 	}
 	b.addr, b.TLS, b.budget = listen(t, s), b.policy, s.cfg.Budget
 	return b
 }
 
-func smallCopy(posts bool) *memCopy {
-	return &memCopy{data: make([]byte, 64<<10), sealed: 1, posts: posts}
+func smallReplica(posts bool) *memReplica {
+	return &memReplica{data: make([]byte, 64<<10), sealed: 1, posts: posts}
 }
 
-// hungCopy returns a replica that executes nothing until release.
-func hungCopy(t *testing.T, posts bool) (m *memCopy, release func()) {
-	m = smallCopy(posts)
+// hungReplica returns a replica that executes nothing until release.
+func hungReplica(t *testing.T, posts bool) (m *memReplica, release func()) {
+	m = smallReplica(posts)
 	m.gate = make(chan struct{})
 	release = sync.OnceFunc(func() { close(m.gate) })
 	t.Cleanup(release)
@@ -61,11 +61,11 @@ func hungCopy(t *testing.T, posts bool) (m *memCopy, release func()) {
 }
 
 // dialDisk connects to a new volume's replica.
-func (b *bundle) dialDisk(m *memCopy, disk block.DiskID) *Client {
+func (b *bundle) dialDisk(m *memReplica, disk block.DiskID) *Client {
 	h := hello
 	b.mu.Lock()
-	h.Disk, h.Volume = disk, block.VolumeID{UUID: id(byte(1 + len(b.copies)))}
-	b.copies[h.Volume] = m
+	h.Disk, h.Volume = disk, block.VolumeID{UUID: id(byte(1 + len(b.replicas)))}
+	b.replicas[h.Volume] = m
 	b.mu.Unlock()
 	c, err := b.Dial(b.t.Context(), b.addr, h)
 	testkit.Check(b.t, err)
@@ -74,7 +74,7 @@ func (b *bundle) dialDisk(m *memCopy, disk block.DiskID) *Client {
 }
 
 // link returns a link that has a channel.
-func (b *bundle) link(m *memCopy) *Client {
+func (b *bundle) link(m *memReplica) *Client {
 	c := b.dialDisk(m, hello.Disk)
 	b.trunkOf(c, 0)
 	return c
@@ -121,10 +121,10 @@ func outstanding(c *Client) int {
 func TestRoundSendsOnOneConnection(t *testing.T) {
 	for _, n := range []int{4, 40} {
 		b := newBundle(t)
-		copies, links := make([]*memCopy, n), make([]*Client, n)
+		replicas, links := make([]*memReplica, n), make([]*Client, n)
 		for i := range n {
-			copies[i] = smallCopy(i%2 == 0)
-			links[i] = b.link(copies[i])
+			replicas[i] = smallReplica(i%2 == 0)
+			links[i] = b.link(replicas[i])
 		}
 		trunk := b.trunkOf(links[0], 0)
 		testkit.Eventually(t, 20*time.Second, "an idle trunk", func() bool { return outstanding(trunk) == 0 })
@@ -138,7 +138,7 @@ func TestRoundSendsOnOneConnection(t *testing.T) {
 			t.Errorf("%d requests on the trunk, and %d connections for %d links", got, b.Stats().Connections, n)
 		}
 		in.End()
-		for i, m := range copies {
+		for i, m := range replicas {
 			testkit.Check(t, errors.Join(<-results[2*i].wake, <-results[2*i+1].wake))
 			if m.data[0] != byte(i+1) || !slices.Equal(m.calls, []string{"sync 1"}) || m.credits != 0 {
 				t.Errorf("replica %d: content %d, calls %q, %d credits", i, m.data[0], m.calls, m.credits)
@@ -153,16 +153,16 @@ func TestRoundSendsOnOneConnection(t *testing.T) {
 
 func TestEachDiskAndLoopHasItsTrunk(t *testing.T) {
 	b := newBundle(t)
-	first := b.trunkOf(b.link(smallCopy(false)), 0)
-	if first == b.trunkOf(b.dialDisk(smallCopy(false), hello.Disk), 1) || first == b.trunkOf(b.dialDisk(smallCopy(false), block.DiskID{UUID: id(9)}), 0) {
+	first := b.trunkOf(b.link(smallReplica(false)), 0)
+	if first == b.trunkOf(b.dialDisk(smallReplica(false), hello.Disk), 1) || first == b.trunkOf(b.dialDisk(smallReplica(false), block.DiskID{UUID: id(9)}), 0) {
 		t.Error("they share a trunk")
 	}
 }
 
 func TestChainedSyncOnATrunkWaitsForItsWrite(t *testing.T) {
 	b := newBundle(t)
-	m, release := hungCopy(t, true)
-	c, other, synced := b.link(m), b.link(smallCopy(true)), newPosted()
+	m, release := hungReplica(t, true)
+	c, other, synced := b.link(m), b.link(smallReplica(true)), newPosted()
 	var in round.Round
 	c.startTransfer(&in, filled(block.OpWrite, 4096, 1), newPosted(), synced)
 	in.End()
@@ -180,10 +180,10 @@ func TestChainedSyncOnATrunkWaitsForItsWrite(t *testing.T) {
 func TestHungReplicasStallNoOther(t *testing.T) {
 	for _, n := range []int{4, 40} {
 		b := newBundle(t)
-		healthy := b.link(smallCopy(false))
+		healthy := b.link(smallReplica(false))
 		var hung []*Client
 		for range n {
-			m, _ := hungCopy(t, false)
+			m, _ := hungReplica(t, false)
 			hung = append(hung, b.link(m))
 		}
 		for _, c := range hung {
@@ -200,9 +200,9 @@ func TestHungReplicasStallNoOther(t *testing.T) {
 
 func TestSlowReservationStallsNoOtherOnATrunk(t *testing.T) {
 	b := newBundle(t)
-	m, release := hungCopy(t, true)
+	m, release := hungReplica(t, true)
 	m.reserveWaits = true
-	other := b.link(smallCopy(true))
+	other := b.link(smallReplica(true))
 	p := inRound(b.link(m), filled(block.OpWrite, 4096, 5))
 	exchange(t, other, 1)
 	release()
@@ -223,7 +223,7 @@ func TestBlockedLinkDelaysNoSeal(t *testing.T) {
 
 func postBehindBlockedReply(t *testing.T, first []byte, channel uint16) {
 	synctest.Test(t, func(t *testing.T) {
-		m, release := hungCopy(t, true) // so that only the reader sends
+		m, release := hungReplica(t, true) // so that only the reader sends
 		defer release()
 		s, name := server(t, m), linkName{1}
 		c := pipe(t, s)
@@ -249,7 +249,7 @@ func postBehindBlockedReply(t *testing.T, first []byte, channel uint16) {
 
 func TestLargeRequestsKeepToTheirLink(t *testing.T) {
 	b := newBundle(t)
-	m, _ := hungCopy(t, false)
+	m, _ := hungReplica(t, false)
 	c := b.link(m)
 	inRound(c, filled(block.OpWrite, 2*smallSize, 1))
 	inRound(c, filled(block.OpRead, 2*smallSize, 1))
@@ -261,9 +261,9 @@ func TestLargeRequestsKeepToTheirLink(t *testing.T) {
 
 func TestRefusalsOnATrunkConcernOneVolume(t *testing.T) {
 	b := newBundle(t)
-	fenced, full, healthy := smallCopy(true), smallCopy(true), b.link(smallCopy(true))
+	fenced, full, healthy := smallReplica(true), smallReplica(true), b.link(smallReplica(true))
 	fenced.sealed, full.full = 2, true
-	for m, want := range map[*memCopy]error{fenced: block.ErrStale, full: block.ErrNoSpace} {
+	for m, want := range map[*memReplica]error{fenced: block.ErrStale, full: block.ErrNoSpace} {
 		if err := <-inRound(b.link(m), filled(block.OpWrite, 4096, 1)).wake; !errors.Is(err, want) || m.data[0] != 0 {
 			t.Errorf("got %v and content %d, want %v", err, m.data[0], want)
 		}
@@ -275,8 +275,8 @@ func TestRefusalsOnATrunkConcernOneVolume(t *testing.T) {
 // the next user of its channel.
 func TestClosedLinkLeavesItsTrunk(t *testing.T) {
 	b := newBundle(t)
-	m, release := hungCopy(t, false)
-	other, c := b.link(smallCopy(false)), b.link(m)
+	m, release := hungReplica(t, false)
+	other, c := b.link(smallReplica(false)), b.link(m)
 	trunk, number := b.trunkOf(c, 0), c.channel.Load().number
 	read, write, written := filled(block.OpRead, 4096, 9), filled(block.OpWrite, 4096, 1), newPosted()
 	sent := inRound(c, read)
@@ -285,7 +285,7 @@ func TestClosedLinkLeavesItsTrunk(t *testing.T) {
 	c.startTransfer(&in, write, written, nil)
 	c.Close()
 	write.Data[0] = 2
-	successor := smallCopy(false)
+	successor := smallReplica(false)
 	if got := b.link(successor).channel.Load().number; got != number {
 		t.Fatalf("channel %d was not reused: %d", number, got)
 	}
@@ -304,8 +304,8 @@ func TestClosedLinkLeavesItsTrunk(t *testing.T) {
 
 func TestBrokenTrunkEndsOnlyLinksWithRequests(t *testing.T) {
 	b := newBundle(t)
-	m, _ := hungCopy(t, false)
-	idle, busy := b.link(smallCopy(false)), b.link(m)
+	m, _ := hungReplica(t, false)
+	idle, busy := b.link(smallReplica(false)), b.link(m)
 	p := inRound(busy, filled(block.OpWrite, 4096, 1))
 	_ = b.trunkOf(busy, 0).conn.Close()
 	if err := <-p.wake; !errors.Is(err, block.ErrUnavailable) || busy.Err() == nil {
@@ -318,7 +318,7 @@ func TestBrokenTrunkEndsOnlyLinksWithRequests(t *testing.T) {
 
 func TestTrunkBindsOnlyLinksOfItsDisk(t *testing.T) {
 	b := newBundle(t)
-	trunk, foreign := b.dialDisk(smallCopy(false), hello.Disk), b.dialDisk(smallCopy(false), block.DiskID{UUID: id(9)})
+	trunk, foreign := b.dialDisk(smallReplica(false), hello.Disk), b.dialDisk(smallReplica(false), block.DiskID{UUID: id(9)})
 	names := []linkName{{1}, {2}}
 	testkit.Check(t, foreign.run(t.Context(), request{op: opName, payload: len(names[0])}, names[0][:]))
 	for _, name := range names {
@@ -338,7 +338,7 @@ func TestTrunkUnderChange(t *testing.T) {
 	defer load.Wait()
 	defer stop()
 	for i := range 4 {
-		c := b.link(smallCopy(i%2 == 0))
+		c := b.link(smallReplica(i%2 == 0))
 		trunk = b.trunkOf(c, 0)
 		load.Go(func() {
 			for n := byte(0); ctx.Err() == nil && !t.Failed(); n++ {
@@ -350,7 +350,7 @@ func TestTrunkUnderChange(t *testing.T) {
 	var last *socket.TLSConn
 	for n := range 3 {
 		for range 10 {
-			c, io := b.link(smallCopy(true)), filled(block.OpRead, 8192, 1)
+			c, io := b.link(smallReplica(true)), filled(block.OpRead, 8192, 1)
 			p := inRound(c, io)
 			c.Close()
 			clear(io.Data) // for the race detector
@@ -366,7 +366,7 @@ func TestTrunkAllocatesNothing(t *testing.T) {
 	if testkit.Race {
 		t.Skip("the race detector empties pools")
 	}
-	c, io, p := newBundle(t).link(smallCopy(false)), filled(block.OpWrite, 4096, 1), newPosted()
+	c, io, p := newBundle(t).link(smallReplica(false)), filled(block.OpWrite, 4096, 1), newPosted()
 	var in round.Round
 	if n := testkit.SteadyAllocs(100, func() {
 		c.startTransfer(&in, io, p, nil)
@@ -380,7 +380,7 @@ func TestTrunkAllocatesNothing(t *testing.T) {
 // A volume that has moved to another loop moves to that loop's trunk, and no request fails meanwhile.
 func TestChannelFollowsItsLoop(t *testing.T) {
 	b := newBundle(t)
-	m, release := hungCopy(t, false)
+	m, release := hungReplica(t, false)
 	c := b.link(m)
 	old := c.channel.Load()
 	before, after, in := inRound(c, filled(block.OpWrite, 4096, 1)), newPosted(), round.Round{Loop: 1}

@@ -52,7 +52,7 @@ func TestWatchTellsAFullPathFromADeadOne(t *testing.T) {
 }
 
 func TestLeasePassesTheBacklogOfItsLink(t *testing.T) {
-	c := newBundle(t).link(smallCopy(false))
+	c := newBundle(t).link(smallReplica(false))
 	c.mu.Lock()
 	c.paused = true // the link sends nothing more
 	c.timer.Stop()
@@ -60,7 +60,7 @@ func TestLeasePassesTheBacklogOfItsLink(t *testing.T) {
 	c.mu.Unlock()
 	c.backlogged.Store(true)
 	granted := make(chan error, 1)
-	go func() { granted <- c.Promise(t.Context(), 1) }()
+	go func() { granted <- c.GrantLease(t.Context(), 1) }()
 	select {
 	case err := <-granted:
 		testkit.Check(t, err)

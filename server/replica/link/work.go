@@ -120,7 +120,7 @@ func (c *conn) dispatch(j *job) {
 	if j.then != nil {
 		r.Synced, j.then = j.then.landing, nil
 	}
-	j.link.copy.Start(r, c.batchFor(j.link))
+	j.link.replica.Start(r, c.batchFor(j.link))
 }
 
 // requestOf returns what the replica starts for a read, a mutation or a sync that has its memory.
@@ -149,7 +149,7 @@ func (c *conn) call(j *job) {
 	case j.io.Op == 0:
 		j.answer, err = link.awaitControl(j)
 	case j.getData((*budget.Share).Take):
-		link.copy.Start(c.requestOf(j), nil)
+		link.replica.Start(c.requestOf(j), nil)
 		return
 	default:
 		err = errClosing

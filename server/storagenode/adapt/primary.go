@@ -31,26 +31,26 @@ func Map(m *metapb.VolumeMap) (core.Map, error) {
 			Snapshot: v.Snapshot, Description: v.Description(), Encrypted: p.GetEncrypted(),
 			Preallocate: v.Preallocated(),
 		},
-		Generation: block.Generation(m.Grant.GetGeneration()),
-		Node:       m.Grant.GetNode(),
-		Opened:     m.Grant.GetOpened(),
-		Orderly:    m.Grant.GetOrderly(),
-		LacksRuns:  m.LacksRuns,
-		Scrub:      scrubFrom(v.GetIntegrity().GetRunning()),
+		Generation:        block.Generation(m.Grant.GetGeneration()),
+		Node:              m.Grant.GetNode(),
+		Opened:            m.Grant.GetOpened(),
+		Orderly:           m.Grant.GetOrderly(),
+		LacksExtentGroups: m.LacksExtentGroups,
+		Scrub:             scrubFrom(v.GetIntegrity().GetRunning()),
 	}
 	out.Volume.WantsWriteThrough = !out.Volume.WriteThrough && v.Wanted().GetDurability() == metapb.Policy_WRITE_THROUGH
 	if out.Move, err = moveFrom(m.Move); err != nil {
 		return core.Map{}, err
 	}
-	if out.Runs, err = Runs(m.Runs); err != nil {
+	if out.ExtentGroups, err = ExtentGroups(m.ExtentGroups); err != nil {
 		return core.Map{}, err
 	}
-	for _, mb := range m.Members {
-		x, err := memberFrom(mb)
+	for _, rec := range m.Replicas {
+		x, err := replicaFrom(rec)
 		if err != nil {
 			return core.Map{}, err
 		}
-		out.Members = append(out.Members, x)
+		out.Replicas = append(out.Replicas, x)
 	}
 	for _, a := range m.Attachments {
 		id, err := block.ParseUUID(a.Id)
@@ -63,12 +63,12 @@ func Map(m *metapb.VolumeMap) (core.Map, error) {
 		}
 		out.Attachments = append(out.Attachments, x)
 	}
-	for _, c := range m.Cuts {
+	for _, c := range m.PendingClones {
 		id, err := metapb.ParseVolumeID("cut.volume.id", c.GetVolume().GetId())
 		if err != nil {
 			return core.Map{}, err
 		}
-		out.Cuts = append(out.Cuts, core.PendingCut{
+		out.Clones = append(out.Clones, core.PendingClone{
 			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
 			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(),
 		})
@@ -84,8 +84,8 @@ func limitsFrom(p *metapb.Policy) block.Limits {
 func moveFrom(m *metapb.Move) (out core.Move, err error) {
 	out.Urgent = m.GetUrgent()
 	out.Balances = m.GetReason() == metapb.Move_BALANCE || m.GetReason() == metapb.Move_LOCALITY || m.GetReason() == metapb.Move_RELIEF
-	for _, r := range m.GetRuns() {
-		out.Runs = append(out.Runs, block.RunIndex(r))
+	for _, r := range m.GetExtentGroups() {
+		out.ExtentGroups = append(out.ExtentGroups, block.GroupIndex(r))
 	}
 	if out.From, err = optionalDisk(m.GetFromDisk()); err != nil {
 		return out, err
@@ -102,8 +102,8 @@ func optionalDisk(s string) (d block.DiskID, err error) {
 	return d, err
 }
 
-func runIndexesTo(runs []block.RunIndex) (out []uint32) {
-	for _, r := range runs {
+func groupIndexesTo(groups []block.GroupIndex) (out []uint32) {
+	for _, r := range groups {
 		out = append(out, uint32(r))
 	}
 	return out
@@ -128,32 +128,32 @@ func ProposeRequest(f core.Fence, c core.Command) *metapb.ProposeRequest {
 	}}
 	switch c := c.(type) {
 	case core.Takeover:
-		takeover := &metapb.Takeover{Members: view.All(memberTo, c.Members), RaiseCacheEpoch: c.RaiseCacheEpoch}
+		takeover := &metapb.Takeover{Replicas: view.All(replicaTo, c.Replicas), RaiseCacheEpoch: c.RaiseCacheEpoch}
 		req.Command = &metapb.ProposeRequest_Takeover{Takeover: takeover}
-	case core.CommitRuns:
-		commit := &metapb.CommitRuns{Runs: view.All(runTo, c.Runs), Members: view.All(memberTo, c.Members)}
-		req.Command = &metapb.ProposeRequest_CommitRuns{CommitRuns: commit}
+	case core.CommitExtentGroups:
+		commit := &metapb.CommitExtentGroups{ExtentGroups: view.All(groupTo, c.ExtentGroups), Replicas: view.All(replicaTo, c.Replicas)}
+		req.Command = &metapb.ProposeRequest_CommitExtentGroups{CommitExtentGroups: commit}
 	case core.ConfirmSize:
 		req.Command = &metapb.ProposeRequest_ConfirmSize{ConfirmSize: &metapb.ConfirmSize{Size: c.Size}}
 	case core.ConfirmDetach:
 		req.Command = &metapb.ProposeRequest_ConfirmDetach{ConfirmDetach: &metapb.ConfirmDetach{AttachmentId: c.Attachment.String()}}
-	case core.Leave:
-		req.Command = &metapb.ProposeRequest_Leave{Leave: &metapb.Leave{DiskId: c.Disk.String(), Restarted: c.Restarted, Full: c.Full}}
-	case core.Join:
-		req.Command = &metapb.ProposeRequest_Join{Join: &metapb.Join{Member: memberTo(c.Member)}}
-	case core.MoveRun:
-		move := &metapb.MoveRun{Run: runTo(c.Run), Members: view.All(memberTo, c.Members), Stamp: uint64(c.Stamp)}
-		req.Command = &metapb.ProposeRequest_MoveRun{MoveRun: move}
+	case core.MarkOut:
+		req.Command = &metapb.ProposeRequest_MarkOut{MarkOut: &metapb.MarkOut{DiskId: c.Disk.String(), Restarted: c.Restarted, Full: c.Full}}
+	case core.MarkIn:
+		req.Command = &metapb.ProposeRequest_MarkIn{MarkIn: &metapb.MarkIn{Replica: replicaTo(c.Replica)}}
+	case core.MoveExtentGroup:
+		move := &metapb.MoveExtentGroup{ExtentGroup: groupTo(c.ExtentGroup), Replicas: view.All(replicaTo, c.Replicas), Stamp: uint64(c.Stamp)}
+		req.Command = &metapb.ProposeRequest_MoveExtentGroup{MoveExtentGroup: move}
 	case core.DropReplica:
-		req.Command = &metapb.ProposeRequest_DropReplica{DropReplica: &metapb.DropReplica{DiskId: c.Disk.String(), Runs: runIndexesTo(c.Runs)}}
+		req.Command = &metapb.ProposeRequest_DropReplica{DropReplica: &metapb.DropReplica{DiskId: c.Disk.String(), ExtentGroups: groupIndexesTo(c.ExtentGroups)}}
 	case core.ConfirmWriteThrough:
 		req.Command = &metapb.ProposeRequest_ConfirmWriteThrough{ConfirmWriteThrough: &metapb.ConfirmWriteThrough{}}
-	case core.TakeCut:
-		req.Command = &metapb.ProposeRequest_TakeCut{TakeCut: &metapb.TakeCut{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age), Identical: c.Identical, Attempt: c.Attempt}}
-	case core.FinishCut:
-		req.Command = &metapb.ProposeRequest_FinishCut{FinishCut: &metapb.FinishCut{VolumeId: c.Volume.String()}}
+	case core.TakeClone:
+		req.Command = &metapb.ProposeRequest_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age), Identical: c.Identical, Attempt: c.Attempt}}
+	case core.FinishClone:
+		req.Command = &metapb.ProposeRequest_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: c.Volume.String()}}
 		if !c.Full.IsZero() {
-			req.GetFinishCut().FullDiskId = c.Full.String()
+			req.GetFinishClone().FullDiskId = c.Full.String()
 		}
 	default:
 		panic(fmt.Sprintf("a primary's command of type %T has no form in the metadata API", c))
@@ -162,10 +162,10 @@ func ProposeRequest(f core.Fence, c core.Command) *metapb.ProposeRequest {
 }
 
 // ExtentGroups converts extent group placements to the primary's type.
-func Runs(runs []*metapb.Run) ([]core.Run, error) {
-	out := make([]core.Run, 0, len(runs))
-	for _, r := range runs {
-		x := core.Run{Index: block.RunIndex(r.Index)}
+func ExtentGroups(groups []*metapb.ExtentGroup) ([]core.ExtentGroup, error) {
+	out := make([]core.ExtentGroup, 0, len(groups))
+	for _, r := range groups {
+		x := core.ExtentGroup{Index: block.GroupIndex(r.Index)}
 		for _, d := range r.Disks {
 			id, err := block.ParseUUID(d)
 			if err != nil {
@@ -178,31 +178,31 @@ func Runs(runs []*metapb.Run) ([]core.Run, error) {
 	return out, nil
 }
 
-func runTo(r core.Run) *metapb.Run {
-	return &metapb.Run{Index: uint32(r.Index), Disks: view.All(block.DiskID.String, r.Disks)}
+func groupTo(r core.ExtentGroup) *metapb.ExtentGroup {
+	return &metapb.ExtentGroup{Index: uint32(r.Index), Disks: view.All(block.DiskID.String, r.Disks)}
 }
 
-func memberFrom(m *metapb.Member) (core.Membership, error) {
+func replicaFrom(m *metapb.Replica) (core.ReplicaRecord, error) {
 	id, err := block.ParseUUID(m.DiskId)
 	if err != nil {
-		return core.Membership{}, err
+		return core.ReplicaRecord{}, err
 	}
 	inc, err := Incarnation(m.Incarnation)
-	return core.Membership{
-		Disk: block.DiskID{UUID: id}, In: m.State == metapb.Member_IN,
+	return core.ReplicaRecord{
+		Disk: block.DiskID{UUID: id}, In: m.State == metapb.Replica_IN,
 		Incarnation: inc, Admitted: block.Generation(m.AdmittedGeneration), Chosen: m.Chosen,
 		Moved: block.Generation(m.MovedGeneration), Leftover: m.Leftover, Full: m.Full,
 		Stamp: block.Stamp(m.Stamp),
 	}, err
 }
 
-// memberTo converts a replica record, omitting the fields that only the metadata service sets.
-func memberTo(m core.Membership) *metapb.Member {
-	state := metapb.Member_OUT
+// replicaTo converts a replica record, omitting the fields that only the metadata service sets.
+func replicaTo(m core.ReplicaRecord) *metapb.Replica {
+	state := metapb.Replica_OUT
 	if m.In {
-		state = metapb.Member_IN
+		state = metapb.Replica_IN
 	}
-	return &metapb.Member{
+	return &metapb.Replica{
 		DiskId: m.Disk.String(), State: state,
 		Incarnation: IncarnationTo(m.Incarnation), AdmittedGeneration: uint64(m.Admitted), Stamp: uint64(m.Stamp),
 	}

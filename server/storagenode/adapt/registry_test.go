@@ -57,16 +57,16 @@ func TestRegistryTrustsOnlyItsClustersTombstones(t *testing.T) {
 func TestRegistryKnowsTheMembers(t *testing.T) {
 	disk := block.DiskID{UUID: block.UUID{1}}
 	for name, c := range map[string]struct {
-		leader leaderSays
-		member bool
+		leader     leaderSays
+		hasReplica bool
 	}{
-		"a member":        {leaderSays{layout: &metapb.VolumeMap{Members: []*metapb.Member{{DiskId: disk.String()}}}}, true},
-		"no member":       {leaderSays{layout: &metapb.VolumeMap{Members: []*metapb.Member{{DiskId: "other"}}}}, false},
+		"a member":        {leaderSays{layout: &metapb.VolumeMap{Replicas: []*metapb.Replica{{DiskId: disk.String()}}}}, true},
+		"no member":       {leaderSays{layout: &metapb.VolumeMap{Replicas: []*metapb.Replica{{DiskId: "other"}}}}, false},
 		"a closed volume": {leaderSays{layout: &metapb.VolumeMap{Volume: &metapb.Volume{Recovery: &metapb.VolumeRecovery{}}}}, true},
 		"the call fails":  {leaderSays{err: block.ErrUnavailable}, false},
 	} {
 		registry := LocalRegistry{Metadata{API: c.leader}, metadata.New().View}
-		if _, got, err := registry.Standing(t.Context(), block.VolumeID{}, disk); got != c.member || !errors.Is(err, c.leader.err) {
+		if _, got, err := registry.Standing(t.Context(), block.VolumeID{}, disk); got != c.hasReplica || !errors.Is(err, c.leader.err) {
 			t.Errorf("%s: got %t, %v", name, got, err)
 		}
 	}
@@ -75,7 +75,7 @@ func TestRegistryKnowsTheMembers(t *testing.T) {
 // The leader does not answer, so only what keeps files can succeed.
 func TestRegistryUsesTheLocalStateOnlyToKeepFiles(t *testing.T) {
 	cluster, id := block.ClusterID{UUID: block.UUID{1}}, block.VolumeID{UUID: block.UUID{2}}
-	member, target, stranger := block.DiskID{UUID: block.UUID{3}}, block.DiskID{UUID: block.UUID{4}}, block.DiskID{UUID: block.UUID{5}}
+	rep, target, stranger := block.DiskID{UUID: block.UUID{3}}, block.DiskID{UUID: block.UUID{4}}, block.DiskID{UUID: block.UUID{5}}
 	state, process := metadata.New(), block.NewUUID().String()
 	commit := func(c *metapb.Command) {
 		if c.Level = metadata.Level; c.GetFenced() != nil {
@@ -85,19 +85,19 @@ func TestRegistryUsesTheLocalStateOnlyToKeepFiles(t *testing.T) {
 	}
 	settings := &metapb.InitCluster{ClusterId: cluster.String(), ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1}
 	server := &metapb.PutNode{Node: &metapb.Node{Name: "n1", Rack: "r1", Process: process, FeatureLevel: metadata.Level}}
-	for _, d := range []block.DiskID{member, target} {
+	for _, d := range []block.DiskID{rep, target} {
 		incarnation := &metapb.Incarnation{Boot: process, Process: process, Instance: process}
 		server.Disks = append(server.Disks, &metapb.Disk{Id: d.String(), Capacity: 1 << 40, Available: 1 << 40, State: metapb.Disk_ONLINE, Incarnation: incarnation})
 	}
-	runs := &metapb.CommitRuns{Runs: []*metapb.Run{{Disks: []string{member.String()}}}}
-	move := &metapb.Move{FromDisk: member.String(), ToDisk: target.String(), Runs: []uint32{0}, Reason: metapb.Move_POLICY}
+	groups := &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Disks: []string{rep.String()}}}}
+	move := &metapb.Move{FromDisk: rep.String(), ToDisk: target.String(), ExtentGroups: []uint32{0}, Reason: metapb.Move_POLICY}
 	for _, c := range []*metapb.Command{
 		{Kind: &metapb.Command_InitCluster{InitCluster: settings}},
 		{Kind: &metapb.Command_PutNode{PutNode: server}},
 		{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{Id: id.String(), Name: "v", Size: 1 << 20, Policy: new(metapb.Policy).WithDefaults(settings)}}},
 		{Kind: &metapb.Command_GrantPrimary{GrantPrimary: &metapb.GrantPrimary{VolumeId: id.String(), Node: "n1", Process: process}}},
 		{Kind: &metapb.Command_Fenced{Fenced: &metapb.FencedCommand{Kind: &metapb.FencedCommand_Takeover{Takeover: &metapb.Takeover{}}}}},
-		{Kind: &metapb.Command_Fenced{Fenced: &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitRuns{CommitRuns: runs}}}},
+		{Kind: &metapb.Command_Fenced{Fenced: &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: groups}}}},
 		{Kind: &metapb.Command_PlanMoves{PlanMoves: &metapb.PlanMoves{Moves: []*metapb.VolumeMove{{VolumeId: id.String(), Move: move}}}}},
 	} {
 		commit(c)
@@ -112,7 +112,7 @@ func TestRegistryUsesTheLocalStateOnlyToKeepFiles(t *testing.T) {
 			t.Errorf("%+v: got %d, %v", c, got, err)
 		}
 	}
-	for disk, want := range map[block.DiskID]bool{member: true, target: true, stranger: false} {
+	for disk, want := range map[block.DiskID]bool{rep: true, target: true, stranger: false} {
 		if _, got, err := registry.Standing(t.Context(), id, disk); got != want || (err == nil) != want {
 			t.Errorf("disk %s: got %t, %v", disk, got, err)
 		}

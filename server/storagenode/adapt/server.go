@@ -34,9 +34,9 @@ func (m Metadata) ReadMap(ctx context.Context, id block.VolumeID) (core.Map, err
 	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
 }
 
-// ReadRunMap implements primary.Metadata.
-func (m Metadata) ReadRunMap(ctx context.Context, id block.VolumeID, run block.RunIndex) (core.Map, error) {
-	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String(), OnlyRun: new(uint32(run))})
+// ReadGroupMap implements primary.Metadata.
+func (m Metadata) ReadGroupMap(ctx context.Context, id block.VolumeID, group block.GroupIndex) (core.Map, error) {
+	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String(), OnlyExtentGroup: new(uint32(group))})
 }
 
 func (m Metadata) readMap(ctx context.Context, in *metapb.ReadMapRequest) (core.Map, error) {
@@ -47,32 +47,32 @@ func (m Metadata) readMap(ctx context.Context, in *metapb.ReadMapRequest) (core.
 	return Map(r)
 }
 
-// PlaceRuns implements primary.Metadata.
-func (m Metadata) PlaceRuns(ctx context.Context, id block.VolumeID, g block.Generation, runs []block.RunIndex) ([]core.Run, error) {
-	req := &metapb.PlaceRunsRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
+// PlaceExtentGroups implements primary.Metadata.
+func (m Metadata) PlaceExtentGroups(ctx context.Context, id block.VolumeID, g block.Generation, groups []block.GroupIndex) ([]core.ExtentGroup, error) {
+	req := &metapb.PlaceRunsRequest{VolumeId: id.String(), Generation: uint64(g), ExtentGroups: groupIndexesTo(groups)}
 	r, err := m.API.PlaceRuns(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	return Runs(r.Runs)
+	return ExtentGroups(r.ExtentGroups)
 }
 
 // ReplaceDisk implements primary.Metadata.
-func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, run block.RunIndex) (core.Run, error) {
-	r, err := m.API.ReplaceDisk(ctx, &metapb.ReplaceDiskRequest{VolumeId: id.String(), Generation: uint64(g), Run: uint32(run)})
+func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Generation, group block.GroupIndex) (core.ExtentGroup, error) {
+	r, err := m.API.ReplaceDisk(ctx, &metapb.ReplaceDiskRequest{VolumeId: id.String(), Generation: uint64(g), ExtentGroup: uint32(group)})
 	if err != nil {
-		return core.Run{}, err
+		return core.ExtentGroup{}, err
 	}
-	runs, err := Runs([]*metapb.Run{r})
+	groups, err := ExtentGroups([]*metapb.ExtentGroup{r})
 	if err != nil {
-		return core.Run{}, err
+		return core.ExtentGroup{}, err
 	}
-	return runs[0], nil
+	return groups[0], nil
 }
 
 // ReportFull implements primary.Metadata.
-func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, runs []block.RunIndex) (core.Remedy, error) {
-	req := &metapb.ReportFullRequest{VolumeId: id.String(), Generation: uint64(g), Runs: runIndexesTo(runs)}
+func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, groups []block.GroupIndex) (core.Remedy, error) {
+	req := &metapb.ReportFullRequest{VolumeId: id.String(), Generation: uint64(g), ExtentGroups: groupIndexesTo(groups)}
 	if !disk.IsZero() {
 		req.DiskId = disk.String()
 	}
@@ -110,13 +110,13 @@ func (m Metadata) ReportEvent(ctx context.Context, e core.Event) error {
 
 // Standing implements replica.Registry. While a quorum recovery keeps a volume closed, every disk
 // counts as holding a replica: the lost metadata may have committed a migration to it.
-func (m Metadata) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error) {
+func (m Metadata) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, hasReplica bool, err error) {
 	mp, err := m.API.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
-	return block.Generation(mp.GetGrant().GetGeneration()), hasMember(mp, disk) || mp.GetVolume().GetRecovery() != nil, err
+	return block.Generation(mp.GetGrant().GetGeneration()), recordsDisk(mp, disk) || mp.GetVolume().GetRecovery() != nil, err
 }
 
-func hasMember(mp *metapb.VolumeMap, disk block.DiskID) bool {
-	return slices.ContainsFunc(mp.GetMembers(), func(mb *metapb.Member) bool { return mb.GetDiskId() == disk.String() })
+func recordsDisk(mp *metapb.VolumeMap, disk block.DiskID) bool {
+	return slices.ContainsFunc(mp.GetReplicas(), func(rec *metapb.Replica) bool { return rec.GetDiskId() == disk.String() })
 }
 
 // Fate implements replica.Registry.
@@ -155,8 +155,8 @@ func (r LocalRegistry) Fate(ctx context.Context, cluster block.ClusterID, id blo
 
 // Standing implements replica.Registry. The target of a move in progress counts as a replica, which
 // keeps its files. Only the leader's answer can lead to their removal.
-func (r LocalRegistry) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, member bool, err error) {
-	if mp := r.View().Map(id); hasMember(mp, disk) || mp.GetMove().GetToDisk() == disk.String() {
+func (r LocalRegistry) Standing(ctx context.Context, id block.VolumeID, disk block.DiskID) (g block.Generation, hasReplica bool, err error) {
+	if mp := r.View().Map(id); recordsDisk(mp, disk) || mp.GetMove().GetToDisk() == disk.String() {
 		return block.Generation(mp.GetGrant().GetGeneration()), true, nil
 	}
 	return r.Registry.Standing(ctx, id, disk)

@@ -14,11 +14,11 @@ import (
 const (
 	// maxLag is how long a hold waits for the server's metadata to show its own copy.
 	maxLag = 2 * time.Second
-	// A relative gets minPatience, and the time for its data at slowCopy bytes a second or at one of
+	// A relative gets minTimeout, and the time for its data at slowCopy bytes a second or at one of
 	// rateShares parts of the rate limit.
-	minPatience = time.Minute
-	slowCopy    = 64 << 20
-	rateShares  = 4
+	minTimeout = time.Minute
+	slowCopy   = 64 << 20
+	rateShares = 4
 	// examineEach is how long a primary takes to get to the next snapshot of a damaged chain.
 	examineEach = 200 * time.Millisecond
 )
@@ -89,7 +89,7 @@ func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 // reference is marked out, its resync is short.
 func (h *Hold) reference(v *metadata.View) block.VolumeID {
 	has := func(id block.VolumeID) bool {
-		return slices.ContainsFunc(v.Copies(id), func(m *metapb.Member) bool { return m.GetDiskId() == h.disk && !m.Missed() })
+		return slices.ContainsFunc(v.Replicas(id), func(m *metapb.Replica) bool { return m.GetDiskId() == h.disk && !m.Missed() })
 	}
 	if has(h.snapshot) {
 		return block.VolumeID{}
@@ -103,25 +103,25 @@ func (h *Hold) reference(v *metadata.View) block.VolumeID {
 
 // usableReplicas counts a volume's in-sync replicas whose disks and nodes are not known to be down.
 func usableReplicas(v *metadata.View, id block.VolumeID) (count int) {
-	for _, m := range v.Copies(id) {
+	for _, m := range v.Replicas(id) {
 		uuid, _ := block.ParseUUID(m.GetDiskId())
 		d := v.Disk(block.DiskID{UUID: uuid})
 		up := d.GetState() != metapb.Disk_FAILED && !d.GetLost() && v.Outage(d.GetNode()) == nil
-		if up && m.GetState() == metapb.Member_IN && !m.GetRolledBack() {
+		if up && m.GetState() == metapb.Replica_IN && !m.GetRolledBack() {
 			count++
 		}
 	}
 	return count
 }
 
-// HoldsRun reports whether the move of one extent group must wait.
-func (h *Hold) HoldsRun(run block.RunIndex, now time.Duration) bool {
+// HoldsExtentGroup reports whether the move of one extent group must wait.
+func (h *Hold) HoldsExtentGroup(group block.GroupIndex, now time.Duration) bool {
 	v := h.order.view()
-	return h.holds(v, now, block.ExtentsPerRun*v.Geometry().ExtentSize, func(id block.VolumeID) standing {
-		if slices.Contains(v.Run(id, run).GetDisks(), h.disk) {
+	return h.holds(v, now, block.ExtentsPerGroup*v.Geometry().ExtentSize, func(id block.VolumeID) standing {
+		if slices.Contains(v.ExtentGroup(id, group).GetDisks(), h.disk) {
 			return h.ofReplica(v, id)
 		}
-		if slices.Contains(h.arriving(v, id), uint32(run)) {
+		if slices.Contains(h.arriving(v, id), uint32(group)) {
 			return due
 		}
 		return elsewhere
@@ -129,10 +129,10 @@ func (h *Hold) HoldsRun(run block.RunIndex, now time.Duration) bool {
 }
 
 func (h *Hold) ofReplica(v *metadata.View, id block.VolumeID) standing {
-	for _, m := range v.Copies(id) {
+	for _, m := range v.Replicas(id) {
 		switch {
 		case m.GetDiskId() != h.disk, v.Volume(id).GetSource().GetPending():
-		case m.GetState() == metapb.Member_IN:
+		case m.GetState() == metapb.Replica_IN:
 			return arrived
 		case !m.GetFull() && usableReplicas(v, id) > 0:
 			return due
@@ -144,7 +144,7 @@ func (h *Hold) ofReplica(v *metadata.View, id block.VolumeID) standing {
 // arriving returns the extent groups that a volume has yet to move to the disk.
 func (h *Hold) arriving(v *metadata.View, id block.VolumeID) []uint32 {
 	if m := v.Move(id); m.GetToDisk() == h.disk && v.Moving(id) && usableReplicas(v, id) > 0 {
-		return m.GetRuns()
+		return m.GetExtentGroups()
 	}
 	return nil
 }
@@ -158,12 +158,12 @@ func (h *Hold) holds(v *metadata.View, now time.Duration, bytes int64, of standi
 		}
 		l, newer := v.Lineage(h.snapshot)
 		h.newer = append(newer, l.Source)
-		h.examinedAt = now + minPatience + time.Duration(len(newer))*examineEach
+		h.examinedAt = now + minTimeout + time.Duration(len(newer))*examineEach
 	}
 	for nearest := range h.ahead(of) {
 		if now >= h.reviewAt {
 			h.review(v, of)
-			h.reviewAt = now + patience(v, bytes)
+			h.reviewAt = now + timeout(v, bytes)
 		}
 		if h.passes {
 			break
@@ -201,11 +201,11 @@ func (h *Hold) review(v *metadata.View, of standings) {
 }
 
 // timeout returns how long a relative may take for so many bytes.
-func patience(v *metadata.View, bytes int64) time.Duration {
+func timeout(v *metadata.View, bytes int64) time.Duration {
 	const longest = 7 * 24 * 60 * 60 // seconds
 	rate := int64(slowCopy)
 	if limit := v.Rebalance().GetRate(); limit > 0 {
 		rate = min(rate, limit/rateShares+1)
 	}
-	return minPatience + time.Duration(min(bytes/rate, longest))*time.Second
+	return minTimeout + time.Duration(min(bytes/rate, longest))*time.Second
 }

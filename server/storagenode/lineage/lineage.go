@@ -13,7 +13,7 @@ import (
 // Sibling returns the nearest other snapshot of the same source that was taken from identical
 // replicas, and has an extent group in sync on all the disks. It returns zero if there is none, or if
 // the family has recorded damage: the snapshot may then have the last good copy of a shared block.
-func Sibling(v *metadata.View, id block.VolumeID, run block.RunIndex, disks []block.DiskID) block.VolumeID {
+func Sibling(v *metadata.View, id block.VolumeID, group block.GroupIndex, disks []block.DiskID) block.VolumeID {
 	relatives := v.Relatives(id)
 	if damaged(v.Volume(id)) || slices.ContainsFunc(relatives, func(o block.VolumeID) bool { return damaged(v.Volume(o)) }) {
 		return block.VolumeID{}
@@ -21,7 +21,7 @@ func Sibling(v *metadata.View, id block.VolumeID, run block.RunIndex, disks []bl
 	newer, older := siblings(v, id, relatives)
 	for distance := range max(len(newer), len(older)) {
 		for _, side := range [][]block.VolumeID{newer, older} {
-			if distance < len(side) && usable(v, side[distance], run, disks) {
+			if distance < len(side) && usable(v, side[distance], group, disks) {
 				return side[distance]
 			}
 		}
@@ -44,19 +44,19 @@ func siblings(v *metadata.View, id block.VolumeID, relatives []block.VolumeID) (
 	return newer, older
 }
 
-func usable(v *metadata.View, id block.VolumeID, run block.RunIndex, disks []block.DiskID) bool {
+func usable(v *metadata.View, id block.VolumeID, group block.GroupIndex, disks []block.DiskID) bool {
 	vol := v.Volume(id)
 	if !vol.GetSource().GetIdentical() || vol.GetCacheEpoch() != 1 {
 		return false
 	}
-	placed := v.Run(id, run).GetDisks()
+	placed := v.ExtentGroup(id, group).GetDisks()
 	return !slices.ContainsFunc(disks, func(d block.DiskID) bool {
 		return !slices.Contains(placed, d.String()) ||
-			slices.ContainsFunc(v.Members(id), func(m *metapb.Member) bool { return isOut(m) && m.GetDiskId() == d.String() })
+			slices.ContainsFunc(v.ReplicaRecords(id), func(m *metapb.Replica) bool { return isOut(m) && m.GetDiskId() == d.String() })
 	})
 }
 
-func isOut(m *metapb.Member) bool { return m.GetState() != metapb.Member_IN }
+func isOut(m *metapb.Replica) bool { return m.GetState() != metapb.Replica_IN }
 
 // SharesScrub reports whether a scrub of a snapshot may leave the shared blocks to the scheduled
 // scrubs of its source and of the newer snapshots.
@@ -87,5 +87,5 @@ func scrubsCleanly(v *metadata.View, id block.VolumeID, since int64) bool {
 	state := vol.GetIntegrity()
 	keepsUp := max(vol.GetCreatedAt(), state.GetLast().GetFinishedAt(), state.GetRunning().GetStartedAt()) >= since
 	return keepsUp && vol.GetPolicy().WantsChecksums() && !damaged(vol) && state.GetLast().GetRepaired() == state.GetLast().GetProven() &&
-		state.GetPartials() == 0 && state.GetCancelledAt() == 0 && !slices.ContainsFunc(v.Copies(id), isOut)
+		state.GetPartials() == 0 && state.GetCancelledAt() == 0 && !slices.ContainsFunc(v.Replicas(id), isOut)
 }

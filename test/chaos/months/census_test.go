@@ -182,10 +182,10 @@ func (w *world) locate(details *metapb.GetVolumeResponse) *object {
 		if d.id != "" && d.id == details.GetMove().GetToDisk() {
 			o.target = d
 		}
-		for i, m := range details.GetMembers() {
-			if m.GetDiskId() == d.id && details.GetPlaces()[i].GetRuns() > 0 {
+		for i, m := range details.GetReplicas() {
+			if m.GetDiskId() == d.id && details.GetPlaces()[i].GetExtentGroups() > 0 {
 				o.disks = append(o.disks, d)
-				if m.GetState() == metapb.Member_IN {
+				if m.GetState() == metapb.Replica_IN {
 					o.inSync = append(o.inSync, d)
 				}
 			}

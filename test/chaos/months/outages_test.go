@@ -81,8 +81,8 @@ func (w *world) prepareOutage() {
 		}
 	}
 	w.await(finishes, func() error {
-		if s := w.seen.status; len(s.GetVoters()) < 3 || !strings.Contains(s.GetEndurance(), "; survives") {
-			return errors.New(s.GetEndurance())
+		if s := w.seen.status; len(s.GetVoters()) < 3 || !strings.Contains(s.GetFaultTolerance(), "; survives") {
+			return errors.New(s.GetFaultTolerance())
 		}
 		return nil
 	})

@@ -68,7 +68,7 @@ func Start(t testing.TB, c *rig.Cluster, open func(testing.TB, cluster.URIs) *cl
 func (c *Crowd) MoveTo(t testing.TB, s *cluster.Server) {
 	t.Helper()
 	for _, v := range c.Volumes {
-		testkit.Succeeds(t, patience, func() error {
+		testkit.Succeeds(t, timeout, func() error {
 			_, err := s.CLI(t.Context(), "volume", "move", v.Name, "--to", s.Node)
 			return err
 		})

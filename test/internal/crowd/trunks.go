@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/test/internal/rig"
 )
 
-// patience limits every wait. It is generous because the machine may be busy.
-const patience = time.Minute
+// timeout limits every wait. It is generous because the machine may be busy.
+const timeout = time.Minute
 
 // AwaitTrunks waits until all volumes advance while a trunk carries writes to each of the servers.
 // A trunk is a connection that sends over twice what the busiest volume writes. A count of
@@ -23,7 +23,7 @@ const patience = time.Minute
 func (c *Crowd) AwaitTrunks(t testing.TB, to ...*cluster.Server) {
 	t.Helper()
 	for _, s := range to {
-		testkit.Succeeds(t, patience, func() error {
+		testkit.Succeeds(t, timeout, func() error {
 			writes, sent := c.writes(), sentTo(t, s)
 			c.Advance(t)
 			var connection, volume int64

@@ -16,7 +16,7 @@ import (
 func (c *Cluster) Follow(t testing.TB, u cluster.URIs) *client.Client {
 	t.Helper()
 	export := fmt.Sprintf("%s/%d/%d", u.Export(), c.cacheEpoch(t, u.VolumeID()), time.Now().UnixMilli())
-	conn, err := client.Follow(t.Context(), c.Targets(export), client.Config{Connections: 2, Patience: patience})
+	conn, err := client.Follow(t.Context(), c.Targets(export), client.Config{Connections: 2, RetryTimeout: timeout})
 	testkit.Check(t, err)
 	t.Cleanup(conn.Abort)
 	return conn

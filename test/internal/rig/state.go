@@ -16,8 +16,8 @@ import (
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
-// patience limits every wait. It is generous because the machine may be busy.
-const patience = time.Minute
+// timeout limits every wait. It is generous because the machine may be busy.
+const timeout = time.Minute
 
 // Addresses returns the metadata address of each server.
 func (c *Cluster) Addresses() (all []string) {
@@ -38,7 +38,7 @@ func (c *Cluster) await(t testing.TB, check func(context.Context, *client.Client
 	api, err := client.Dial(c.Addresses(), options...)
 	testkit.Check(t, err)
 	defer api.Close()
-	testkit.Succeeds(t, patience, func() error {
+	testkit.Succeeds(t, timeout, func() error {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		return check(ctx, api)
@@ -50,8 +50,8 @@ func (c *Cluster) AwaitVoters(t testing.TB) {
 	t.Helper()
 	c.await(t, func(ctx context.Context, api *client.Client) error {
 		status, err := api.GetStatus(ctx, &metapb.GetStatusRequest{})
-		if err == nil && (len(status.GetVoters()) < 3 || !strings.Contains(status.GetEndurance(), "; survives")) {
-			return fmt.Errorf("the voters are %v, want three that work: %s", status.GetVoters(), status.GetEndurance())
+		if err == nil && (len(status.GetVoters()) < 3 || !strings.Contains(status.GetFaultTolerance(), "; survives")) {
+			return fmt.Errorf("the voters are %v, want three that work: %s", status.GetVoters(), status.GetFaultTolerance())
 		}
 		return err
 	})
@@ -62,7 +62,7 @@ func (c *Cluster) AwaitInSync(t testing.TB, volume string, n int) {
 	t.Helper()
 	c.await(t, func(ctx context.Context, api *client.Client) error {
 		v, err := api.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: volume}})
-		in := slices.DeleteFunc(v.GetMembers(), func(m *metapb.Member) bool { return m.GetState() != metapb.Member_IN })
+		in := slices.DeleteFunc(v.GetReplicas(), func(m *metapb.Replica) bool { return m.GetState() != metapb.Replica_IN })
 		if served := v.GetGrant().GetOpened(); err == nil && (!served || len(in) != n) {
 			return fmt.Errorf("volume %s has %d members in sync, want %d; served: %t", volume, len(in), n, served)
 		}

@@ -177,7 +177,7 @@ func (w *Writer) Await(t testing.TB, n int64) {
 	t.Helper()
 	seen := w.Progress().Writes
 	for goal := seen + n; seen < goal; seen = w.Progress().Writes {
-		testkit.Eventually(t, patience, "a write is acknowledged", func() bool {
+		testkit.Eventually(t, timeout, "a write is acknowledged", func() bool {
 			return w.failed.Load() || w.Progress().Writes > seen
 		})
 		if w.failed.Load() {

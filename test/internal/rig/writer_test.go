@@ -34,7 +34,7 @@ func TestWriterSurvivesARestart(t *testing.T) {
 	w := StartWriter(t, c.Follow(t, u), Load{Offsets: Scatter(0, 2<<40, blocks), Depth: depth, ReadBack: true})
 	w.Await(t, 2*blocks)
 	s.Kill()
-	testkit.Eventually(t, patience, "all workers wait", func() bool { return w.started.Load() == w.Progress().Writes+depth })
+	testkit.Eventually(t, timeout, "all workers wait", func() bool { return w.started.Load() == w.Progress().Writes+depth })
 	const outage = time.Second
 	time.Sleep(outage) // the pause to measure
 	testkit.Check(t, s.Start(t.Context()))

@@ -73,7 +73,7 @@ func populate(ctx context.Context, client *kubernetes.Clientset, target *corev1.
 	if _, err := client.CoreV1().PersistentVolumes().Patch(ctx, prime.Spec.VolumeName, types.MergePatchType, rebind, metav1.PatchOptions{}); err != nil {
 		return err
 	}
-	return lab.Until(ctx, nodelab.Patience, func(ctx context.Context) error {
+	return lab.Until(ctx, nodelab.Timeout, func(ctx context.Context) error {
 		c, err := claims.Get(ctx, target.Name, metav1.GetOptions{})
 		if err == nil && c.Status.Phase != corev1.ClaimBound {
 			err = fmt.Errorf("the claim is %s", c.Status.Phase)
@@ -98,7 +98,7 @@ func writeFile(ctx context.Context, client *kubernetes.Clientset, claim *corev1.
 	if err != nil {
 		return err
 	}
-	err = lab.Until(ctx, nodelab.Patience, func(ctx context.Context) error {
+	err = lab.Until(ctx, nodelab.Timeout, func(ctx context.Context) error {
 		p, err := pods.Get(ctx, pod.Name, metav1.GetOptions{})
 		if err == nil && p.Status.Phase != corev1.PodSucceeded {
 			err = fmt.Errorf("the pod is %s", p.Status.Phase)

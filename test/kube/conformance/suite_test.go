@@ -56,7 +56,7 @@ func TestExternalStorageSuite(t *testing.T) {
 	summary, err := summarize(results, *focus != "")
 	fmt.Print(summary)
 	testkit.Check(t, err)
-	testkit.Check(t, lab.Until(t.Context(), nodelab.Patience, func(ctx context.Context) error { return nothingLeft(ctx, l) }))
+	testkit.Check(t, lab.Until(t.Context(), nodelab.Timeout, func(ctx context.Context) error { return nothingLeft(ctx, l) }))
 }
 
 // applyFile creates the objects in a file of this directory.

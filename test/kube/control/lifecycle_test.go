@@ -23,8 +23,8 @@ func retain(c *storagev1.StorageClass) {
 	c.ReclaimPolicy = &policy
 }
 
-// cell looks up a Gabion volume by name.
-func cell(ctx context.Context, name string) (*metapb.GetVolumeResponse, error) {
+// testCluster looks up a Gabion volume by name.
+func testCluster(ctx context.Context, name string) (*metapb.GetVolumeResponse, error) {
 	return there.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 }
 
@@ -133,7 +133,7 @@ func TestKilledBeforeVolumeIsKnown(t *testing.T) {
 	name := "pvc-" + string(s.claims[0])
 	var made *metapb.GetVolumeResponse
 	s.until("the cell has no volume", func(ctx context.Context) (err error) {
-		made, err = cell(ctx, name)
+		made, err = testCluster(ctx, name)
 		return err
 	})
 	there.Driver.Provisioner.Stop()
@@ -213,7 +213,7 @@ func TestB115ServerIsDown(t *testing.T) {
 
 // gone returns an error unless the Gabion cluster has no volume of that name.
 func gone(ctx context.Context, name string) error {
-	_, err := cell(ctx, name)
+	_, err := testCluster(ctx, name)
 	if errors.Is(err, block.ErrNotFound) {
 		return nil
 	}

@@ -42,7 +42,7 @@ func (s *space) shell(script, input string) {
 	testkit.Check(s.T, err)
 	config, err := there.AdminKubeconfig()
 	testkit.Check(s.T, err)
-	ctx, cancel := context.WithTimeout(s.Context(), 2*lab.Patience)
+	ctx, cancel := context.WithTimeout(s.Context(), 2*lab.Timeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "bash", "-c", `kubectl() { "$KUBECTL" --cache-dir= --namespace "$NAMESPACE" "$@"; }`+"\n"+script)
 	cmd.Env = append(os.Environ(), "KUBECTL="+string(kubectl), "KUBECONFIG="+config, "NAMESPACE="+s.name)

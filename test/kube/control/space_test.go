@@ -53,7 +53,7 @@ func newSpace(t *testing.T) *space {
 // until waits until a check returns no error.
 func (s *space) until(what string, complaint func(context.Context) error) {
 	s.Helper()
-	if err := lab.Until(s.Context(), lab.Patience, complaint); err != nil {
+	if err := lab.Until(s.Context(), lab.Timeout, complaint); err != nil {
 		s.Fatalf("%s: %v", what, err)
 	}
 }
@@ -235,7 +235,7 @@ func (s *space) empty(ctx context.Context) error {
 	if err := core.PersistentVolumeClaims(s.name).DeleteCollection(ctx, metav1.DeleteOptions{}, metav1.ListOptions{}); err != nil {
 		return err
 	}
-	return lab.Until(ctx, 2*lab.Patience, s.leftover)
+	return lab.Until(ctx, 2*lab.Timeout, s.leftover)
 }
 
 // leftover reports the remaining objects.

@@ -132,7 +132,7 @@ func (c *cluster) until(what string, check func(context.Context) error) {
 	c.Helper()
 	poll := time.NewTicker(3 * time.Second)
 	defer poll.Stop()
-	err := lab.Until(c.Context(), nodelab.Patience, func(ctx context.Context) error {
+	err := lab.Until(c.Context(), nodelab.Timeout, func(ctx context.Context) error {
 		<-poll.C
 		return check(ctx)
 	})
@@ -166,7 +166,7 @@ func (c *cluster) report() {
 		return
 	}
 	c.lab.ReportNodes(os.Stdout)
-	ctx, cancel := context.WithTimeout(context.Background(), 2*lab.Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 2*lab.Timeout)
 	defer cancel()
 	out, err := c.run(ctx, strings.Fields("kubectl -n gabion logs -l app.kubernetes.io/component --all-containers --prefix --ignore-errors --tail=40")...)
 	fmt.Printf("--- the ends of the logs of Gabion's pods (%v)\n%s", err, out)

@@ -72,7 +72,7 @@ func (l *Lab) install(ctx context.Context, binary string, o Options) (err error)
 	if err := release.Apply(ctx, valuesFor("unused.invalid:1", o)); err != nil {
 		return err
 	}
-	if l.Cell, err = startCell(ctx, release, l.dir, binary, o); err != nil {
+	if l.Cluster, err = startCluster(ctx, release, l.dir, binary, o); err != nil {
 		return err
 	}
 	return release.Apply(ctx, valuesFor(l.Addresses(), o))
@@ -81,7 +81,7 @@ func (l *Lab) install(ctx context.Context, binary string, o Options) (err error)
 // controllers configures the two pods of the chart's controller. None is started.
 func (l *Lab) controllers(ctx context.Context, programs string) (all []*Driver, err error) {
 	var pods *corev1.PodList
-	err = Until(ctx, Patience, func(ctx context.Context) (err error) {
+	err = Until(ctx, Timeout, func(ctx context.Context) (err error) {
 		pods, err = l.Client.CoreV1().Pods(Namespace).List(ctx, metav1.ListOptions{LabelSelector: "app.kubernetes.io/component=controller"})
 		if err == nil && len(pods.Items) != 2 {
 			err = fmt.Errorf("the controller has %d pods", len(pods.Items))

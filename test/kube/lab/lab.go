@@ -27,7 +27,7 @@ type Options struct {
 // Lab is a control plane with the CSI driver installed, backed by a Gabion cluster.
 type Lab struct {
 	*ControlPlane
-	*Cell
+	*Cluster
 	Driver  *Driver // runs
 	Standby *Driver // is the controller's second pod, and does not run
 
@@ -110,8 +110,8 @@ func (l *Lab) Close() {
 			d.Stop()
 		}
 	}
-	if l.Cell != nil {
-		l.Cell.stop()
+	if l.Cluster != nil {
+		l.Cluster.stop()
 	}
 	if l.ControlPlane != nil {
 		l.ControlPlane.stop()

@@ -11,7 +11,7 @@ import (
 )
 
 // Timeout limits every wait in a test. It is generous because the machine may be busy.
-const Patience = time.Minute
+const Timeout = time.Minute
 
 // pollPause is the polling interval.
 const pollPause = 100 * time.Millisecond
@@ -41,7 +41,7 @@ func Until(ctx context.Context, limit time.Duration, check func(context.Context)
 
 // waitReady returns when pods can be made and are scheduled.
 func (c *ControlPlane) waitReady(ctx context.Context) error {
-	err := Until(ctx, 2*Patience, func(ctx context.Context) error {
+	err := Until(ctx, 2*Timeout, func(ctx context.Context) error {
 		if _, err := c.Client.CoreV1().ServiceAccounts(metav1.NamespaceDefault).Get(ctx, "default", metav1.GetOptions{}); err != nil {
 			return fmt.Errorf("the controllers have made no service account yet: %w", err)
 		}

@@ -17,7 +17,7 @@ import (
 func (l *Lab) Reinstall(ctx context.Context) error {
 	l.Driver.Stop()
 	l.Standby.Stop()
-	l.Cell.stop()
+	l.Cluster.stop()
 	for _, rack := range l.options.Racks {
 		if err := os.RemoveAll(filepath.Join(l.dir, "server-"+rack)); err != nil {
 			return err
@@ -26,7 +26,7 @@ func (l *Lab) Reinstall(ctx context.Context) error {
 	if err := errors.Join(os.Remove(string(l.admin)), l.Client.CoreV1().Namespaces().Delete(ctx, Namespace, metav1.DeleteOptions{})); err != nil {
 		return err
 	}
-	err := Until(ctx, 5*Patience, func(ctx context.Context) error {
+	err := Until(ctx, 5*Timeout, func(ctx context.Context) error {
 		ns, err := l.Client.CoreV1().Namespaces().Get(ctx, Namespace, metav1.GetOptions{})
 		if apierrors.IsNotFound(err) {
 			return nil

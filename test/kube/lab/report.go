@@ -29,7 +29,7 @@ func (l *Lab) Report(w io.Writer, namespaces ...string) {
 	for _, p := range l.programs() {
 		fmt.Fprintf(w, "--- the end of %s's log\n%s\n", p.Name, tail(p.Log()))
 	}
-	if l.Cell != nil {
+	if l.Cluster != nil {
 		for _, s := range l.Servers {
 			fmt.Fprintf(w, "--- the end of %s's log\n%s\n", s.Node, tail(s.Log()))
 		}

@@ -44,7 +44,7 @@ func (l *Lab) startSnapshots(ctx context.Context, programs string) error {
 	if l.Snapshots, err = versioned.NewForConfig(l.config(adminToken)); err != nil {
 		return err
 	}
-	err = Until(ctx, Patience, func(ctx context.Context) error {
+	err = Until(ctx, Timeout, func(ctx context.Context) error {
 		_, snapshots := l.Snapshots.SnapshotV1().VolumeSnapshots("").List(ctx, metav1.ListOptions{})
 		_, contents := l.Snapshots.SnapshotV1().VolumeSnapshotContents().List(ctx, metav1.ListOptions{})
 		_, classes := l.Snapshots.SnapshotV1().VolumeSnapshotClasses().List(ctx, metav1.ListOptions{})
@@ -75,7 +75,7 @@ func (l *Lab) SnapshotOf(ctx context.Context, namespace, name string, spec snaps
 	if err != nil {
 		return nil, err
 	}
-	return s, Until(ctx, 2*Patience, func(ctx context.Context) (err error) {
+	return s, Until(ctx, 2*Timeout, func(ctx context.Context) (err error) {
 		s, err = snapshots.Get(ctx, name, metav1.GetOptions{})
 		if err == nil && (s.Status == nil || s.Status.ReadyToUse == nil || !*s.Status.ReadyToUse) {
 			err = fmt.Errorf("snapshot %s is not ready: %+v", name, s.Status)

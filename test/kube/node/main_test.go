@@ -69,7 +69,7 @@ func test(ctx context.Context, m *testing.M) (code int, err error) {
 
 // emptied waits until nothing is left of the tests' namespaces, and none of their volumes.
 func emptied(ctx context.Context) error {
-	return lab.Until(ctx, nodelab.Patience, func(ctx context.Context) error {
+	return lab.Until(ctx, nodelab.Timeout, func(ctx context.Context) error {
 		volumes, err := there.Client.CoreV1().PersistentVolumes().List(ctx, metav1.ListOptions{})
 		if err != nil {
 			return err

@@ -65,7 +65,7 @@ func (s *space) done(what string, args ...any) {
 // until waits until a check returns no error.
 func (s *space) until(what string, complaint func(context.Context) error) {
 	s.Helper()
-	if err := lab.Until(s.Context(), nodelab.Patience, complaint); err != nil {
+	if err := lab.Until(s.Context(), nodelab.Timeout, complaint); err != nil {
 		s.Fatalf("not %s: %v", what, err)
 	}
 	s.done("%s", what)

@@ -37,7 +37,7 @@ func makeCgroups(name string) (made []string, err error) {
 
 // removeCgroups removes cgroups with their descendants, as soon as their processes have exited.
 func removeCgroups(dirs []string) error {
-	return lab.Until(context.Background(), lab.Patience, func(context.Context) (err error) {
+	return lab.Until(context.Background(), lab.Timeout, func(context.Context) (err error) {
 		for _, dir := range dirs {
 			err = errors.Join(err, removeCgroup(dir))
 		}

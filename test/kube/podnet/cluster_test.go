@@ -27,7 +27,7 @@ const (
 	guest          = "vm-a" // the node with an nbd driver; the storage nodes are n1, n2 and so on
 	kubeletPort    = 10250
 	componentLabel = "app.kubernetes.io/component"
-	patience       = 10 * time.Minute // for each step, such as the boot of the guest on a busy host
+	timeout        = 10 * time.Minute // for each step, such as the boot of the guest on a busy host
 )
 
 // cluster is Kubernetes with a pod network.
@@ -85,7 +85,7 @@ func (c *cluster) done(what string) { fmt.Printf("%6.1f s %s\n", time.Since(c.be
 // until waits until a check returns no error. It polls slowly, because checks start processes.
 func (c *cluster) until(what string, check func(context.Context) error) {
 	c.Helper()
-	ctx, cancel := context.WithTimeout(c.Context(), patience)
+	ctx, cancel := context.WithTimeout(c.Context(), timeout)
 	defer cancel()
 	poll := time.NewTicker(time.Second)
 	defer poll.Stop()
@@ -93,7 +93,7 @@ func (c *cluster) until(what string, check func(context.Context) error) {
 		select {
 		case <-poll.C:
 		case <-ctx.Done():
-			c.Fatalf("waited %v until %s: %v", patience, what, err)
+			c.Fatalf("waited %v until %s: %v", timeout, what, err)
 		}
 	}
 	c.done(what)
@@ -164,7 +164,7 @@ func (c *cluster) kubelet(ctx context.Context, node, method, path string, query 
 		}
 		host = n.ip
 	}
-	client, err := rest.HTTPClientFor(&rest.Config{TLSClientConfig: rest.TLSClientConfig{Insecure: true}, Timeout: patience})
+	client, err := rest.HTTPClientFor(&rest.Config{TLSClientConfig: rest.TLSClientConfig{Insecure: true}, Timeout: timeout})
 	if err != nil {
 		return "", err
 	}

@@ -20,7 +20,7 @@ func (c *cluster) replaceDeadNode() {
 	defer c.expectNoRestart(dead)()
 	c.powerOff(dead)
 	c.kubectl("drain", dead, "--ignore-daemonsets", "--delete-emptydir-data",
-		"--grace-period=1", "--skip-wait-for-delete-timeout=1", "--timeout="+patience.String())
+		"--grace-period=1", "--skip-wait-for-delete-timeout=1", "--timeout="+timeout.String())
 	c.kubectl("delete", "node", dead)
 	c.checkWriters()
 	c.label(c.boot(c.nodes[dead].rack), true)

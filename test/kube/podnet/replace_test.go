@@ -19,7 +19,7 @@ func TestReplaceEveryNode(t *testing.T) {
 	c.checkWriters()
 	var printed string
 	for _, node := range []string{"n1", "n2", "n3"} {
-		printed += c.kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout="+patience.String())
+		printed += c.kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout="+timeout.String())
 		c.cutPower(node)
 		c.kubectl("delete", "node", node)
 		if rack := c.nodes[node].rack; node == "n2" {

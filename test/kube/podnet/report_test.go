@@ -24,7 +24,7 @@ func (c *cluster) report() {
 	if c.lab.ControlPlane == nil || c.lab.Client == nil {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), lab.Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), lab.Timeout)
 	defer cancel()
 	pods, err := c.lab.Client.CoreV1().Pods("").List(ctx, metav1.ListOptions{FieldSelector: "spec.nodeName!="})
 	if err != nil {
@@ -38,7 +38,7 @@ func (c *cluster) report() {
 
 // reportPod has its own time limit, so that a node that hangs does not hide the others.
 func (c *cluster) reportPod(p *corev1.Pod) {
-	ctx, cancel := context.WithTimeout(context.Background(), lab.Patience)
+	ctx, cancel := context.WithTimeout(context.Background(), lab.Timeout)
 	defer cancel()
 	for _, container := range slices.Concat(p.Spec.InitContainers, p.Spec.Containers) {
 		text, err := c.log(ctx, p, container.Name, 60)

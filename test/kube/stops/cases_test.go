@@ -57,7 +57,7 @@ func (c *cluster) rebootCopiesNothing(prepare func(node string)) {
 	c.Helper()
 	home := c.homeOfSingle()
 	prepare(home)
-	c.must(c.drain(home, patience))
+	c.must(c.drain(home, timeout))
 	c.awaitStatus("`kubectl uncordon " + home + "`")
 	c.must(c.kubectl("uncordon", home))
 	c.awaitRollout()
@@ -70,7 +70,7 @@ func TestUpgradeDuringADrain(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 3, current)
 	drained, highest := c.pod(0).Spec.NodeName, c.pod(2).Spec.NodeName
-	c.must(c.drain(drained, patience))
+	c.must(c.drain(drained, timeout))
 	c.must(c.upgrade(c.change()))
 	c.awaitRefusal("Gabion keeps the server on node " + highest)
 
@@ -86,7 +86,7 @@ func TestUpgradeDuringADrain(t *testing.T) {
 
 	c.must(c.kubectl("label", "node", drained, storageLabel+"-"))
 	c.awaitStatus("lost its storage label")
-	c.must(c.drain(drained, patience))
+	c.must(c.drain(drained, timeout))
 	c.awaitStatus("is down")
 	c.awaitStatus("server.nodeSelector again")
 	c.must(c.kubectl("uncordon", drained))
@@ -125,7 +125,7 @@ func TestRollbackOfAPartialUpdate(t *testing.T) {
 	// A shutdown stops all servers, once a controller runs.
 	c.servers.Store(0)
 	c.must(c.kubectl("scale", "deployment/gabion-controller", "--replicas=0"))
-	c.must(c.kubectl("wait", "pods", "--for=delete", "-l", "app.kubernetes.io/component=controller", "--timeout="+patience.String()))
+	c.must(c.kubectl("wait", "pods", "--for=delete", "-l", "app.kubernetes.io/component=controller", "--timeout="+timeout.String()))
 	c.awaitRefusal("needs a running controller")
 	c.must(c.kubectl("scale", "statefulset/gabion-server", "--replicas=0"))
 	c.must(c.kubectl("scale", "deployment/gabion-controller", "--replicas=1"))
@@ -159,7 +159,7 @@ func TestSoleServer(t *testing.T) {
 	c.addNode()
 	c.awaitHealth()
 	c.must(c.kubectl("label", "node", "n1", storageLabel+"-"))
-	c.must(c.drain("n1", patience))
+	c.must(c.drain("n1", timeout))
 	c.servers.Store(1)
 	c.until(func() error { _, err := c.gabion("node", "remove", "n1"); return err })
 	c.finish()

@@ -35,7 +35,7 @@ const (
 	chart        = "deploy/helm/gabion"
 	storageLabel = "gabion.dev/server"
 	override     = "To stop it anyway, run `kubectl -n gabion delete pod gabion-server-"
-	patience     = 8 * time.Minute // for a step that must end by itself
+	timeout      = 8 * time.Minute // for a step that must end by itself
 )
 
 var (
@@ -155,7 +155,7 @@ func (c *cluster) operate(tool lab.Tool, args []string) (string, error) {
 }
 
 func (c *cluster) helm(args ...string) (string, error) {
-	return c.operate(built.Helm, append(args, "--timeout="+patience.String()))
+	return c.operate(built.Helm, append(args, "--timeout="+timeout.String()))
 }
 
 func (c *cluster) kubectl(args ...string) (string, error) { return c.operate(built.Kubectl, args) }
@@ -172,7 +172,7 @@ func (c *cluster) must(out string, err error) string {
 
 func (c *cluster) until(check func() error) {
 	c.Helper()
-	testkit.Check(c.T, lab.Until(c.Context(), patience, func(ctx context.Context) error {
+	testkit.Check(c.T, lab.Until(c.Context(), timeout, func(ctx context.Context) error {
 		err := check()
 		if err != nil {
 			select { // a check starts processes
@@ -222,7 +222,7 @@ func (c *cluster) expectRolledOut() {
 
 func (c *cluster) awaitRollout() {
 	c.Helper()
-	c.must(c.kubectl("rollout", "status", "statefulset/gabion-server", "--timeout="+patience.String()))
+	c.must(c.kubectl("rollout", "status", "statefulset/gabion-server", "--timeout="+timeout.String()))
 	c.expectRolledOut()
 }
 

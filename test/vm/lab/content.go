@@ -81,9 +81,9 @@ func (s *Server) Touched(v *Volume) string {
 	return fmt.Sprintf("written at %d.%09d, %d blocks", st.Mtim.Sec, st.Mtim.Nsec, st.Blocks)
 }
 
-// Born is how much of the volume takes space on the server's disk, in bytes. A volume that was
+// Allocated is how much of the volume takes space on the server's disk, in bytes. A volume that was
 // never written to has no image.
-func (s *Server) Born(v *Volume) int64 {
+func (s *Server) Allocated(v *Volume) int64 {
 	var st syscall.Stat_t
 	err := syscall.Stat(s.Image(v), &st)
 	if errors.Is(err, syscall.ENOENT) {

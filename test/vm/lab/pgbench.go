@@ -106,7 +106,7 @@ func (b *Pgbench) Record() (sent, acknowledged Commits) {
 // this also shows that none had one.
 func (b *Pgbench) Steady() {
 	_, before := b.Record()
-	b.t.Eventually(patience, "every client of pgbench commits", func() bool {
+	b.t.Eventually(timeout, "every client of pgbench commits", func() bool {
 		if !b.proc.Running() {
 			b.t.Fatalf("pgbench ended: %v", b.proc.Err())
 		}
@@ -122,12 +122,12 @@ func (b *Pgbench) Steady() {
 
 // AwaitCommit returns at a moment when a client waits for the answer to its COMMIT.
 func (b *Pgbench) AwaitCommit() {
-	for began := time.Now(); time.Since(began) < patience; b.t.Pause(time.Millisecond) {
+	for began := time.Now(); time.Since(began) < timeout; b.t.Pause(time.Millisecond) {
 		if sent, acknowledged := b.Record(); sent != acknowledged {
 			return
 		}
 	}
-	b.t.Fatalf("no commit was in flight within %v", patience)
+	b.t.Fatalf("no commit was in flight within %v", timeout)
 }
 
 // During starts an action while a commit is in flight, and returns how many commits were
@@ -146,7 +146,7 @@ func (b *Pgbench) During(what string, action func()) (meanwhile int) {
 
 // Wait returns the final record, once the clients have lost their server.
 func (b *Pgbench) Wait() (sent, acknowledged Commits) {
-	b.t.Eventually(patience, "pgbench ends", func() bool { return !b.proc.Running() })
+	b.t.Eventually(timeout, "pgbench ends", func() bool { return !b.proc.Running() })
 	return b.Record()
 }
 

@@ -104,8 +104,8 @@ func (p *Plugin) WaitReady() {
 		if !p.proc.Running() {
 			p.t.Fatalf("the plugin ended: %v", p.proc.Err())
 		}
-		if time.Since(began) > patience {
-			p.t.Fatalf("the plugin is not ready within %v: %v", patience, err)
+		if time.Since(began) > timeout {
+			p.t.Fatalf("the plugin is not ready within %v: %v", timeout, err)
 		}
 		p.t.Pause(startPoll)
 	}

@@ -109,7 +109,7 @@ func (d *Database) Start() {
 		Name: "postgres-" + d.name,
 		Args: slices.Concat([]string{"unshare", "--ipc", "--pid", "--kill-child"}, postgresql("postgres", args...)),
 	})
-	d.t.Eventually(patience, "PostgreSQL starts on "+d.name, func() bool {
+	d.t.Eventually(timeout, "PostgreSQL starts on "+d.name, func() bool {
 		if !d.proc.Running() {
 			d.t.Fatalf("PostgreSQL on %s ended: %v", d.name, d.proc.Err())
 		}
@@ -135,7 +135,7 @@ func (d *Database) end(s syscall.Signal) {
 	postmaster, err := strconv.Atoi(ReadText(fmt.Sprintf("/proc/%[1]d/task/%[1]d/children", d.proc.PID())))
 	d.t.Check(err, "finding the postmaster of %s", d.name)
 	d.t.Check(syscall.Kill(postmaster, s), "signalling the postmaster of %s", d.name)
-	d.t.Eventually(patience, "PostgreSQL ends on "+d.name, func() bool { return !d.proc.Running() })
+	d.t.Eventually(timeout, "PostgreSQL ends on "+d.name, func() bool { return !d.proc.Running() })
 	for _, l := range lines(d.proc.Log()) {
 		if strings.Contains(l, "WARNING:") || strings.Contains(l, "ERROR:") || strings.Contains(l, "PANIC:") {
 			d.t.Errorf("PostgreSQL on %s: %s", d.name, l)

@@ -23,8 +23,8 @@ import (
 // Gabion is the binary under test.
 const Gabion = "/gabion/bin/gabion"
 
-// patience is how long a process may take to become ready under emulation.
-const patience = 60 * time.Second
+// timeout is how long a process may take to become ready under emulation.
+const timeout = 60 * time.Second
 
 // startPoll is the polling interval for a starting process. Under emulation, polling takes CPU time
 // that the process needs to start.
@@ -104,8 +104,8 @@ func (s *Server) WaitReady() {
 		if !s.proc.Running() {
 			s.t.Fatalf("the server ended: %v", s.proc.Err())
 		}
-		if time.Since(began) > patience {
-			s.t.Fatalf("the server is not ready within %v", patience)
+		if time.Since(began) > timeout {
+			s.t.Fatalf("the server is not ready within %v", timeout)
 		}
 		s.t.Pause(startPoll)
 	}

@@ -15,7 +15,7 @@ func All() []lab.Scenario {
 		lifecycle(),
 		space(),
 		outage(),
-		member(),
+		replicaFaults(),
 		primary(),
 		database(),
 		snapshots(),

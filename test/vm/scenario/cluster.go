@@ -20,17 +20,17 @@ func await(t *lab.T, what string, ok func() bool) {
 	})
 }
 
-// cell starts a server, and a plugin of all services on the consumer node.
-func cell(t *lab.T, serverFlags ...string) (*lab.Server, *lab.Plugin) {
+// cluster starts a server, and a plugin of all services on the consumer node.
+func cluster(t *lab.T, serverFlags ...string) (*lab.Server, *lab.Plugin) {
 	t.LoadDriver()
 	s := t.Server(serverFlags...)
 	return s, t.Plugin()
 }
 
-// splitCell is cluster with a controller plugin beside the server and a node plugin on the consumer
+// splitCluster is cluster with a controller plugin beside the server and a node plugin on the consumer
 // node, as Kubernetes has them: a controller is not ready without the metadata service, a node
 // plugin is.
-func splitCell(t *lab.T) (s *lab.Server, controller, node *lab.Plugin) {
+func splitCluster(t *lab.T) (s *lab.Server, controller, node *lab.Plugin) {
 	t.LoadDriver()
 	s = t.Server()
 	return s, t.ControllerPlugin(), t.NodePlugin()

@@ -50,7 +50,7 @@ func stopFS(t *lab.T, v *lab.Volume) {
 // brokenIsLetGo: an unreachable volume can still be released: at once if it has failed, and
 // otherwise only once its data is durable (B078).
 func brokenIsLetGo(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	ext4 := t.Volume(p, p, lab.VolumeSpec{Name: "ext4", Size: 64 * mib})
 	xfs := t.Volume(p, p, lab.VolumeSpec{Name: "xfs", FS: "xfs", Size: 512 * mib})
 	raw := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Size: 16 * mib, Block: true})
@@ -98,7 +98,7 @@ func brokenIsLetGo(t *lab.T) {
 // The next one gives the device up only when that unmount has ended, and until then serves other
 // volumes (H76).
 func killedInUnmount(t *lab.T) {
-	s, controller, p := splitCell(t)
+	s, controller, p := splitCluster(t)
 	v := t.Volume(controller, p, lab.VolumeSpec{Name: "v", Size: 64 * mib})
 	pod := v.Up("a")
 	t.Write(filepath.Join(pod, "file"), "safe")
@@ -126,7 +126,7 @@ func killedInUnmount(t *lab.T) {
 // randomKills: calls are interrupted at random, by a kill of the plugin, by one of the server, or
 // by their deadline. Retrying each call restores the original state, with all data intact.
 func randomKills(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	base := t.Baseline()
 	volumes := []*lab.Volume{
 		t.Volume(p, p, lab.VolumeSpec{Name: "ext4", Size: 64 * mib}),
@@ -246,7 +246,7 @@ func attachDevice(t *lab.T) {
 
 // openers: mkfs and mount succeed while other programs open and close every device (B042).
 func openers(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	stop := opener(t)
 	probe := t.Background(func() { _, _ = t.Try("sh", "-c", "blkid -p /dev/nbd*; sleep 0.1") })
 	stages := t.Rounds(2, 100)
@@ -270,7 +270,7 @@ func openers(t *lab.T) {
 // lookedUp: device numbers are never cached (B046), and a mount that only shares a device's name is
 // ignored (B082).
 func lookedUp(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	var volumes []*lab.Volume
 	for _, name := range []string{"a", "b", "c"} {
 		v := t.Volume(p, p, lab.VolumeSpec{Name: name, Size: 64 * mib})
@@ -319,7 +319,7 @@ func lookedUp(t *lab.T) {
 
 // blockSize: a volume's logical block size stays, whatever happens to its device (B050).
 func blockSize(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "small", Size: 512 * mib, Block: true, Parameters: map[string]string{"blockSize": "512"}})
 	check := func(when string) {
 		for _, name := range []string{"logical_block_size"} {
@@ -349,7 +349,7 @@ func blockSize(t *lab.T) {
 
 // sizes: export, kernel and orchestrator agree to the byte, and the last block is there (B027).
 func sizes(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	for _, grain := range []int64{512, 4096} {
 		for _, size := range []int64{tib, 2*tib - 4096, 2 * tib, 2*tib + 4096, 16 * tib, 64 * tib} {
 			v := t.Volume(p, p, lab.VolumeSpec{Name: fmt.Sprintf("s%d-%d", size, grain), Size: size, Block: true, Parameters: map[string]string{"blockSize": fmt.Sprint(grain)}})
@@ -430,7 +430,7 @@ func cycles(t *lab.T, p *lab.Plugin, v *lab.Volume) {
 // volumesAtOnce: the last of many devices takes no longer than the first, all can be attached and
 // detached concurrently, and the plugin uses little memory.
 func volumesAtOnce(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	volumes := raws(t, p, t.Rounds(20, 50), 16*mib)
 	attach := func(v *lab.Volume) time.Duration {
 		var took []time.Duration
@@ -467,7 +467,7 @@ func volumesAtOnce(t *lab.T) {
 // manyVolumes: killing, gracefully stopping and replacing the plugin does not disturb I/O on many
 // volumes, and the plugin still handles a server failure afterwards (B047).
 func manyVolumes(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	volumes := raws(t, p, t.Rounds(10, 20), 16*mib)
 	var places []string
 	for _, v := range volumes {

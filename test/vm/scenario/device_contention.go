@@ -50,7 +50,7 @@ func letGo(ctx context.Context, t *lab.T, v *lab.Volume) error {
 // stageUnstageRace: concurrent stages and unstages leak nothing, and the device numbers can be
 // reused (B037).
 func stageUnstageRace(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	volumes := raws(t, p, 9, 16*mib)
 	base := t.Baseline()
 	rounds := t.Rounds(1, 200)
@@ -105,7 +105,7 @@ func opener(t *lab.T) (stop func()) {
 // fewNumbers: volumes reuse a few device numbers while other programs continuously probe all
 // devices. The first read after each attach returns the volume's own data (B038).
 func fewNumbers(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	volumes := raws(t, p, 8, 16*mib)
 	for _, v := range volumes {
 		v.Stage()
@@ -157,7 +157,7 @@ func holds(device, text string) error {
 // devices, and picks another number if it loses a race for one (B039).
 func foreignDevices(t *lab.T) {
 	t.Sh("modprobe", "-r", "nbd")
-	s, p := cell(t)
+	s, p := cluster(t)
 	s.Volume("foreign", "16MiB")
 	uri := s.Attach("foreign", "other")
 	var held []*lab.Foreign
@@ -221,7 +221,7 @@ func foreignDevices(t *lab.T) {
 // inUse: a device in use is kept, with all data written to it. Every call reports it as in use
 // until it is released.
 func inUse(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	heldOpen(t, p)
 	heldElsewhere(t, s, p)
 }

@@ -67,7 +67,7 @@ func encryptedFileSystem(t *lab.T) {
 	v.Create()
 	v.Publish()
 	v.NotStaged("without a key", "has no passphrase")
-	if n := s.Born(v); n > 0 {
+	if n := s.Allocated(v); n > 0 {
 		t.Fatalf("a stage without a key wrote %d bytes", n)
 	}
 	defaultKey := keyFile(t, "passphrase", firstPhrase+"\n")
@@ -105,7 +105,7 @@ func encryptedFileSystem(t *lab.T) {
 
 // encryptedXFS: a volume grows under load, and fstrim frees space.
 func encryptedXFS(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, encryptedSpec("xfs", false))
 	v.FS, v.Size = "xfs", 300*mib
 	pod := v.Up("a")
@@ -118,12 +118,12 @@ func encryptedXFS(t *lab.T) {
 		t.Errorf("the file system has %d bytes", size)
 	}
 	t.Sh("dd", "if=/dev/zero", "of="+filepath.Join(pod, "big"), "bs=1M", "count=16", "conv=fsync")
-	full := s.Born(v)
+	full := s.Allocated(v)
 	t.Sh("rm", filepath.Join(pod, "big"))
 	t.Eventually(30*time.Second, "fstrim frees the space", func() bool {
 		t.Sh("sync", "-f", pod)
 		t.Sh("fstrim", pod)
-		return s.Born(v) < full-12*mib
+		return s.Allocated(v) < full-12*mib
 	})
 	t.NoIOErrors()
 }
@@ -131,7 +131,7 @@ func encryptedXFS(t *lab.T) {
 // encryptedBlock: a raw volume has the requested size and block size, grows together with its
 // read-only view, passes discards on, and is unstaged without a server.
 func encryptedBlock(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, encryptedSpec("raw", true))
 	v.Parameters["blockSize"] = "512"
 	writer, reader := v.Up("writer"), v.Target("reader")
@@ -147,9 +147,9 @@ func encryptedBlock(t *lab.T) {
 	expectSize(t, writer, 48*mib)
 	expectSize(t, reader, 48*mib)
 	t.Expect(reader, confidential)
-	full := s.Born(v)
+	full := s.Allocated(v)
 	t.Sh("blkdiscard", "--force", writer)
-	t.Eventually(10*time.Second, "a discard frees space", func() bool { return s.Born(v) < full-mib/2 })
+	t.Eventually(10*time.Second, "a discard frees space", func() bool { return s.Allocated(v) < full-mib/2 })
 
 	release := t.Hold(strings.TrimSpace(t.Sh("sh", "-c", "echo /dev/mapper/gabion-*")))
 	v.UnpublishFrom("reader")
@@ -166,7 +166,7 @@ func encryptedBlock(t *lab.T) {
 
 // foreignLUKS: the plugin leaves a user's own LUKS mapping on a plain raw volume alone (B094).
 func foreignLUKS(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Block: true, Size: 16 * mib, Secret: secretOf("secret")})
 	pod := v.Up("a")
 	t.Sh("sh", "-c", luks+"--offset 2048 "+pod)
@@ -237,7 +237,7 @@ func encryptedInterrupted(t *lab.T) {
 // encryptedFailedDevice: a volume is staged beside its failed device, whose mapping is still open
 // and disappears at the last close.
 func encryptedFailedDevice(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	v := t.Volume(p, p, encryptedSpec("raw", true))
 	t.Write(v.Up("a"), confidential)
 	release := t.Hold("/dev/mapper/gabion-" + v.ID + "-" + v.Device())

@@ -27,7 +27,7 @@ func failover() []lab.Scenario {
 // inFlightWhenKilled: with 32 requests in flight on a raw device and as many on ext4, the server is
 // killed at random moments (B029).
 func inFlightWhenKilled(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	raw := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Block: true})
 	fs := t.Volume(p, p, lab.VolumeSpec{Name: "ext4"})
 	l := t.LoadOf(lab.Deep, raw.Up("pod"), fs.Up("pod"))
@@ -113,7 +113,7 @@ func staleWrite(t *lab.T) {
 // oneOfTheSockets: one connection of an older release's device dies silently. Later, a reconnect
 // attempt completes only after the following attempt has (H05).
 func oneOfTheSockets(t *lab.T) {
-	s, p, upgrade := olderCell(t, lab.Everywhere()...)
+	s, p, upgrade := olderCluster(t, lab.Everywhere()...)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ext4"})
 	pod := v.Up("pod")
 	upgrade()
@@ -207,7 +207,7 @@ func serverAndPluginAway(t *lab.T) {
 
 // networkPause: a pause of the network costs no error and at most one reconnect (B035).
 func networkPause(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ext4"})
 	l := t.Load(v.Up("pod"))
 	pauses := []time.Duration{8 * time.Second}

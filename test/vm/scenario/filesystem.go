@@ -64,7 +64,7 @@ const luks = "printf secret | cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-fo
 // neverFormatsForeign: a volume that holds anything is never formatted, whatever it is; the refusal
 // names it, nothing is written and nothing stays attached (B069).
 func neverFormatsForeign(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	for _, c := range foreign {
 		if c.long && !t.Long {
 			continue
@@ -180,7 +180,7 @@ func mkfsKilled(t *lab.T) {
 func powerCutUnderLoad(t *lab.T) {
 	names := []string{"ext4", "xfs"}
 	if t.Boot == 0 {
-		_, p := cell(t, "--io-mode", "buffered") // the power cut loses only the page cache
+		_, p := cluster(t, "--io-mode", "buffered") // the power cut loses only the page cache
 		ids, pods := map[string]string{}, map[string]string{}
 		for _, fs := range names {
 			v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs})
@@ -197,7 +197,7 @@ func powerCutUnderLoad(t *lab.T) {
 		}
 		t.PowerCut()
 	}
-	s, p := cell(t)
+	s, p := cluster(t)
 	var ids map[string]string
 	t.Restore("volumes", &ids)
 	for _, fs := range names {
@@ -216,7 +216,7 @@ func powerCutUnderLoad(t *lab.T) {
 // readOnlyAsItIs: a file system whose journal was not replayed is published to readers without a
 // single write; a blank one is not formatted for them (B081).
 func readOnlyAsItIs(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	for _, fs := range []string{"ext4", "xfs"} {
 		v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs, Size: smallest[fs]})
 		t.Write(filepath.Join(v.Up("a"), "settled"), "content")
@@ -248,7 +248,7 @@ func readOnlyAsItIs(t *lab.T) {
 	blank.Create()
 	blank.Publish()
 	blank.NotStaged("staging a blank volume read-only", "read-only")
-	if used := s.Born(blank); used > 0 {
+	if used := s.Allocated(blank); used > 0 {
 		t.Errorf("a blank volume for readers has %d bytes", used)
 	}
 }
@@ -256,7 +256,7 @@ func readOnlyAsItIs(t *lab.T) {
 // rawIsTheUsers: a raw volume's target is exactly its device. The driver never writes to it during
 // staging or expansion, even if it holds a file system (B071, B072, B093).
 func rawIsTheUsers(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Block: true})
 	pod := v.Up("a")
 	t.Sh("mkfs.ext4", "-q", "-F", pod)
@@ -313,7 +313,7 @@ func rawIsTheUsers(t *lab.T) {
 // stageAgain: staging is idempotent across path spellings and restarts, a conflicting call is
 // refused, and the plugin does not trust its saved state (B073, B074, B079, B092).
 func stageAgain(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "one", Access: csispec.VolumeCapability_AccessMode_SINGLE_NODE_MULTI_WRITER})
 	other := t.Volume(p, p, lab.VolumeSpec{Name: "two"})
 	t.Write(filepath.Join(v.Up("a"), "file"), "one")

@@ -37,7 +37,7 @@ func full(t *lab.T) (*lab.Server, *lab.Plugin, func()) {
 // read and overwritten, and the writes resume once there is space (H68, on-full wait).
 func fullDiskWaits(t *lab.T) {
 	s, p, throwOff := full(t)
-	var copies []<-chan error
+	var replicas []<-chan error
 	var volumes []*lab.Volume
 	for _, fs := range []string{"ext4", "xfs"} {
 		v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs, Size: 512 * mib, Parameters: map[string]string{"on-full": "wait"}})
@@ -46,14 +46,14 @@ func fullDiskWaits(t *lab.T) {
 		volumes = append(volumes, v)
 	}
 	for _, v := range volumes {
-		copies = append(copies, t.Go("dd", "if=/dev/urandom", "of="+filepath.Join(v.Target("a"), "big"), "bs=1M", "count=75", "conv=fsync", "status=none"))
+		replicas = append(replicas, t.Go("dd", "if=/dev/urandom", "of="+filepath.Join(v.Target("a"), "big"), "bs=1M", "count=75", "conv=fsync", "status=none"))
 	}
 	t.Eventually(2*time.Minute, "the disk is full", func() bool {
 		before := s.Used()
 		t.Pause(4 * time.Second)
 		return s.Used() == before
 	})
-	for i, c := range copies {
+	for i, c := range replicas {
 		select {
 		case err := <-c:
 			t.Fatalf("the write to %s ended on a full disk of %d MiB: %v", volumes[i].Name, s.Used()>>20, err)
@@ -63,7 +63,7 @@ func fullDiskWaits(t *lab.T) {
 	used := s.Used()
 	began := time.Now()
 	throwOff()
-	for i, c := range copies {
+	for i, c := range replicas {
 		t.Await(c, time.Minute, "the write to %s after space is free", volumes[i].Name)
 	}
 	t.Figure("full with %d MiB; all writes ended %.1f s after space was free", used>>20, time.Since(began).Seconds())
@@ -125,7 +125,7 @@ func replayed(t *lab.T, s *lab.Server, v *lab.Volume, why error) {
 // shutdown: if the plugin stops first, an unmount still flushes and completes. Without servers it
 // waits until they return or the device is abandoned. Synced data survives (B048, H85).
 func shutdown(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	volumes := []*lab.Volume{t.Volume(p, p, lab.VolumeSpec{Name: "ext4"}), t.Volume(p, p, lab.VolumeSpec{Name: "xfs", FS: "xfs"})}
 	dirty := func(v *lab.Volume) {
 		t.Write(filepath.Join(v.Target("a"), "synced"), "synced")

@@ -21,7 +21,7 @@ func lifecycle() []lab.Scenario {
 // fileSystem tests a mounted volume's lifecycle: synced data is present at the next stage, and
 // repeated calls change nothing.
 func fileSystem(t *lab.T, fs string) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs})
 	pod := v.Up("a")
 	device := v.Device()
@@ -61,7 +61,7 @@ func queue(t *lab.T, v *lab.Volume) {
 
 // rawBlock tests a raw volume's lifecycle: only its user writes to it (B072).
 func rawBlock(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Block: true})
 	pod := v.Up("a")
 	if used := s.Used(); used > mib {
@@ -79,7 +79,7 @@ func rawBlock(t *lab.T) {
 
 // readOnly publishes a file system read-only, as requested by the pod and by the attachment.
 func readOnly(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ro"})
 	pod := v.Up("writer")
 	t.Write(filepath.Join(pod, "file"), "content")
@@ -102,7 +102,7 @@ func readOnly(t *lab.T) {
 
 // podsOfOneNode: several pods of a node share a volume unless it is for one pod alone (B154, B079).
 func podsOfOneNode(t *lab.T) {
-	_, p := cell(t)
+	_, p := cluster(t)
 	shared := t.Volume(p, p, lab.VolumeSpec{Name: "shared", Access: csispec.VolumeCapability_AccessMode_SINGLE_NODE_MULTI_WRITER})
 	shared.Up("a")
 	shared.PublishTo("b")

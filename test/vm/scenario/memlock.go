@@ -15,7 +15,7 @@ func memoryLock(t *lab.T) {
 		finite    = "prlimit --memlock=8589934592" // above the address space, so mlockall would succeed
 		incapable = " setpriv --bounding-set=-ipc_lock"
 	)
-	_, p := cell(t)
+	_, p := cluster(t)
 	for _, c := range []struct {
 		wrapper string
 		locks   bool

@@ -18,7 +18,7 @@ func outage() []lab.Scenario {
 // underLoad runs faults while ext4, XFS and a raw device are written to and synced: no error, no
 // stall beyond the outage, all data there, file systems clean.
 func underLoad(t *lab.T, faults func(s *lab.Server, p *lab.Plugin, l *lab.Load)) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	volumes := []*lab.Volume{
 		t.Volume(p, p, lab.VolumeSpec{Name: "ext4"}),
 		t.Volume(p, p, lab.VolumeSpec{Name: "xfs", FS: "xfs"}),

@@ -25,7 +25,7 @@ type served struct {
 	load    *lab.Load
 }
 
-func threeCopies(t *lab.T) *served {
+func threeReplicas(t *lab.T) *served {
 	t.LoadDriver()
 	servers := t.NewRacks()
 	for _, s := range servers {
@@ -101,7 +101,7 @@ func (c *served) end() {
 
 // primaryKilled: the device continues through another server.
 func primaryKilled(t *lab.T) {
-	c := threeCopies(t)
+	c := threeReplicas(t)
 	for range t.Rounds(1, 20) {
 		c.killed()
 	}
@@ -110,7 +110,7 @@ func primaryKilled(t *lab.T) {
 
 // primaryFails: the primary stops responding (H83), or gives up the volume.
 func primaryFails(t *lab.T) {
-	c := threeCopies(t)
+	c := threeReplicas(t)
 	for range t.Rounds(1, 10) {
 		c.outlive("the primary frozen", 5*time.Second, func(s *lab.Server) { s.Process().Freeze() }, func(s *lab.Server) { s.Process().Thaw() })
 		c.outlive("the volume handed over", 500*time.Millisecond, func(s *lab.Server) { s.CLI("volume", "move", c.volume.Name) }, func(*lab.Server) {})
@@ -121,7 +121,7 @@ func primaryFails(t *lab.T) {
 // primaryAndPluginAway: while the plugin is down, the primary dies and returns as an ordinary
 // replica (H85).
 func primaryAndPluginAway(t *lab.T) {
-	c := threeCopies(t)
+	c := threeReplicas(t)
 	primary, _ := c.primary()
 	c.load.Outage("the plugin away while the primary dies", func() {
 		c.plugin.Kill()

@@ -106,7 +106,7 @@ func (d *throttled) undisturbed() {
 
 // fullQueue: more requests than the driver has tags, at the lowest limits.
 func fullQueue(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	d := newThrottled(t, s, p, "v", "--iops", "100")
 	_, stop := d.flood(300, 4096)
 	d.obeys("100 IOPS", "gabion_volume_request_seconds_count", 100)
@@ -120,7 +120,7 @@ func fullQueue(t *lab.T) {
 
 // limitsOnline: a limit arrives under a full queue while no plugin runs, and is lifted again.
 func limitsOnline(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	d := newThrottled(t, s, p, "v")
 	p.Kill()
 	done, stop := d.flood(32, mib) // 6 s at the limit
@@ -136,7 +136,7 @@ func limitsOnline(t *lab.T) {
 
 // limitsOfAReleasedDevice: the server exceeds a limit rather than let a device time out.
 func limitsOfAReleasedDevice(t *lab.T) {
-	s, p, upgrade := olderCell(t)
+	s, p, upgrade := olderCluster(t)
 	d := newThrottled(t, s, p, "v")
 	upgrade()
 	awaitOlderDevice(t, p, d.volume)
@@ -160,7 +160,7 @@ func limitsOfAReleasedDevice(t *lab.T) {
 
 // serverDiesDuringQueueChange: the change waits for requests that only a reconnect can complete.
 func serverDiesDuringQueueChange(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	d := newThrottled(t, s, p, "v")
 	index, err := strconv.Atoi(strings.TrimPrefix(d.volume.Device(), "nbd"))
 	t.Check(err, "the device's number")

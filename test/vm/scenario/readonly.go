@@ -129,7 +129,7 @@ func readOnlyClone(spec lab.VolumeSpec) func(*lab.T) {
 // replayInterrupted: both a stage and an unstage continue from every state that a killed replay can
 // leave, and a host without dm-snapshot refuses the stage (B081).
 func replayInterrupted(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := cloneInUse(t, s, p, lab.VolumeSpec{})
 	refusesWithoutSnapshots(t, v)
 	// halfMade leaves the staged device with a layer that has no table, an inactive one or an active one.

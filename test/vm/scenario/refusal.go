@@ -26,7 +26,7 @@ func refusals() []lab.Scenario {
 // refused: a mounted device with dirty pages whose attachment ends, or whose volume is deleted,
 // fails; it can be unstaged by the deadline of a call, and its number is used again (H86, B044).
 func refused(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	for _, c := range []struct {
 		what string
 		end  func(v *lab.Volume)
@@ -88,7 +88,7 @@ func dirty(t *lab.T, path string) {
 // serversGone: no server is left. Calls end by their deadline, and an operator who abandons the
 // data frees the device without any server (H86, B044).
 func serversGone(t *lab.T) {
-	s, controller, p := splitCell(t)
+	s, controller, p := splitCluster(t)
 	v := t.Volume(controller, p, lab.VolumeSpec{Name: "ext4"})
 	pod := v.Up("pod")
 	device := v.Device()
@@ -195,7 +195,7 @@ func fullDisk(t *lab.T) {
 // the restarted plugin recognises its devices. Then it stops permanently, as in a shutdown, and the
 // unmount still flushes and completes (H85).
 func pluginAway(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ext4"})
 	pod := v.Up("pod")
 	device := v.Device()

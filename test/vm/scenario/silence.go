@@ -76,7 +76,7 @@ func retryable(t *lab.T, err error) {
 // expandAndKill: the server dies while the driver has paused the device for a resize. No error
 // results (B031).
 func expandAndKill(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ext4"})
 	l := t.LoadOf(lab.Deep, v.Up("pod"))
 	random := t.Random()
@@ -110,7 +110,7 @@ func expandAndKill(t *lab.T) {
 // idleAndUpgraded: an idle device stays unchanged (B036), as does one whose plugin restarts with
 // other settings. Those apply only to new devices (B085).
 func idleAndUpgraded(t *lab.T) {
-	_, p, upgrade := olderCell(t)
+	_, p, upgrade := olderCluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "old"})
 	pod := v.Up("pod")
 	upgrade()
@@ -160,7 +160,7 @@ func idleAndUpgraded(t *lab.T) {
 // statsOfTheSilent: calls about volumes whose server is silent end by their deadline and do not
 // pile up (B086).
 func statsOfTheSilent(t *lab.T) {
-	s, controller, p := splitCell(t)
+	s, controller, p := splitCluster(t)
 	var volumes []*lab.Volume
 	var places []string
 	for _, name := range []string{"a", "b", "c", "d", "e"} {

@@ -22,9 +22,9 @@ func slowOrDead() []lab.Scenario {
 // impatient is the binary of the last release without patient devices. It needs Scenario.Released.
 const impatient = lab.Released + "-impatient"
 
-// olderCell starts a server and a plugin of the impatient release, which gives a device a socket for
+// olderCluster starts a server and a plugin of the impatient release, which gives a device a socket for
 // each CPU, and a request timeout. upgrade stops both, and then starts the new binary.
-func olderCell(t *lab.T, flags ...string) (s *lab.Server, p *lab.Plugin, upgrade func()) {
+func olderCluster(t *lab.T, flags ...string) (s *lab.Server, p *lab.Plugin, upgrade func()) {
 	t.LoadDriver()
 	t.Binary = impatient
 	s, p = t.Server(flags...), t.Plugin()
@@ -37,7 +37,7 @@ func olderCell(t *lab.T, flags ...string) (s *lab.Server, p *lab.Plugin, upgrade
 	}
 }
 
-// awaitOlderDevice waits until a plugin has reconnected the two sockets of a device of olderCell.
+// awaitOlderDevice waits until a plugin has reconnected the two sockets of a device of olderCluster.
 func awaitOlderDevice(t *lab.T, p *lab.Plugin, v *lab.Volume) {
 	t.Eventually(time.Minute, "the device has two connections again", func() bool {
 		return p.Reconnects(v) > 0 && len(t.Net().Connections()) == 2
@@ -60,7 +60,7 @@ func writeLater(f *os.File) <-chan error {
 
 // slowRequest: a write waits for 10 s at a live server, also after a resize, and is sent once.
 func slowRequest(t *lab.T) {
-	s, p := cell(t, lab.Everywhere()...)
+	s, p := cluster(t, lab.Everywhere()...)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Size: 16 * mib, Block: true})
 	v.Up("pod")
 	v.Expand(32 * mib)
@@ -84,7 +84,7 @@ func slowRequest(t *lab.T) {
 // blackHole: the device's connection loses all packets, while the server greets new ones. That
 // happens once before a write is sent, and once after it was acknowledged.
 func blackHole(t *lab.T) {
-	s, p := cell(t, lab.Everywhere()...)
+	s, p := cluster(t, lab.Everywhere()...)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Size: 16 * mib, Block: true})
 	v.Up("pod")
 	t.Settle()
@@ -141,7 +141,7 @@ func sentRequestMeetsTheLimit(t *lab.T) {
 // devicesThroughAnUpgrade: a device of the impatient release keeps its sockets and its timeout through
 // a full stop for the upgrade, a failover, and a rollback of the plugin to the newest release.
 func devicesThroughAnUpgrade(t *lab.T) {
-	s, p, upgrade := olderCell(t)
+	s, p, upgrade := olderCluster(t)
 	old := t.Volume(p, p, lab.VolumeSpec{Name: "old", Size: 64 * mib})
 	places := []string{old.Up("pod")}
 	upgrade()
@@ -181,7 +181,7 @@ func devicesThroughAnUpgrade(t *lab.T) {
 // oneSocketOrTwo prints the throughput of a device with one socket, relative to one with a socket
 // for each CPU. It alternates between them, so that both meet the same noise.
 func oneSocketOrTwo(t *lab.T) {
-	s, p, upgrade := olderCell(t)
+	s, p, upgrade := olderCluster(t)
 	two := newThrottled(t, s, p, "two")
 	upgrade()
 	awaitOlderDevice(t, p, two.volume)
@@ -206,7 +206,7 @@ func oneSocketOrTwo(t *lab.T) {
 
 // The kernel does not count a flush as in flight. The plugin must find its frozen server anyway.
 func frozenUnderALoneFlush(t *lab.T) {
-	s, p := cell(t, lab.Everywhere()...)
+	s, p := cluster(t, lab.Everywhere()...)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Size: 16 * mib, Block: true})
 	v.Up("pod")
 	t.Settle()

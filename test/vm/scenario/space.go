@@ -21,7 +21,7 @@ func space() []lab.Scenario {
 
 // spaceReturns: deleting a file or a volume frees space on the server's disk, without any option.
 func spaceReturns(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	for _, fs := range []string{"ext4", "xfs"} {
 		v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs, Size: 512 * mib})
 		pod := v.Up("pod")
@@ -49,7 +49,7 @@ func spaceReturns(t *lab.T) {
 // growth: volumes grow while they are written to (H64, B091, B092); of a raw one only the device
 // does (B093).
 func growth(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	ext4 := t.Volume(p, p, lab.VolumeSpec{Name: "ext4", Size: 256 * mib})
 	xfs := t.Volume(p, p, lab.VolumeSpec{Name: "xfs", FS: "xfs", Size: 512 * mib})
 	raw := t.Volume(p, p, lab.VolumeSpec{Name: "raw", Block: true, Size: 256 * mib})
@@ -90,7 +90,7 @@ func growth(t *lab.T) {
 // grownExt4StaysThin: Linux 6.1 zeroes the inode tables of new block groups with ordinary writes.
 // They make up 1.6 % of the added size, and must take no space on the server.
 func grownExt4StaysThin(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "ext4", Size: gib})
 	pod := v.Up("pod")
 	t.Sh("mount", "-o", "remount,noinit_itable", pod) // the expansion then zeroes the tables itself
@@ -114,14 +114,14 @@ func fsSize(t *lab.T, point string) (bytes int64) {
 
 // hugeVolume prints what a file system on 64 TiB costs.
 func hugeVolume(t *lab.T) {
-	s, p := cell(t)
+	s, p := cluster(t)
 	for _, fs := range []string{"ext4", "xfs"} {
 		v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs, Size: 64 * tib})
 		v.Create()
 		v.Publish()
 		began, used := time.Now(), s.Used()
 		v.Stage()
-		t.Figure("mkfs.%s on 64 TiB: staged in %.1f s, %s extents born, %d MiB on the disk", fs, time.Since(began).Seconds(), born(t, s, v), (s.Used()-used)>>20)
+		t.Figure("mkfs.%s on 64 TiB: staged in %.1f s, %s extents born, %d MiB on the disk", fs, time.Since(began).Seconds(), allocated(t, s, v), (s.Used()-used)>>20)
 		t.Write(filepath.Join(v.PublishTo("pod"), "file"), "content")
 		v.Down()
 		began = time.Now()
@@ -133,7 +133,7 @@ func hugeVolume(t *lab.T) {
 	}
 }
 
-func born(t *lab.T, s *lab.Server, v *lab.Volume) string {
+func allocated(t *lab.T, s *lab.Server, v *lab.Volume) string {
 	var view struct {
 		Born json.Number `json:"born_extents"`
 	}

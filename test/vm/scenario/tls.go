@@ -32,8 +32,8 @@ func securePlugins(t *lab.T, s *lab.Server) (controller, node *lab.Plugin) {
 	return t.ControllerPlugin("--credentials", s.Credentials("controller:csi")), t.NodePlugin("--credentials", s.Credentials("node:n1"))
 }
 
-// secureCell is splitCell with TLS.
-func secureCell(t *lab.T) (s *lab.Server, controller, node *lab.Plugin) {
+// secureCluster is splitCluster with TLS.
+func secureCluster(t *lab.T) (s *lab.Server, controller, node *lab.Plugin) {
 	s = t.NewServer()
 	t.StartSecure(s)
 	controller, node = securePlugins(t, s)
@@ -67,7 +67,7 @@ func tlsSuites(t *lab.T) {
 // The device then follows that setting in both directions.
 func tlsNoModule(t *lab.T) {
 	restore := t.WithoutModule("tls")
-	s, controller, node := secureCell(t)
+	s, controller, node := secureCluster(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
 	v.Create()
 	v.Publish()
@@ -154,7 +154,7 @@ func (c *served) exhaustKeys() {
 // device that the released plugin created.
 func tlsSwitch(t *lab.T) {
 	t.Binary = lab.Released
-	c := threeCopies(t)
+	c := threeReplicas(t)
 	t.Binary = lab.Gabion
 	for _, s := range c.servers {
 		c.load.Quiet(s.Node()+" upgraded", 2*replacementPause, func() {
@@ -200,7 +200,7 @@ func tlsSignals(t *lab.T) {
 	usual := strings.TrimSpace(t.Sh("sysctl", "--values", buffers))
 	t.Sh("sysctl", buffers+"=4096 16384 65536")
 	t.Cleanup(func() { t.Sh("sysctl", buffers+"="+usual) })
-	_, controller, node := secureCell(t)
+	_, controller, node := secureCluster(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
 	t.Net().SmallSegments() // a send then waits in the middle of a record
 	device, original := v.Up("pod"), t.Dir+"/bulk"
@@ -238,7 +238,7 @@ func awaitClosed(t *lab.T) {
 // tlsSockets: the plugin closes and replaces an encrypted socket whose path has died, on a machine
 // with several CPUs.
 func tlsSockets(t *lab.T) {
-	_, controller, node := secureCell(t)
+	_, controller, node := secureCluster(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true})
 	l := t.Load(v.Up("pod"))
 	l.Outage("packets dropped", func() {
@@ -253,7 +253,7 @@ func tlsSockets(t *lab.T) {
 
 // tlsFrozen: the server stops reading in the middle of a large request of XFS.
 func tlsFrozen(t *lab.T) {
-	s, controller, node := secureCell(t)
+	s, controller, node := secureCluster(t)
 	v := t.Volume(controller, node, lab.VolumeSpec{Name: "v", FS: "xfs"})
 	pod := v.Up("pod")
 	l := t.Load(pod)

@@ -154,7 +154,7 @@ func MatchDisk(disks []*metapb.Disk, given string) (*metapb.Disk, error) {
 	for _, outdated := range []func(*metapb.Disk) bool{
 		func(d *metapb.Disk) bool { return d.GetNode() == "" },
 		func(d *metapb.Disk) bool { return !d.GetSwapping() },
-		func(d *metapb.Disk) bool { return d.GetNode() == "" && d.GetLost() && d.GetRuns() == 0 },
+		func(d *metapb.Disk) bool { return d.GetNode() == "" && d.GetLost() && d.GetExtentGroups() == 0 },
 	} {
 		if rest := slices.DeleteFunc(slices.Clone(matches), outdated); len(rest) > 0 && strings.Contains(given, ":") {
 			matches = rest

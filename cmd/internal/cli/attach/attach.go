@@ -310,7 +310,7 @@ func viewAttach(r *metapb.AttachResponse, access apiclient.NBDAccess) (attachVie
 	e := r.GetEndpoints()[0]
 	v.URI, v.QEMU, v.Credentials = access.URI(r, e), access.QEMU(r, e), access.Dir
 	for _, other := range r.GetEndpoints()[1:] {
-		if !other.GetAway() && len(v.Others) < otherServers {
+		if !other.GetUnreachable() && len(v.Others) < otherServers {
 			v.Others = append(v.Others, access.URI(r, other))
 		}
 	}

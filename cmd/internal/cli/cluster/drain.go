@@ -133,7 +133,7 @@ func (n *nodeView) drainColumns(disks []*metapb.Disk) (state, groups string) {
 func (n *nodeView) addDrainState(disks []*metapb.Disk) {
 	for _, d := range disks {
 		if d.GetNode() == n.Name {
-			n.Drained, n.Lost, n.Left = n.Drained || d.GetDrained(), n.Lost || d.GetLost(), n.Left+d.GetRuns()
+			n.Drained, n.Lost, n.Left = n.Drained || d.GetDrained(), n.Lost || d.GetLost(), n.Left+d.GetExtentGroups()
 		}
 	}
 }
@@ -231,7 +231,7 @@ func (w *drainWatch) poll(ctx context.Context, c metapb.MetadataClient) error {
 		if !placement.Leaves(d) {
 			return fmt.Errorf("%w: the drain of disk %s was cancelled", block.ErrPrecondition, metadata.DiskName(d))
 		}
-		left.groups += d.GetRuns()
+		left.groups += d.GetExtentGroups()
 		left.bytes += plan.GetLeavingBytes()[d.GetId()]
 	}
 	if left.groups > 0 {

@@ -26,7 +26,7 @@ type drainingServer struct {
 func (s drainingServer) groups() int64 { return 4 - int64(time.Since(s.began)/(10*time.Second)) }
 
 func (s drainingServer) ListDisks(context.Context, *metapb.ListDisksRequest, ...grpc.CallOption) (*metapb.ListDisksResponse, error) {
-	return &metapb.ListDisksResponse{Disks: []*metapb.Disk{{Id: "other", Runs: 9}, {Id: "d", Drained: !s.cancelled, Runs: s.groups()}}}, nil
+	return &metapb.ListDisksResponse{Disks: []*metapb.Disk{{Id: "other", ExtentGroups: 9}, {Id: "d", Drained: !s.cancelled, ExtentGroups: s.groups()}}}, nil
 }
 
 func (s drainingServer) GetRebalance(context.Context, *metapb.GetRebalanceRequest, ...grpc.CallOption) (*metapb.GetRebalanceResponse, error) {

@@ -90,7 +90,7 @@ func viewDisk(d *metapb.Disk) diskView {
 	return diskView{
 		ID: d.GetId(), Node: d.GetNode(), Path: d.GetPath(), State: diskStates[d.GetState()], Problem: d.GetProblem(),
 		Capacity: d.GetCapacity(), Available: d.GetAvailable(), IOMode: d.GetIoMode(), Reflink: d.GetReflink(),
-		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetRuns(), MaxFileSize: d.GetMaxFileSize(),
+		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetExtentGroups(), MaxFileSize: d.GetMaxFileSize(),
 		Type: placement.DiskType(d), Removed: d.GetRemoved(), Impairment: app.Choose(d.Impaired(), strings.ToLower(d.GetImpairment().String()), ""),
 		Device: d.GetLocation().GetDevice(), Serial: d.GetLocation().GetSerial(), LastNode: app.Choose(d.GetNode() == "", d.LastNode(), ""), Swapping: d.GetSwapping(),
 		CorruptBlocks: d.GetErrors().GetCorruptBlocks(), DamagedChecksumPages: d.GetErrors().GetDamagedPages(), ReadErrors: d.GetErrors().GetReadErrors(),

@@ -34,7 +34,7 @@ type statusView struct {
 	Voters          []string         `json:"voters"`
 	FeatureLevel    uint32           `json:"feature_level"`
 	ExtentSize      int64            `json:"extent_size"`
-	Endurance       string           `json:"endurance"` // fault tolerance of the metadata service
+	FaultTolerance  string           `json:"endurance"` // fault tolerance of the metadata service
 	Nodes           int64            `json:"nodes"`
 	WithoutDisks    int64            `json:"nodes_without_disks"`
 	NodesUp         int64            `json:"nodes_up"`
@@ -111,7 +111,7 @@ func viewStatus(r *metapb.GetStatusResponse) statusView {
 		ClusterID: r.GetClusterId(), Healthy: len(r.GetConditions())+len(r.GetCauses()) == 0,
 		Causes: view.All(view.CauseOf, r.GetCauses()), Conditions: view.All(view.ConditionOf, r.GetConditions()),
 		Leader: r.GetLeader(), Term: r.GetTerm(), AppliedIndex: r.GetAppliedIndex(), Voters: append([]string{}, r.GetVoters()...),
-		Endurance: r.GetEndurance(), WithoutDisks: r.GetNodesWithoutDisks(),
+		FaultTolerance: r.GetFaultTolerance(), WithoutDisks: r.GetNodesWithoutDisks(),
 		FeatureLevel: r.GetFeatureLevel(), ExtentSize: r.GetExtentSize(),
 		Nodes: r.GetNodes(), NodesUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
 		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
@@ -127,7 +127,7 @@ func showStatus(t *app.Table, s statusView) {
 	t.Row("cluster", s.ClusterID)
 	t.Row("leader", fmt.Sprintf("%s (term %d, applied %d)", cmp.Or(s.Leader, "none"), s.Term, s.AppliedIndex))
 	t.Row("voters", strings.Join(s.Voters, ", "))
-	if tolerance, advice, _ := strings.Cut(s.Endurance, ": "); advice != "" {
+	if tolerance, advice, _ := strings.Cut(s.FaultTolerance, ": "); advice != "" {
 		t.Row("metadata", tolerance+":")
 		t.Row(" ", advice)
 	} else if tolerance != "" {

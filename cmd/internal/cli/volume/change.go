@@ -113,7 +113,7 @@ func showPolicyChange(t *app.Table, before *metapb.GetVolumeResponse, v *metapb.
 	case old.GetReplicas() == 1 && wanted.GetReplicas() > 1:
 		t.Line("It stays write-through; --durability flush is faster, and the default for several replicas.")
 	}
-	if !old.WantsChecksums() && wanted.WantsChecksums() && before.GetBornExtents() > 0 {
+	if !old.WantsChecksums() && wanted.WantsChecksums() && before.GetAllocatedExtents() > 0 {
 		t.Line("A scrub adds checksums to the existing data.")
 	}
 	if was := before.GetVolume().Preallocated(); was && !v.Preallocated() {
@@ -121,7 +121,7 @@ func showPolicyChange(t *app.Table, before *metapb.GetVolumeResponse, v *metapb.
 	} else if !was && v.Preallocated() {
 		t.Line(fmt.Sprintf("Follow the preallocation with `gabion volume show %s`.", app.Argument(v)))
 	}
-	if v.GetWantedPolicy() != nil || before.GetBornExtents() > 0 && len(old.CloneConflicts(wanted)) > 0 {
+	if v.GetWantedPolicy() != nil || before.GetAllocatedExtents() > 0 && len(old.CloneConflicts(wanted)) > 0 {
 		t.Line(fmt.Sprintf("The change proceeds in the background: see `gabion volume show %s`.", app.Argument(v)))
 	}
 }

@@ -16,7 +16,7 @@ import (
 )
 
 func declareLostCommand(a *app.App) *cobra.Command {
-	var replicas, copies []string
+	var replicas, reps []string
 	var yes string
 	cmd := &cobra.Command{
 		Use:   "declare-lost NAME [--replica DISK]",
@@ -40,15 +40,15 @@ A replica whose disk was rolled back to an older state counts as stale.`,
   gabion volume declare-lost db --replica n3:/disks/1`,
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
-		if disks := slices.Concat(replicas, copies); len(disks) > 0 {
+		if disks := slices.Concat(replicas, reps); len(disks) > 0 {
 			return declareLost(ctx, a, args[0], disks, yes)
 		}
 		return a.WithVolume(ctx, args[0], func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
-			members := view.DetailsOf(found).Members
-			return a.Print(members, func(t *app.Table) { showReplicas(t, members, app.DiskNamer(ctx, c)) })
+			replicas := view.DetailsOf(found).ReplicaList
+			return a.Print(replicas, func(t *app.Table) { showReplicas(t, replicas, app.DiskNamer(ctx, c)) })
 		})
 	})
-	cmd.Flags().StringSliceVar(&copies, "copy", nil, "same as --replica `DISK[,...]`")
+	cmd.Flags().StringSliceVar(&reps, "copy", nil, "same as --replica `DISK[,...]`")
 	cmd.Flags().StringSliceVar(&replicas, "replica", nil, "`DISK[,...]` with the replicas to continue from")
 	cmd.Flags().StringVar(&yes, "yes", "", "confirm with the volume's `NAME` instead of prompting (for scripts)")
 	return cmd
@@ -86,9 +86,9 @@ func declareLost(ctx context.Context, a *app.App, volume string, disks []string,
 }
 
 // showReplicas lists the facts that an operator needs to choose a replica.
-func showReplicas(t *app.Table, members []view.Member, diskName func(string) string) {
+func showReplicas(t *app.Table, replicas []view.Replica, diskName func(string) string) {
 	t.Row("DISK", "RACK", "REACHABLE", "STATE", "STALE FOR", "GENERATION")
-	for _, m := range members {
+	for _, m := range replicas {
 		state, since := "in-sync", ""
 		if !m.InSync() {
 			state, since = "stale", cmp.Or(app.Age(m.LeftAt), "unknown")
@@ -96,6 +96,6 @@ func showReplicas(t *app.Table, members []view.Member, diskName func(string) str
 		if m.RolledBack {
 			state, since = "rolled-back", "unknown"
 		}
-		t.Row(diskName(m.DiskID), m.Rack, app.Choose(m.Away, "no", "yes"), state, since, fmt.Sprint(m.Generation))
+		t.Row(diskName(m.DiskID), m.Rack, app.Choose(m.Unreachable, "no", "yes"), state, since, fmt.Sprint(m.Generation))
 	}
 }

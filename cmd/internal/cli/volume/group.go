@@ -47,7 +47,7 @@ volumes still have the group's content.`,
 		},
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
-		members, err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) ([]*metapb.Volume, error) {
+		members, err := withCloner(ctx, a, cmd, func(ctx context.Context, c *client.Client, cloner *transfer.Cloner) ([]*metapb.Volume, error) {
 			if _, err := a.FindVolume(ctx, c, args[0]); err == nil { // the user has probably left out the name
 				return nil, fmt.Errorf("%w: %s is a volume or a snapshot: give the group snapshot a name of its own, before its volumes", block.ErrExists, text.Quote(args[0]))
 			}
@@ -59,7 +59,7 @@ volumes still have the group's content.`,
 				}
 				in.SourceIds = append(in.SourceIds, found.GetVolume().GetId())
 			}
-			return cuts.CutGroup(ctx, c, in)
+			return cloner.SnapshotGroup(ctx, c, in)
 		})
 		if err != nil {
 			return err
@@ -107,8 +107,8 @@ source, after --prefix. After an interruption, repeat the command.`,
 		ValidArgsFunction: app.FirstArgument(a.CompleteGroup),
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
-		restored, err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) ([]*metapb.Volume, error) {
-			return restoreGroup(ctx, c, cuts, args[0], prefix)
+		restored, err := withCloner(ctx, a, cmd, func(ctx context.Context, c *client.Client, cloner *transfer.Cloner) ([]*metapb.Volume, error) {
+			return restoreGroup(ctx, c, cloner, args[0], prefix)
 		})
 		if err != nil {
 			return err
@@ -119,7 +119,7 @@ source, after --prefix. After an interruption, repeat the command.`,
 	return cmd
 }
 
-func restoreGroup(ctx context.Context, c *client.Client, cuts *transfer.Cuts, group, prefix string) ([]*metapb.Volume, error) {
+func restoreGroup(ctx context.Context, c *client.Client, cloner *transfer.Cloner, group, prefix string) ([]*metapb.Volume, error) {
 	members, err := apiclient.Group(ctx, c, group)
 	if err != nil {
 		return nil, err
@@ -139,7 +139,7 @@ func restoreGroup(ctx context.Context, c *client.Client, cuts *transfer.Cuts, gr
 	var restored []*metapb.Volume
 	for _, m := range members {
 		in := &metapb.CreateVolumeRequest{Name: prefix + m.GetSource().GetVolumeName()}
-		v, err := cuts.Cut(ctx, c, &metapb.CutVolumeRequest{Source: &metapb.VolumeRef{Id: m.GetId()}, Volume: in})
+		v, err := cloner.Clone(ctx, c, &metapb.CutVolumeRequest{Source: &metapb.VolumeRef{Id: m.GetId()}, Volume: in})
 		if errors.Is(err, block.ErrNoSpace) && takeBack(ctx, c, restored, earlier) {
 			return nil, app.WithAdvice(err, "This command has restored no volume of the group")
 		} else if err != nil {

@@ -142,7 +142,7 @@ func awaitRevert(ctx context.Context, a *app.App, c *client.Client, in *metapb.R
 // clone is done.
 func showRevert(bar *progress.Display, state *metapb.GetVolumeResponse, elapsed time.Duration) {
 	step, what := int64(0), "opening the snapshot"
-	if state.GetBornExtents() > 0 {
+	if state.GetAllocatedExtents() > 0 {
 		step, what = 1, "cloning the snapshot"
 	}
 	if conditions := state.GetConditions(); len(conditions) > 0 && bar.Reason == "" {

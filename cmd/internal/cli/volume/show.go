@@ -82,7 +82,7 @@ func showVolume(t *app.Table, v *metapb.Volume, d view.Details, diskName func(st
 	}
 	t.Row("attached to", strings.Join(view.All(describeAttachment, d.Attachments), ", "))
 	t.Row("primary", primary)
-	t.Row("allocated", text.Count(d.BornExtents, "extent"))
+	t.Row("allocated", text.Count(d.AllocatedExtents, "extent"))
 	if d.Used > 0 {
 		t.Row("space", describeUsage(d.Used, d.Exclusive))
 	}
@@ -90,10 +90,10 @@ func showVolume(t *app.Table, v *metapb.Volume, d view.Details, diskName func(st
 		t.Row("preallocation", d.Preallocation.String())
 	}
 	t.Row("version", fmt.Sprintf("%d, cache epoch %d", d.Version, d.CacheEpoch))
-	for _, m := range d.Members {
+	for _, m := range d.ReplicaList {
 		t.Row("replica", diskName(m.DiskID)+": "+describeReplica(m))
 	}
-	for _, m := range d.Members {
+	for _, m := range d.ReplicaList {
 		if s := describeLatency(m); s != "" {
 			t.Row("latency", diskName(m.DiskID)+": "+s)
 		}
@@ -127,9 +127,9 @@ func describeAttachment(t view.Attachment) string {
 		app.Choose(t.NFSClient, " (NFS)", "") + app.Choose(t.Detaching, " (being detached)", "")
 }
 
-func describeReplica(m view.Member) string {
+func describeReplica(m view.Replica) string {
 	s := app.Choose(m.InSync(), "in sync", "marked out")
-	if m.Away {
+	if m.Unreachable {
 		s += ", unreachable"
 	}
 	if m.Rack != "" {
@@ -139,13 +139,13 @@ func describeReplica(m view.Member) string {
 		s += ", " + describeUsage(m.Used, m.Exclusive)
 	}
 	if m.Leaving {
-		s += ", " + text.Count(m.Runs, "extent group") + " left to move"
+		s += ", " + text.Count(m.ExtentGroups, "extent group") + " left to move"
 	}
 	return s
 }
 
 // describeLatency returns what the primary sees, then what the disk's own server does.
-func describeLatency(m view.Member) string {
+func describeLatency(m view.Replica) string {
 	var parts []string
 	if l := m.Latency; l != (view.Latency{}) {
 		parts = append(parts, fmt.Sprintf("write %s, flush %s", view.Seconds(l.Write), view.Seconds(l.Flush)))
@@ -166,7 +166,7 @@ func describeReplicaMove(m *view.Move, diskName func(string) string) string {
 	default:
 		s = "from " + diskName(m.FromDisk) + " to " + diskName(m.ToDisk)
 	}
-	return fmt.Sprintf("%s: %s, %s left", m.Reason+app.Choose(m.Urgent, " (urgent)", ""), s, text.Count(m.Runs, "extent group"))
+	return fmt.Sprintf("%s: %s, %s left", m.Reason+app.Choose(m.Urgent, " (urgent)", ""), s, text.Count(m.ExtentGroups, "extent group"))
 }
 
 // describeTransition shows a parameter as "1->3" while its wanted value is not in effect.
@@ -293,7 +293,7 @@ counts as reachable for up to 10 seconds. Ranges that are not listed read as zer
 			if err != nil {
 				return err
 			}
-			ranges := viewRanges(m, view.DetailsOf(found).Members, block.Geometry{ExtentSize: status.GetExtentSize()})
+			ranges := viewRanges(m, view.DetailsOf(found).ReplicaList, block.Geometry{ExtentSize: status.GetExtentSize()})
 			return a.Print(ranges, func(t *app.Table) {
 				t.Row("OFFSET", "LENGTH", "READABLE", "NODES")
 				for _, r := range ranges {
@@ -306,15 +306,15 @@ counts as reachable for up to 10 seconds. Ranges that are not listed read as zer
 }
 
 // viewRanges merges adjacent extent groups that have the same nodes and state.
-func viewRanges(m *metapb.VolumeMap, members []view.Member, g block.Geometry) []rangeView {
+func viewRanges(m *metapb.VolumeMap, replicas []view.Replica, g block.Geometry) []rangeView {
 	ranges := []rangeView{}
-	for _, run := range m.GetRuns() {
-		off := int64(run.GetIndex()) * g.RunSize()
-		r := rangeView{Offset: off, Length: min(g.RunSize(), m.GetVolume().GetSize()-off)}
-		for _, member := range members {
-			if slices.Contains(run.GetDisks(), member.DiskID) {
-				r.Nodes = append(r.Nodes, member.Node)
-				r.Readable = r.Readable || member.InSync() && !member.Away
+	for _, group := range m.GetExtentGroups() {
+		off := int64(group.GetIndex()) * g.GroupSize()
+		r := rangeView{Offset: off, Length: min(g.GroupSize(), m.GetVolume().GetSize()-off)}
+		for _, replica := range replicas {
+			if slices.Contains(group.GetDisks(), replica.DiskID) {
+				r.Nodes = append(r.Nodes, replica.Node)
+				r.Readable = r.Readable || replica.InSync() && !replica.Unreachable
 			}
 		}
 		slices.Sort(r.Nodes)

@@ -43,12 +43,12 @@ To restore a snapshot: gabion volume create NAME --from SNAPSHOT`,
 		Args:              app.ExactArgs("name the volume and the snapshot", "VOLUME SNAPSHOT"),
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
-		v, err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (*metapb.Volume, error) {
+		v, err := withCloner(ctx, a, cmd, func(ctx context.Context, c *client.Client, cloner *transfer.Cloner) (*metapb.Volume, error) {
 			source, err := a.FindVolume(ctx, c, args[0])
 			if err != nil {
 				return nil, err
 			}
-			return cuts.Cut(ctx, c, &metapb.CutVolumeRequest{
+			return cloner.Clone(ctx, c, &metapb.CutVolumeRequest{
 				Source: app.RefByID(source), Volume: &metapb.CreateVolumeRequest{Name: args[1]}, Snapshot: true, SkipFlush: noFlush,
 			})
 		})

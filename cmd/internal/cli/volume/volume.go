@@ -59,10 +59,10 @@ func createCommand(a *app.App) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		v, err := withCuts(ctx, a, cmd, func(ctx context.Context, c *client.Client, cuts *transfer.Cuts) (_ *metapb.Volume, err error) {
+		v, err := withCloner(ctx, a, cmd, func(ctx context.Context, c *client.Client, cloner *transfer.Cloner) (_ *metapb.Volume, err error) {
 			in := &metapb.CreateVolumeRequest{Name: args[0], Size: size, Racks: racks, Policy: policy}
 			if from != "" {
-				return clone(ctx, a, c, cuts, from, in, flags)
+				return clone(ctx, a, c, cloner, from, in, flags)
 			}
 			if in.Size, err = policy.StoredSize(size); err != nil {
 				return nil, err
@@ -147,7 +147,7 @@ func deleteCommand(a *app.App, snapshots bool) *cobra.Command {
 
 // clone creates a volume from another, or from a snapshot. The clone inherits the encryption of its
 // source, and with it the header that the requested size excludes.
-func clone(ctx context.Context, a *app.App, c *client.Client, cuts *transfer.Cuts, from string, in *metapb.CreateVolumeRequest,
+func clone(ctx context.Context, a *app.App, c *client.Client, cloner *transfer.Cloner, from string, in *metapb.CreateVolumeRequest,
 	flags *app.PolicyFlags,
 ) (*metapb.Volume, error) {
 	source, err := a.FindVolume(ctx, c, from)
@@ -161,7 +161,7 @@ func clone(ctx context.Context, a *app.App, c *client.Client, cuts *transfer.Cut
 	if in.Size, err = policy.StoredSize(in.GetSize()); err != nil {
 		return nil, err
 	}
-	return cuts.Cut(ctx, c, &metapb.CutVolumeRequest{Source: app.RefByID(source), Volume: in, AnyDiskType: flags.AnyDiskType()})
+	return cloner.Clone(ctx, c, &metapb.CutVolumeRequest{Source: app.RefByID(source), Volume: in, AnyDiskType: flags.AnyDiskType()})
 }
 
 // movedView has the primary's node at the same JSON path as Details.

@@ -23,9 +23,9 @@ import (
 // `volume show` describes each replica.
 func TestShowMembers(t *testing.T) {
 	r := &metapb.GetVolumeResponse{
-		Members: []*metapb.Member{{DiskId: "d1", State: metapb.Member_IN}, {DiskId: "d2", State: metapb.Member_OUT}, {DiskId: "d3", State: metapb.Member_IN}},
-		Places:  []*metapb.Place{{Node: "n1", Rack: "r1", Used: 3 << 20}, {Node: "n2", Rack: "r2", Used: 1 << 20, Exclusive: new(int64)}, {}},
-		Move:    &metapb.Move{FromDisk: "d2", ToDisk: "d4", Runs: []uint32{0, 1}, Reason: metapb.Move_REBUILD},
+		Replicas: []*metapb.Replica{{DiskId: "d1", State: metapb.Replica_IN}, {DiskId: "d2", State: metapb.Replica_OUT}, {DiskId: "d3", State: metapb.Replica_IN}},
+		Places:   []*metapb.Place{{Node: "n1", Rack: "r1", Used: 3 << 20}, {Node: "n2", Rack: "r2", Used: 1 << 20, Exclusive: new(int64)}, {}},
+		Move:     &metapb.Move{FromDisk: "d2", ToDisk: "d4", ExtentGroups: []uint32{0, 1}, Reason: metapb.Move_REBUILD},
 	}
 	var out strings.Builder
 	a := app.App{Out: &out}

@@ -91,11 +91,11 @@ func (b *batch) reflinkFirst(base Donor, r Range) (end int64, err error) {
 			data.Add(blockAt(part.Off + int64(n)*BlockSize))
 		}
 	}
-	for _, run := range data {
-		if !worthwhile(run) {
+	for _, group := range data {
+		if !worthwhile(group) {
 			continue
 		}
-		if err := b.reflink(base, blocks.Part(run)); errors.Is(err, block.ErrIO) {
+		if err := b.reflink(base, blocks.Part(group)); errors.Is(err, block.ErrIO) {
 			return 0, b.chain.dir.Device.WriteFailed(err)
 		} else if err != nil {
 			return r.End, nil //nolint:nilerr // the Save copies the rest

@@ -19,7 +19,7 @@ import (
 // clone is an attempt to create a snapshot or clone of an image. Until it is complete, it consists
 // of this in-memory state and a temporary directory, which the next open of the disk removes.
 type clone struct {
-	block.Cut
+	block.Clone
 	*index.Capture
 	from        *Copier
 	disk        *device.Device
@@ -33,7 +33,7 @@ type clone struct {
 	perExtent bool
 	layout    *block.Layout // the source's layout record at the clone's point in time, or nil
 
-	received map[block.RunIndex]*receivedGroup // of Clone.ExtentGroups; guarded by turn
+	received map[block.GroupIndex]*receivedGroup // of Clone.ExtentGroups; guarded by turn
 
 	donors []block.VolumeID // the volumes that may have the blocks of logs; guarded by turn, like the next field
 	chosen []block.VolumeID // see chooseDonors
@@ -59,30 +59,30 @@ type receivedExtent struct {
 }
 
 // receivedGroup is the extents of one extent group.
-type receivedGroup [block.ExtentsPerRun]receivedExtent
+type receivedGroup [block.ExtentsPerGroup]receivedExtent
 
 // extent returns the clone's description of an extent that it takes. Called with c.turn held.
 func (c *clone) extent(e block.ExtentIndex) *receivedExtent {
-	return &c.received[e.RunOf()][e%block.ExtentsPerRun]
+	return &c.received[e.GroupOf()][e%block.ExtentsPerGroup]
 }
 
 // has reports whether the new image has an extent. Called with c.turn held.
 func (c *clone) has(e block.ExtentIndex) bool { return c.Takes(e) && !c.extent(e).lost }
 
 // StartClone fixes the point in time of a clone; see Image.StartClone.
-func (cp *Copier) StartClone(spec block.Cut) error {
+func (cp *Copier) StartClone(spec block.Clone) error {
 	earlier := cp.completed()
 	cp.EndClones(index.ErrAnother)
 	if err := cp.checkClone(spec); err != nil {
 		return err
 	}
 	c := &clone{
-		Cut: spec, from: cp, disk: cp.Disk, turn: device.NewTurn(), received: make(map[block.RunIndex]*receivedGroup, len(spec.Runs)),
+		Clone: spec, from: cp, disk: cp.Disk, turn: device.NewTurn(), received: make(map[block.GroupIndex]*receivedGroup, len(spec.ExtentGroups)),
 		dir: fmt.Sprintf("%s%s.%d", device.Unfinished, spec.Volume, cp.shared.attempts.Add(1)),
 	}
 	c.Capture = cp.Captures.New(spec, c)
-	for _, run := range spec.Runs {
-		c.received[run] = new(receivedGroup)
+	for _, group := range spec.ExtentGroups {
+		c.received[group] = new(receivedGroup)
 	}
 	if c.Snapshot {
 		c.entry = cp.Images.EntryFor(c.Volume)
@@ -98,15 +98,15 @@ func (cp *Copier) StartClone(spec block.Cut) error {
 	return err
 }
 
-func (cp *Copier) checkClone(c block.Cut) error {
+func (cp *Copier) checkClone(c block.Clone) error {
 	if err := block.ValidateSize(c.Size); err != nil {
 		return err
 	}
 	size := cp.Size()
-	runs := cp.Index.Geometry.Runs(size)
+	groups := cp.Index.Geometry.ExtentGroups(size)
 	if c.Volume.IsZero() || c.Volume == cp.ID || c.Generation == 0 || c.Size < size ||
-		slices.ContainsFunc(c.Runs, func(r block.RunIndex) bool { return int64(r) >= runs }) {
-		return fmt.Errorf("%w: a clone of %d bytes at generation %d with %d extent groups, from a volume of %d bytes", block.ErrInvalid, c.Size, c.Generation, len(c.Runs), size)
+		slices.ContainsFunc(c.ExtentGroups, func(r block.GroupIndex) bool { return int64(r) >= groups }) {
+		return fmt.Errorf("%w: a clone of %d bytes at generation %d with %d extent groups, from a volume of %d bytes", block.ErrInvalid, c.Size, c.Generation, len(c.ExtentGroups), size)
 	}
 	return nil
 }
@@ -129,8 +129,8 @@ func (c *clone) create() error {
 		return err
 	}
 	var end int64 // beyond the file system's limit, the file has to hold only its extent groups
-	for _, r := range c.Runs {
-		end = max(end, int64(r.First()+block.ExtentsPerRun)*g.ExtentSize)
+	for _, r := range c.ExtentGroups {
+		end = max(end, int64(r.First()+block.ExtentsPerGroup)*g.ExtentSize)
 	}
 	return c.img.Truncate(min(end, c.Size))
 }
@@ -139,7 +139,7 @@ func (c *clone) create() error {
 func (cp *Copier) takeMoment(c *clone) error {
 	cp.clonesMu.Lock()
 	defer cp.clonesMu.Unlock()
-	return c.Start(c.Cut, index.CaptureScope{Regions: !c.Snapshot, Extents: c.perExtent}, func() {
+	return c.Start(c.Clone, index.CaptureScope{Regions: !c.Snapshot, Extents: c.perExtent}, func() {
 		c.mayHaveSums, c.layout = (c.HadSums || c.perExtent) && !c.Snapshot, cp.CurrentLayout()
 		if c.checked = cp.content.checksumsOn(); c.Snapshot && c.layer == nil {
 			c.appendLayer(cp.Index)

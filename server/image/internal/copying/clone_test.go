@@ -50,8 +50,8 @@ func newLab(t *testing.T, reflink bool) *lab {
 }
 
 // Replacing implements Installer, for volumes without an image.
-func (l *lab) Replacing(cut block.Cut, _ <-chan struct{}, _ func() error, install func(*volume.Entry) error) error {
-	return install(l.images.EntryFor(cut.Volume))
+func (l *lab) Replacing(clone block.Clone, _ <-chan struct{}, _ func() error, install func(*volume.Entry) error) error {
+	return install(l.images.EntryFor(clone.Volume))
 }
 
 func (l *lab) create(id block.VolumeID) labImage {
@@ -73,8 +73,8 @@ func (l *lab) open(id block.VolumeID) labImage {
 // start starts a clone of the source, and returns the function that completes it.
 func (l *lab) start(id block.VolumeID) func(context.Context) error {
 	l.t.Helper()
-	cut := block.Cut{Volume: id, Size: volumetest.Size, Generation: 1, Runs: []block.RunIndex{0}}
-	testkit.Check(l.t, l.source.copier.StartClone(cut))
+	clone := block.Clone{Volume: id, Size: volumetest.Size, Generation: 1, ExtentGroups: []block.GroupIndex{0}}
+	testkit.Check(l.t, l.source.copier.StartClone(clone))
 	return l.source.copier.Finisher(id)
 }
 

@@ -89,7 +89,7 @@ func (c *clone) writeIndex(f vfs.File, hasLayout bool) error {
 // newRecord returns the first record of an extent in the new image.
 func (c *clone) newRecord(e block.ExtentIndex, data *datafile.Finder) (s index.Slot, err error) {
 	g := c.disk.Geometry
-	behind, wasSuspect := c.Marks(e)
+	behind, wasSuspect := c.DirtyExtents(e)
 	s = index.Slot{Extent: e, Flags: index.Present, AllocatedAt: c.Generation, Behind: behind}
 	var at int64 // any extent of a logged snapshot may have data
 	if !c.Snapshot {
@@ -136,7 +136,7 @@ func (c *clone) publish(may func() error, done func()) error {
 
 // replacing calls install once the new volume has no image, unless may returns an error.
 func (c *clone) replacing(may func() error, install func(*volume.Entry) error) error {
-	return c.from.shared.Installer.Replacing(c.Cut, c.Done(), may, install)
+	return c.from.shared.Installer.Replacing(c.Clone, c.Done(), may, install)
 }
 
 // firstLayout returns the clone's encoded layout record, and whether the clone is whole. A clone
@@ -145,13 +145,13 @@ func (c *clone) firstLayout() (record []byte, whole bool, err error) {
 	if c.layout == nil {
 		return nil, false, nil
 	}
-	l, g := c.layout.ForCut(c.Cut), c.disk.Geometry
+	l, g := c.layout.ForClone(c.Clone), c.disk.Geometry
 	if record, err = l.Encode(); errors.Is(err, block.ErrTooLarge) {
 		return nil, false, nil
 	}
-	return record, volume.IsWhole(l, c.disk.ID, c.Generation, func(runs []block.RunIndex) (lost []block.ExtentIndex) {
-		for _, r := range runs {
-			for e := r.First(); e < r.First()+block.ExtentsPerRun && int64(e) < g.Extents(c.Size); e++ {
+	return record, volume.IsWhole(l, c.disk.ID, c.Generation, func(groups []block.GroupIndex) (lost []block.ExtentIndex) {
+		for _, r := range groups {
+			for e := r.First(); e < r.First()+block.ExtentsPerGroup && int64(e) < g.Extents(c.Size); e++ {
 				if !c.has(e) {
 					lost = append(lost, e)
 				}

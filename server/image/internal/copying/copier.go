@@ -24,7 +24,7 @@ type Installer interface {
 	// Replacing calls install once the volume of a clone has no image, and keeps that from being
 	// opened meanwhile. It gives up if may returns an error, which it must do after aborted is
 	// closed.
-	Replacing(cut block.Cut, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error
+	Replacing(clone block.Clone, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error
 }
 
 // Copier makes the clones of one open image, and fills it. It is safe for concurrent use.

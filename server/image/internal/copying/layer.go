@@ -15,7 +15,7 @@ func (c *clone) appendLayer(x *index.Index) {
 	for e := range c.Extents {
 		held.Add(x.RangeOf(e).Clip(grid.Range{End: c.Limit}))
 	}
-	c.entry.Cutting.Add(1)
+	c.entry.Cloning.Add(1)
 	c.layer = c.history.Chain.Append(c.Volume, grid.Ranges{{End: block.MaxVolumeSize}}.Without(held))
 }
 
@@ -32,11 +32,11 @@ func (c *clone) closeFiles() {
 	device.CloseAll(c.img, c.sums)
 	if c.reverts != nil {
 		h := c.reverts.History
-		h.Retired.Cutting.Add(-1)
+		h.Retired.Cloning.Add(-1)
 		h.MayReclaim.Store(true)
 	}
 	if c.gone = true; c.layer != nil {
-		c.entry.Cutting.Add(-1)
+		c.entry.Cloning.Add(-1)
 	}
 }
 

@@ -15,27 +15,27 @@ import (
 type loggedCopies struct{ *snapshot.Logged }
 
 func (l loggedCopies) plan(c *clone, earlier []block.VolumeID) {
-	c.perExtent, c.donors = true, l.donorsFor(c.Cut, earlier)
+	c.perExtent, c.donors = true, l.donorsFor(c.Clone, earlier)
 	if c.Snapshot {
 		l.insertLayer(c)
 	}
 	// Until a revert ends, the disk does not reclaim the retired base, which would fragment it.
 	if !c.Snapshot && c.Volume == l.History.ID.Source {
 		c.reverts, c.history = l.Logged, l.History
-		l.History.Retired.Cutting.Add(1)
+		l.History.Retired.Cloning.Add(1)
 		l.Disk.LendBallast() // for the attempt's directory
 	}
 }
 
 // donorsFor returns the volumes that may have the blocks which a clone would copy from logs, the
 // most likely first. That is the last clone, which the caller's metadata may not list yet.
-func (l loggedCopies) donorsFor(cut block.Cut, earlier []block.VolumeID) []block.VolumeID {
+func (l loggedCopies) donorsFor(clone block.Clone, earlier []block.VolumeID) []block.VolumeID {
 	if !l.Disk.Reflink {
 		return nil
 	}
-	ids := slices.DeleteFunc(earlier, func(id block.VolumeID) bool { return slices.Contains(cut.Relatives, id) })
+	ids := slices.DeleteFunc(earlier, func(id block.VolumeID) bool { return slices.Contains(clone.Relatives, id) })
 	// The base has overwritten those blocks.
-	return slices.DeleteFunc(append(ids, cut.Relatives...), func(id block.VolumeID) bool { return id == l.History.ID.Source })
+	return slices.DeleteFunc(append(ids, clone.Relatives...), func(id block.VolumeID) bool { return id == l.History.ID.Source })
 }
 
 // insertLayer gives a further snapshot an empty layer just before this one's, where adopting an
@@ -46,7 +46,7 @@ func (l loggedCopies) insertLayer(c *clone) {
 	if at := slices.Index(layers, l.Layer); at > 0 {
 		older = append(older, layers[at-1].Volume)
 	}
-	c.entry.Cutting.Add(1)
+	c.entry.Cloning.Add(1)
 	c.history, c.layer = l.History, l.History.Chain.Insert(c.Volume, older)
 }
 

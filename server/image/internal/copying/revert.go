@@ -69,9 +69,9 @@ func (r *revert) run(ctx context.Context) error {
 		return err
 	}
 	// Freeing comes first, because the writes may need that space.
-	for _, pass := range []func(block.RunIndex) error{r.free, r.restore} {
-		for run := range block.RunIndex(d.Geometry.Runs(r.base.Size())) {
-			if err := r.step(ctx, func() error { return r.changeRun(run, pass) }); err != nil {
+	for _, pass := range []func(block.GroupIndex) error{r.free, r.restore} {
+		for group := range block.GroupIndex(d.Geometry.ExtentGroups(r.base.Size())) {
+			if err := r.step(ctx, func() error { return r.changeGroup(group, pass) }); err != nil {
 				return err
 			}
 		}
@@ -121,10 +121,10 @@ func (r *revert) sync() error {
 	return errors.Join(b.Sync(), r.history.Chain.Commit(b))
 }
 
-// changeRun ends with a checkpoint, so that a crash leaves the checksums of one group uncertain.
-func (r *revert) changeRun(run block.RunIndex, change func(block.RunIndex) error) error {
+// changeGroup ends with a checkpoint, so that a crash leaves the checksums of one group uncertain.
+func (r *revert) changeGroup(group block.GroupIndex, change func(block.GroupIndex) error) error {
 	before := r.base.WriteCount.Total()
-	if err := change(run); err != nil || r.base.WriteCount.Total() == before {
+	if err := change(group); err != nil || r.base.WriteCount.Total() == before {
 		return err
 	}
 	if err := r.base.Sync(); err != nil {
@@ -134,14 +134,14 @@ func (r *revert) changeRun(run block.RunIndex, change func(block.RunIndex) error
 		if err := r.base.Checkpoint(index.IdleExtents); err != nil {
 			return err
 		}
-		return r.base.DirtyBits.ClearMarks(0, true, true)
+		return r.base.DirtyBits.ClearDirtyBits(0, true, true)
 	})
 }
 
 // free removes the data that the reverted volume does not have in a group.
-func (r *revert) free(run block.RunIndex) error {
+func (r *revert) free(group block.GroupIndex) error {
 	i := r.base
-	for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
+	for e := group.First(); e < group.First()+block.ExtentsPerGroup; e++ {
 		var err error
 		if r.Takes(e) && i.Index.Holds(e) {
 			if err = i.Index.Readmit(e); err == nil {
@@ -163,8 +163,8 @@ func (r *revert) free(run block.RunIndex) error {
 }
 
 // restore writes the blocks of a group that the snapshot does not read from the base.
-func (r *revert) restore(run block.RunIndex) error {
-	extents, err := r.base.Index.ExtentsOf([]block.RunIndex{run})
+func (r *revert) restore(group block.GroupIndex) error {
+	extents, err := r.base.Index.ExtentsOf([]block.GroupIndex{group})
 	if err != nil {
 		return err
 	}

@@ -8,8 +8,8 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
 
-// Birth durably allocates extent groups; see Image.Allocate.
-func (x *Index) Birth(g block.Generation, runs []block.RunIndex) error {
+// Allocate durably allocates extent groups; see Image.Allocate.
+func (x *Index) Allocate(g block.Generation, extentGroups []block.GroupIndex) error {
 	// One allocation or record write at a time, so that a concurrent retry sees the first call's
 	// records.
 	x.file.turn.Lock()
@@ -17,23 +17,23 @@ func (x *Index) Birth(g block.Generation, runs []block.RunIndex) error {
 	if err := x.Headers.sealedAt(g); err != nil {
 		return err
 	}
-	unallocated, err := x.unallocated(g, runs)
+	unallocated, err := x.unallocated(g, extentGroups)
 	if err != nil {
 		return err
 	}
-	return x.allocate(Slot{Flags: Present, AllocatedAt: g}, unallocated, len(runs))
+	return x.allocate(Slot{Flags: Present, AllocatedAt: g}, unallocated, len(extentGroups))
 }
 
 // ExtentsOf lists the groups' extents, also those beyond the volume's size, so that growing within
 // a group needs no allocation.
-func (x *Index) ExtentsOf(runs []block.RunIndex) ([]block.ExtentIndex, error) {
-	limit := x.Geometry.Runs(x.Headers.Size())
-	list := make([]block.ExtentIndex, 0, len(runs)*block.ExtentsPerRun)
-	for _, r := range runs {
+func (x *Index) ExtentsOf(extentGroups []block.GroupIndex) ([]block.ExtentIndex, error) {
+	limit := x.Geometry.ExtentGroups(x.Headers.Size())
+	list := make([]block.ExtentIndex, 0, len(extentGroups)*block.ExtentsPerGroup)
+	for _, r := range extentGroups {
 		if int64(r) >= limit {
 			return nil, fmt.Errorf("%w: extent group %d is out of range; the volume has %d", block.ErrInvalid, r, limit)
 		}
-		for n := range block.ExtentIndex(block.ExtentsPerRun) {
+		for n := range block.ExtentIndex(block.ExtentsPerGroup) {
 			list = append(list, r.First()+n)
 		}
 	}
@@ -41,8 +41,8 @@ func (x *Index) ExtentsOf(runs []block.RunIndex) ([]block.ExtentIndex, error) {
 }
 
 // unallocated returns the extents to allocate at g, or an error if one of them must not be touched.
-func (x *Index) unallocated(g block.Generation, runs []block.RunIndex) ([]block.ExtentIndex, error) {
-	extents, err := x.ExtentsOf(runs)
+func (x *Index) unallocated(g block.Generation, extentGroups []block.GroupIndex) ([]block.ExtentIndex, error) {
+	extents, err := x.ExtentsOf(extentGroups)
 	if err != nil {
 		return nil, err
 	}
@@ -72,7 +72,7 @@ func (x *Index) unallocated(g block.Generation, runs []block.RunIndex) ([]block.
 
 // allocate zeroes the extents and then makes them present, with s as the template for their
 // records. groups is the number of extent groups that they span. Called with turn held.
-func (x *Index) allocate(s Slot, extents []block.ExtentIndex, runs int) error {
+func (x *Index) allocate(s Slot, extents []block.ExtentIndex, groupCount int) error {
 	if len(extents) == 0 {
 		return nil
 	}
@@ -80,7 +80,7 @@ func (x *Index) allocate(s Slot, extents []block.ExtentIndex, runs int) error {
 		return fmt.Errorf("%w: snapshots still use an extent that has just left disk %s", block.ErrUnavailable, x.disk.Name)
 	}
 	// The index grows by at most two pages per group. No allocation starts on a full disk.
-	space := int64(runs) * groupSize
+	space := int64(groupCount) * groupSize
 	enough := x.disk.Space.Take(space)
 	defer x.disk.Space.Give(space, true)
 	if !enough {
@@ -124,7 +124,7 @@ func (x *Index) makePresent(s Slot, extents []block.ExtentIndex) error {
 }
 
 // Restore allocates the missing extents of committed groups; see Image.Restore.
-func (x *Index) Restore(g block.Generation, runs []block.RunIndex) error {
+func (x *Index) Restore(g block.Generation, extentGroups []block.GroupIndex) error {
 	x.moves.Lock()
 	defer x.moves.Unlock()
 	x.file.turn.Lock()
@@ -132,14 +132,14 @@ func (x *Index) Restore(g block.Generation, runs []block.RunIndex) error {
 	if err := x.Headers.sealedAt(g); err != nil {
 		return err
 	}
-	extents, err := x.ExtentsOf(runs)
+	extents, err := x.ExtentsOf(extentGroups)
 	if err != nil {
 		return err
 	}
 	if err := x.distrust(extents); err != nil {
 		return err
 	}
-	return x.allocate(Slot{Flags: Present | Written, AllocatedAt: g, Behind: Everywhere}, slices.DeleteFunc(extents, x.Present), len(runs))
+	return x.allocate(Slot{Flags: Present | Written, AllocatedAt: g, Behind: Everywhere}, slices.DeleteFunc(extents, x.Present), len(extentGroups))
 }
 
 // distrust sets all behind bits of the present extents if the disk was rolled back, because their

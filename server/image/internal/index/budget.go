@@ -44,7 +44,7 @@ func (d *DirtyBits) account(r *record, regions uint64, length int64) {
 	if length <= maxIsolatedWrite && d.isIsolated(r, regions) {
 		if d.isolated++; d.isolated > unpaidWrites {
 			g := d.group(r.Extent)
-			g.budget = min(g.budget+regionsPerWrite, maxPaidPeriods*slotsPerPage*block.MarksPerExtent)
+			g.budget = min(g.budget+regionsPerWrite, maxPaidPeriods*slotsPerPage*block.RegionsPerExtent)
 		}
 	}
 	r.activity.now |= regions
@@ -73,7 +73,7 @@ func (d *DirtyBits) wantAffordable(g *group) {
 		}
 	}
 	extents &= g.present.Load()
-	if extents == 0 || int32(bits.OnesCount64(extents))*block.MarksPerExtent > g.budget {
+	if extents == 0 || int32(bits.OnesCount64(extents))*block.RegionsPerExtent > g.budget {
 		return
 	}
 	g.paid = true

@@ -63,11 +63,11 @@ type CaptureScope struct {
 var ErrAnother = fmt.Errorf("%w: another clone attempt has started", block.ErrStale)
 
 // New returns a capture of the extent groups of a clone, which must lie within its size.
-func (cs *Captures) New(cut block.Cut, r Receiver) *Capture {
+func (cs *Captures) New(clone block.Clone, r Receiver) *Capture {
 	c := &Capture{owner: cs, receiver: r, ended: make(chan struct{})}
-	c.groups = make([]*capturedGroup, cs.nodesFor(cut.Size)*groupsPerNode)
-	for _, run := range cut.Runs {
-		if k := run.First() / slotsPerPage; c.groups[k] == nil {
+	c.groups = make([]*capturedGroup, cs.nodesFor(clone.Size)*groupsPerNode)
+	for _, extentGroup := range clone.ExtentGroups {
+		if k := extentGroup.First() / slotsPerPage; c.groups[k] == nil {
 			c.groups[k] = new(capturedGroup)
 		}
 	}
@@ -76,19 +76,19 @@ func (cs *Captures) New(cut block.Cut, r Receiver) *Capture {
 
 // Start fixes the moment, and calls fixed before any write can begin. fixed must not block, or call
 // a method of the index that locks. ErrUnavailable: a write is in progress.
-func (c *Capture) Start(cut block.Cut, scope CaptureScope, fixed func()) error {
+func (c *Capture) Start(clone block.Clone, scope CaptureScope, fixed func()) error {
 	cs := c.owner
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
-	if c.Limit, c.HadSums = cs.headers.Size(), cs.coverage.mayHaveSums; cut.Size < c.Limit {
-		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, cut.Size, c.Limit)
+	if c.Limit, c.HadSums = cs.headers.Size(), cs.coverage.mayHaveSums; clone.Size < c.Limit {
+		return fmt.Errorf("%w: the clone has %d bytes, but its source has grown to %d", block.ErrInvalid, clone.Size, c.Limit)
 	}
-	for _, run := range cut.Runs {
-		for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
+	for _, extentGroup := range clone.ExtentGroups {
+		for e := extentGroup.First(); e < extentGroup.First()+block.ExtentsPerGroup; e++ {
 			if !cs.Present(e) {
 				continue // lost in the source, so absent in the clone
 			}
-			if err := c.take(e, scope, cut.Identical); err != nil {
+			if err := c.take(e, scope, clone.Identical); err != nil {
 				return err
 			}
 		}
@@ -150,8 +150,8 @@ func (c *Capture) Extents(yield func(block.ExtentIndex) bool) {
 	}
 }
 
-// Marks returns the behind bits of an extent that it takes, and whether that was suspect.
-func (c *Capture) Marks(e block.ExtentIndex) (behind uint64, isSuspect bool) {
+// DirtyExtents returns the behind bits of an extent that it takes, and whether that was suspect.
+func (c *Capture) DirtyExtents(e block.ExtentIndex) (behind uint64, isSuspect bool) {
 	g, n := c.group(e), e%slotsPerPage
 	return g.behind[n], g.suspect>>n&1 != 0
 }

@@ -2,9 +2,9 @@ package index
 
 import "github.com/gabion-storage/gabion/internal/block"
 
-// ClearMarks clears the given kinds of dirty bits in every extent whose last write is synced and
+// ClearDirtyBits clears the given kinds of dirty bits in every extent whose last write is synced and
 // has a sequence number of at most upto. It keeps the behind bit of a region with a stale bit.
-func (d *DirtyBits) ClearMarks(upto block.Sequence, clearBehind, clearUnflushed bool) error {
+func (d *DirtyBits) ClearDirtyBits(upto block.Sequence, clearBehind, clearUnflushed bool) error {
 	var behind, unflushed uint64
 	if clearBehind {
 		behind = Everywhere

@@ -47,7 +47,7 @@ func encodeNewRecord(pages []byte, s Slot) {
 // renew changes them. It reads them from old, which is the image's file.
 func (x *Index) RenewRecords(f, old vfs.File, size int64, renew func(Slot) Slot) error {
 	before, pages := make([]byte, groupSize), make([]byte, groupSize)
-	end := block.RunIndex(x.Geometry.Runs(size)).First()
+	end := block.GroupIndex(x.Geometry.ExtentGroups(size)).First()
 	for first := block.ExtentIndex(0); first < end; first += slotsPerPage {
 		if g := x.group(first); g == nil || g.present.Load()|g.kept.Load() == 0 {
 			continue

@@ -51,7 +51,7 @@ func (d *DirtyBits) want(a *Access) {
 		// A dirty region that lacks its stale bit needs a commit too, which may as well mark more.
 		if need := d.dataRegions(a, e) &^ (r.dirty() &^ d.coverage.missingStale(a, r)); need != 0 {
 			d.enqueue(r, d.widen(r, need))
-			d.wantBlank(e.RunOf())
+			d.wantBlank(e.GroupOf())
 			d.wantAffordable(d.group(e))
 		}
 	}
@@ -192,14 +192,14 @@ func (d *DirtyBits) Differing(e block.ExtentIndex) uint64 {
 }
 
 // Unflushed reports whether any region of the extent groups has its unflushed bit set.
-func (d *DirtyBits) Unflushed(runs []block.RunIndex) bool {
-	set := setOf(runs)
-	return d.some(func(r *record) bool { return r.Unflushed != 0 && set[r.Extent.RunOf()] })
+func (d *DirtyBits) Unflushed(extentGroups []block.GroupIndex) bool {
+	set := setOf(extentGroups)
+	return d.some(func(r *record) bool { return r.Unflushed != 0 && set[r.Extent.GroupOf()] })
 }
 
 // Behind lists, in order, the present extents with regions that may differ from other replicas.
 // Concurrent writes may mark more.
-func (d *DirtyBits) Behind() []block.ExtentMarks { return d.marks((*record).differing) }
+func (d *DirtyBits) Behind() []block.DirtyExtent { return d.dirtyExtents((*record).differing) }
 
 // Suspect reports whether a crash has left checksums uncertain, in regions that are marked behind.
 func (d *DirtyBits) Suspect() bool {
@@ -207,14 +207,14 @@ func (d *DirtyBits) Suspect() bool {
 }
 
 // Stale lists, in order, the regions whose checksums a crash would make uncertain now.
-func (d *DirtyBits) Stale() (list []block.ExtentMarks) {
-	return d.marks(func(r *record) uint64 { return r.Stale & r.Behind })
+func (d *DirtyBits) Stale() (list []block.DirtyExtent) {
+	return d.dirtyExtents(func(r *record) uint64 { return r.Stale & r.Behind })
 }
 
 // RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can
 // be the whole volume.
-func (d *DirtyBits) RecentlyStale() []block.ExtentMarks {
-	return d.marks(func(r *record) uint64 {
+func (d *DirtyBits) RecentlyStale() []block.DirtyExtent {
+	return d.dirtyExtents(func(r *record) uint64 {
 		if d.group(r.Extent).paid {
 			return r.Stale & r.Behind & r.activity.written()
 		}

@@ -18,7 +18,7 @@ type Storage interface {
 	// FreeAll durably releases the space of extents that are being removed.
 	FreeAll(extents []block.ExtentIndex) error
 	// TakesNoSpace reports whether no block of an extent group is known to be allocated.
-	TakesNoSpace(run block.RunIndex) bool
+	TakesNoSpace(extentGroup block.GroupIndex) bool
 	// ExtentsChanged announces that the image has gained or lost extents. It must not block.
 	ExtentsChanged(extents []block.ExtentIndex)
 	// DropSums discards the checksums of an extent that will be written without them.

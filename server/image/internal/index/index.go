@@ -64,7 +64,7 @@ func newIndex(d *device.Device, name string) *Index {
 
 // presentOutside visits, in order, the records of present extents outside the given extent groups.
 // Called with turn held.
-func (x *Index) presentOutside(runs runSet, visit func(*record)) error {
+func (x *Index) presentOutside(extentGroups extentGroupSet, visit func(*record)) error {
 	groups := x.nodesFor(x.Headers.header.Size) * groupsPerNode
 	for k := range groups {
 		g := x.group(block.ExtentIndex(k * slotsPerPage))
@@ -72,15 +72,15 @@ func (x *Index) presentOutside(runs runSet, visit func(*record)) error {
 			continue
 		}
 		here := g.present.Load()
-		for run := block.ExtentIndex(k * slotsPerPage).RunOf(); here != 0; run, here = run+1, here>>block.ExtentsPerRun {
-			if here&(1<<block.ExtentsPerRun-1) == 0 || runs[run] {
+		for extentGroup := block.ExtentIndex(k * slotsPerPage).GroupOf(); here != 0; extentGroup, here = extentGroup+1, here>>block.ExtentsPerGroup {
+			if here&(1<<block.ExtentsPerGroup-1) == 0 || extentGroups[extentGroup] {
 				continue
 			}
-			if err := x.loadInTurn(run.First()); err != nil {
+			if err := x.loadInTurn(extentGroup.First()); err != nil {
 				return err
 			}
 			x.mu.Lock()
-			for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
+			for e := extentGroup.First(); e < extentGroup.First()+block.ExtentsPerGroup; e++ {
 				if x.Present(e) {
 					visit(x.record(e))
 				}

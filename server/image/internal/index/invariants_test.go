@@ -16,7 +16,7 @@ func writtenIndex() (*Index, *record) {
 	d.Geometry = g
 	x := newIndex(d, "image")
 	x.running[0] = 1
-	x.resize(g.RunSize())
+	x.resize(g.GroupSize())
 	group := x.makeGroup(0)
 	group.live = new(records)
 	for n := range group.live {
@@ -33,7 +33,7 @@ func TestEachBrokenInvariantIsFound(t *testing.T) {
 		t.Fatal(x.CheckInvariants())
 	}
 	capture := func(x *Index) *Capture {
-		x.Captures.current = x.Captures.New(block.Cut{Size: x.Geometry.RunSize(), Runs: []block.RunIndex{0}}, nil)
+		x.Captures.current = x.Captures.New(block.Clone{Size: x.Geometry.GroupSize(), ExtentGroups: []block.GroupIndex{0}}, nil)
 		return x.Captures.current
 	}
 	for message, damage := range map[string]func(*Index, *record){

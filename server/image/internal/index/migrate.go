@@ -16,28 +16,28 @@ func (x *Index) HoldExtents(do func() error) error {
 }
 
 // DiscardArrivals removes what earlier calls of arrive have left of extent groups.
-func (x *Index) DiscardArrivals(g block.Generation, runs []block.RunIndex) error {
-	return x.HoldExtents(func() error { return x.remove(g, runs, false) })
+func (x *Index) DiscardArrivals(g block.Generation, extentGroups []block.GroupIndex) error {
+	return x.HoldExtents(func() error { return x.remove(g, extentGroups, false) })
 }
 
 // Arrive durably allocates extent groups as migration targets; see Image.Arrive.
-func (x *Index) Arrive(g block.Generation, runs []block.RunIndex) error {
+func (x *Index) Arrive(g block.Generation, extentGroups []block.GroupIndex) error {
 	x.moves.Lock()
 	defer x.moves.Unlock()
-	if err := x.remove(g, runs, false); err != nil {
+	if err := x.remove(g, extentGroups, false); err != nil {
 		return err
 	}
 	x.file.turn.Lock()
 	defer x.file.turn.Unlock()
-	extents, err := x.ExtentsOf(runs)
+	extents, err := x.ExtentsOf(extentGroups)
 	if err != nil {
 		return err
 	}
-	return x.allocate(Slot{Flags: Present | Arriving, AllocatedAt: g}, extents, len(runs))
+	return x.allocate(Slot{Flags: Present | Arriving, AllocatedAt: g}, extents, len(extentGroups))
 }
 
 // Settle durably ends migrations; see Image.Settle.
-func (x *Index) Settle(g block.Generation, here, gone []block.RunIndex) error {
+func (x *Index) Settle(g block.Generation, here, gone []block.GroupIndex) error {
 	return x.HoldExtents(func() error {
 		if err := x.keep(g, here, gone); err != nil {
 			return err
@@ -47,14 +47,14 @@ func (x *Index) Settle(g block.Generation, here, gone []block.RunIndex) error {
 }
 
 // keep completes the migration of the extent groups in here, none of which may be in gone.
-func (x *Index) keep(g block.Generation, here, gone []block.RunIndex) error {
+func (x *Index) keep(g block.Generation, here, gone []block.GroupIndex) error {
 	x.file.turn.Lock()
 	defer x.file.turn.Unlock()
 	if err := x.Headers.sealedAt(g); err != nil {
 		return err
 	}
 	leaving := setOf(gone)
-	if n := slices.IndexFunc(here, func(r block.RunIndex) bool { return leaving[r] }); n >= 0 {
+	if n := slices.IndexFunc(here, func(r block.GroupIndex) bool { return leaving[r] }); n >= 0 {
 		return fmt.Errorf("%w: extent group %d is listed both to keep and to remove", block.ErrInvalid, here[n])
 	}
 	extents, err := x.ExtentsOf(here)
@@ -68,8 +68,8 @@ func (x *Index) keep(g block.Generation, here, gone []block.RunIndex) error {
 
 // remove deletes extent groups. Unless force is set, it refuses written extents that are not
 // migrating. It releases turn between steps, because freeing fragmented data is slow.
-func (x *Index) remove(g block.Generation, runs []block.RunIndex, force bool) error {
-	left, err := x.giveUp(g, runs, force)
+func (x *Index) remove(g block.Generation, extentGroups []block.GroupIndex, force bool) error {
+	left, err := x.giveUp(g, extentGroups, force)
 	if err != nil || len(left) == 0 {
 		return err
 	}
@@ -88,13 +88,13 @@ func (x *Index) remove(g block.Generation, runs []block.RunIndex, force bool) er
 
 // giveUp flags the groups' existing extents as being removed, and returns them. They are no longer
 // present afterwards.
-func (x *Index) giveUp(g block.Generation, runs []block.RunIndex, force bool) (left []block.ExtentIndex, err error) {
+func (x *Index) giveUp(g block.Generation, extentGroups []block.GroupIndex, force bool) (left []block.ExtentIndex, err error) {
 	x.file.turn.Lock()
 	defer x.file.turn.Unlock()
 	if err := x.Headers.sealedAt(g); err != nil {
 		return nil, err
 	}
-	extents, err := x.ExtentsOf(runs)
+	extents, err := x.ExtentsOf(extentGroups)
 	if err != nil {
 		return nil, err
 	}
@@ -135,20 +135,20 @@ func (x *Index) WaitIdle(extents []block.ExtentIndex) {
 }
 
 // Unsettled compares the records with the committed extent groups; see Image.Unsettled.
-func (x *Index) Unsettled(committed []block.RunIndex, moved block.Generation) (runs []block.RunIndex, strangers []block.ExtentIndex, err error) {
+func (x *Index) Unsettled(committed []block.GroupIndex, moved block.Generation) (extentGroups []block.GroupIndex, strangers []block.ExtentIndex, err error) {
 	x.file.turn.Lock()
 	defer x.file.turn.Unlock()
-	runs = x.Arriving()
-	var unwritten []block.RunIndex
+	extentGroups = x.Arriving()
+	var unwritten []block.GroupIndex
 	err = x.presentOutside(setOf(committed), func(r *record) {
 		switch {
 		case r.Flags&Arriving != 0:
 		case r.Flags&Written == 0:
 			if len(committed) == 0 && r.AllocatedAt <= moved {
-				unwritten = append(unwritten, r.Extent.RunOf())
+				unwritten = append(unwritten, r.Extent.GroupOf())
 			}
 		case r.AllocatedAt <= moved:
-			runs = append(runs, r.Extent.RunOf())
+			extentGroups = append(extentGroups, r.Extent.GroupOf())
 		default:
 			strangers = append(strangers, r.Extent)
 		}
@@ -156,9 +156,9 @@ func (x *Index) Unsettled(committed []block.RunIndex, moved block.Generation) (r
 	if err != nil {
 		return nil, nil, fmt.Errorf("volume %s: %w", x.file.name, x.disk.FailUnlessFull(err))
 	}
-	runs = append(runs, slices.DeleteFunc(slices.Compact(unwritten), x.storage.TakesNoSpace)...)
-	slices.Sort(runs)
-	return slices.Compact(runs), strangers, nil
+	extentGroups = append(extentGroups, slices.DeleteFunc(slices.Compact(unwritten), x.storage.TakesNoSpace)...)
+	slices.Sort(extentGroups)
+	return slices.Compact(extentGroups), strangers, nil
 }
 
 // Readmit makes a kept extent of a retired base present. Only the blocks that snapshots need are

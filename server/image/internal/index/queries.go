@@ -38,11 +38,11 @@ func (x *Index) LastPresent(size int64) int64 {
 
 // Lost lists the groups' extents, below Size, that have no valid record or lie beyond the end of
 // head.img. If the groups were committed on this disk, it has lost these extents.
-func (x *Index) Lost(runs []block.RunIndex) []block.ExtentIndex {
+func (x *Index) Lost(extentGroups []block.GroupIndex) []block.ExtentIndex {
 	var lost []block.ExtentIndex
 	extents := x.Geometry.Extents(x.Headers.Size())
-	for _, r := range runs {
-		for e := r.First(); e < r.First()+block.ExtentsPerRun && int64(e) < extents; e++ {
+	for _, r := range extentGroups {
+		for e := r.First(); e < r.First()+block.ExtentsPerGroup && int64(e) < extents; e++ {
 			if !x.Present(e) {
 				lost = append(lost, e)
 			}
@@ -51,19 +51,19 @@ func (x *Index) Lost(runs []block.RunIndex) []block.ExtentIndex {
 	return lost
 }
 
-// runSet is a set of extent groups.
-type runSet map[block.RunIndex]bool
+// extentGroupSet is a set of extent groups.
+type extentGroupSet map[block.GroupIndex]bool
 
-func setOf(runs []block.RunIndex) runSet {
-	s := make(runSet, len(runs))
-	for _, r := range runs {
+func setOf(extentGroups []block.GroupIndex) extentGroupSet {
+	s := make(extentGroupSet, len(extentGroups))
+	for _, r := range extentGroups {
 		s[r] = true
 	}
 	return s
 }
 
 // RegionsOf returns the regions of present extents that a set touches.
-func (x *Index) RegionsOf(set grid.Ranges) (list []block.ExtentMarks) {
+func (x *Index) RegionsOf(set grid.Ranges) (list []block.DirtyExtent) {
 	g := x.Geometry
 	for _, whole := range set.Within(grid.Ranges{{End: x.Headers.Size()}}) {
 		for r := range whole.Split(g.ExtentSize) {
@@ -72,7 +72,7 @@ func (x *Index) RegionsOf(set grid.Ranges) (list []block.ExtentMarks) {
 				continue
 			}
 			if len(list) == 0 || list[len(list)-1].Extent != e {
-				list = append(list, block.ExtentMarks{Extent: e})
+				list = append(list, block.DirtyExtent{Extent: e})
 			}
 			list[len(list)-1].Regions |= g.Regions(e, r.Off, r.Len())
 		}

@@ -151,30 +151,30 @@ func (r *Reader) decode(e block.ExtentIndex) (Slot, slotState) {
 	return decodeRecord(r.pages[at:], r.pages[PageSize+at:], e)
 }
 
-// Runs lists, in order, the extent groups with a record that is present, lost or damaged.
-func (r *Reader) Runs() (runs []block.RunIndex, err error) {
-	const runsPerGroup = slotsPerPage / block.ExtentsPerRun
-	limit := r.geometry.Runs(r.stored.header.Size)
-	for run := int64(0); run < limit; run++ {
-		if run%runsPerGroup == 0 {
-			at, err := r.file.SeekData(groupOffset(run / runsPerGroup))
+// ExtentGroups lists, in order, the extent groups with a record that is present, lost or damaged.
+func (r *Reader) ExtentGroups() (extentGroups []block.GroupIndex, err error) {
+	const groupsPerPage = slotsPerPage / block.ExtentsPerGroup
+	limit := r.geometry.ExtentGroups(r.stored.header.Size)
+	for extentGroup := int64(0); extentGroup < limit; extentGroup++ {
+		if extentGroup%groupsPerPage == 0 {
+			at, err := r.file.SeekData(groupOffset(extentGroup / groupsPerPage))
 			if errors.Is(err, io.EOF) {
 				break
 			}
 			if err != nil {
 				return nil, err
 			}
-			run = (at - headerSize) / groupSize * runsPerGroup
+			extentGroup = (at - headerSize) / groupSize * groupsPerPage
 		}
-		if run < limit && r.hasRun(block.RunIndex(run)) {
-			runs = append(runs, block.RunIndex(run))
+		if extentGroup < limit && r.hasExtentGroup(block.GroupIndex(extentGroup)) {
+			extentGroups = append(extentGroups, block.GroupIndex(extentGroup))
 		}
 	}
-	return runs, nil
+	return extentGroups, nil
 }
 
-func (r *Reader) hasRun(run block.RunIndex) bool {
-	for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
+func (r *Reader) hasExtentGroup(extentGroup block.GroupIndex) bool {
+	for e := extentGroup.First(); e < extentGroup.First()+block.ExtentsPerGroup; e++ {
 		if s, state := r.decode(e); state == damaged || s.Flags&(Present|Written) != 0 && s.Flags&Kept == 0 {
 			return true
 		}

@@ -33,12 +33,12 @@ func (d *DirtyBits) widen(r *record, need uint64) uint64 {
 // wantBlank requests dirty bits for the extents of a group that were never written, if writes are
 // scattered. Another group's allocation may be uncommitted, and could not be repeated once written.
 // Called with mu held, and with the group's records in memory.
-func (d *DirtyBits) wantBlank(run block.RunIndex) {
+func (d *DirtyBits) wantBlank(extentGroup block.GroupIndex) {
 	if !d.scattered() || d.coverage.mayHaveSums && !d.coverage.summing.Load() { // uncover would rewrite each record anyway
 		return
 	}
-	end := min(run.First()+block.ExtentsPerRun, block.ExtentIndex(d.extents.Load()))
-	for e := run.First(); e < end; e++ {
+	end := min(extentGroup.First()+block.ExtentsPerGroup, block.ExtentIndex(d.extents.Load()))
+	for e := extentGroup.First(); e < end; e++ {
 		if r := d.record(e); d.Present(e) && r.Flags&(Written|Arriving) == 0 && r.Paged == 0 {
 			d.enqueue(r, Everywhere)
 		}

@@ -72,7 +72,7 @@ func (r *record) clean() bool {
 
 // nodesFor returns the number of tree nodes for size bytes, rounded up to whole extent groups.
 func (t *table) nodesFor(size int64) int {
-	extents := t.Geometry.Runs(size) * block.ExtentsPerRun
+	extents := t.Geometry.ExtentGroups(size) * block.ExtentsPerGroup
 	return int((extents + groupsPerNode*slotsPerPage - 1) / (groupsPerNode * slotsPerPage))
 }
 
@@ -202,14 +202,14 @@ func (t *table) Kept(e block.ExtentIndex) bool {
 	return g != nil && g.kept.Load()>>(e%slotsPerPage)&1 != 0
 }
 
-// KeptRuns lists the extent groups that have a kept extent, in order.
-func (t *table) KeptRuns() (runs []block.RunIndex) {
+// KeptExtentGroups lists the extent groups that have a kept extent, in order.
+func (t *table) KeptExtentGroups() (extentGroups []block.GroupIndex) {
 	for first, g := range t.groups {
 		for set := g.kept.Load(); set != 0; set &= set - 1 {
-			runs = append(runs, (first + block.ExtentIndex(bits.TrailingZeros64(set))).RunOf())
+			extentGroups = append(extentGroups, (first + block.ExtentIndex(bits.TrailingZeros64(set))).GroupOf())
 		}
 	}
-	return slices.Compact(runs)
+	return slices.Compact(extentGroups)
 }
 
 // Moving reports whether a record has the arriving flag. Such records are always in memory.
@@ -221,13 +221,13 @@ func (t *table) Moving(e block.ExtentIndex) bool {
 }
 
 // Arriving lists the migrating extent groups, in order.
-func (t *table) Arriving() (runs []block.RunIndex) {
+func (t *table) Arriving() (extentGroups []block.GroupIndex) {
 	t.each(func(r *record) {
 		if r.Flags&Arriving != 0 {
-			runs = append(runs, r.Extent.RunOf())
+			extentGroups = append(extentGroups, r.Extent.GroupOf())
 		}
 	})
-	return slices.Compact(runs)
+	return slices.Compact(extentGroups)
 }
 
 // ExtentAt returns the extent that has an offset.
@@ -263,11 +263,11 @@ func (t *table) InMemory(e block.ExtentIndex) Slot {
 
 func (t *table) hasStale() bool { return t.some(func(r *record) bool { return r.Stale != 0 }) }
 
-// marks lists the regions that dirty bits select. Records with such bits are always in memory.
-func (t *table) marks(selected func(*record) uint64) (list []block.ExtentMarks) {
+// dirtyExtents lists the regions that dirty bits select. Records with such bits are always in memory.
+func (t *table) dirtyExtents(selected func(*record) uint64) (list []block.DirtyExtent) {
 	t.each(func(r *record) {
 		if regions := selected(r); regions != 0 && t.Present(r.Extent) {
-			list = append(list, block.ExtentMarks{Extent: r.Extent, Regions: regions})
+			list = append(list, block.DirtyExtent{Extent: r.Extent, Regions: regions})
 		}
 	})
 	return list

@@ -115,9 +115,9 @@ func (i *Image) free(e block.ExtentIndex) error {
 }
 
 // TakesNoSpace reports whether no block of an extent group is known to be allocated.
-func (i *Image) TakesNoSpace(run block.RunIndex) bool {
-	size := i.Index.Geometry.RunSize()
-	off := int64(run) * size
+func (i *Image) TakesNoSpace(group block.GroupIndex) bool {
+	size := i.Index.Geometry.GroupSize()
+	off := int64(group) * size
 	if off >= i.Size() {
 		return true
 	}

@@ -142,7 +142,7 @@ func TestDroppedVerdictIsNotDurable(t *testing.T) {
 	l, verdicts := newLab(t), []block.Verdict{{Kind: block.CondemnBlind}}
 	testkit.Must(l.amend(verdicts))
 	testkit.Check(t, l.disk.Rules.Add("write head.sum #1 enospc"))
-	for e := int64(1); e < block.ExtentsPerRun; e++ { // more pages than the cache holds
+	for e := int64(1); e < block.ExtentsPerGroup; e++ { // more pages than the cache holds
 		testkit.Check(t, volumetest.Write(l, e*devicetest.Extent, "a"))
 	}
 	if err := l.persist(verdicts); !errors.Is(err, block.ErrNoSpace) {

@@ -13,15 +13,15 @@ import (
 
 // This file frees the data that a base keeps only for its snapshots.
 
-// StrayRuns lists the extent groups that an image keeps although no chain can read it. A snapshot
+// StrayExtentGroups lists the extent groups that an image keeps although no chain can read it. A snapshot
 // attempt leaves them if it ends before its chain's first commit. A chain that has lost its link to
 // the image counts, because a rescue still reads it.
-func (s *Histories) StrayRuns(v *volume.Handle) []block.RunIndex {
-	runs := v.Index.KeptRuns()
-	if len(runs) == 0 || slices.ContainsFunc(s.Of(v.ID), (*History).mayReadLiveImage) {
+func (s *Histories) StrayExtentGroups(v *volume.Handle) []block.GroupIndex {
+	groups := v.Index.KeptExtentGroups()
+	if len(groups) == 0 || slices.ContainsFunc(s.Of(v.ID), (*History).mayReadLiveImage) {
 		return nil
 	}
-	return runs
+	return groups
 }
 
 func (h *History) mayReadLiveImage() bool {
@@ -33,9 +33,9 @@ func (i *SourceImage) HasSnapshots() bool { return i.BaseChain().HasLayers() }
 
 // Vacate prepares extent groups for their allocation: the snapshots get what they need of them.
 // lost lists those of their extents that the image should have had.
-func (i *SourceImage) Vacate(runs []block.RunIndex, lost []block.ExtentIndex) error {
+func (i *SourceImage) Vacate(groups []block.GroupIndex, lost []block.ExtentIndex) error {
 	i.noteLostExtents(lost)
-	extents, _ := i.Index.ExtentsOf(runs) // the allocation reports an invalid group
+	extents, _ := i.Index.ExtentsOf(groups) // the allocation reports an invalid group
 	for _, e := range extents {
 		if !i.Index.Kept(e) {
 			continue
@@ -47,7 +47,7 @@ func (i *SourceImage) Vacate(runs []block.RunIndex, lost []block.ExtentIndex) er
 			return err
 		}
 	}
-	return i.PreserveBlank(runs)
+	return i.PreserveBlank(groups)
 }
 
 // Evacuate saves a range of one extent that is about to be freed, if the disk has room for that.
@@ -71,10 +71,10 @@ func (i *SourceImage) Reclaimable(e block.ExtentIndex) bool {
 	return i.Index.Holds(e) && !i.reverting()
 }
 
-// ReclaimRuns is reclaim for whole extent groups.
-func (i *SourceImage) ReclaimRuns(runs []block.RunIndex) error {
-	for _, run := range runs {
-		for e := run.First(); e < run.First()+block.ExtentsPerRun; e++ {
+// ReclaimExtentGroups is reclaim for whole extent groups.
+func (i *SourceImage) ReclaimExtentGroups(groups []block.GroupIndex) error {
+	for _, group := range groups {
+		for e := group.First(); e < group.First()+block.ExtentsPerGroup; e++ {
 			if err := i.reclaim(e); err != nil {
 				return err
 			}

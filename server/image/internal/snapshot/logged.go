@@ -98,11 +98,11 @@ func (l *Logged) FreeAll(extents []block.ExtentIndex) error {
 	})
 }
 
-// ReclaimRuns frees what the base has kept for extent groups that the snapshot has given up.
-func (l *Logged) ReclaimRuns(runs []block.RunIndex) error {
+// ReclaimExtentGroups frees what the base has kept for extent groups that the snapshot has given up.
+func (l *Logged) ReclaimExtentGroups(groups []block.GroupIndex) error {
 	return l.Edit(func(b chain.Base) error {
 		if i := BaseImage(b); i != nil {
-			return i.ReclaimRuns(runs)
+			return i.ReclaimExtentGroups(groups)
 		}
 		return nil
 	})

@@ -14,7 +14,7 @@ import (
 func (l *Logged) Extend(int64, int64, func() error) error { return nil }
 
 // TakesNoSpace is always true, because an unwritten extent has no blocks in a layer.
-func (l *Logged) TakesNoSpace(block.RunIndex) bool { return true }
+func (l *Logged) TakesNoSpace(block.GroupIndex) bool { return true }
 
 // ExtentsChanged has nothing to do, because a layer is not preallocated.
 func (l *Logged) ExtentsChanged([]block.ExtentIndex) {}
@@ -60,10 +60,10 @@ func (l *Logged) Submit(bool) {}
 func (l *Logged) Checkpoint(index.Selection) error { return nil }
 
 // Vacate has nothing to do, like the next two methods: they concern a base.
-func (l *Logged) Vacate([]block.RunIndex, []block.ExtentIndex) error { return nil }
+func (l *Logged) Vacate([]block.GroupIndex, []block.ExtentIndex) error { return nil }
 
 // PreserveBlank has nothing to do.
-func (l *Logged) PreserveBlank([]block.RunIndex) error { return nil }
+func (l *Logged) PreserveBlank([]block.GroupIndex) error { return nil }
 
 // JoinDurably has nothing to do.
 func (l *Logged) JoinDurably(bool) error { return nil }

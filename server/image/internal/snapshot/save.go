@@ -119,12 +119,12 @@ func (i *SourceImage) expects(v block.Verdict) (same bool) {
 
 // PreserveBlank saves those extents of some groups that are absent or were never written. That
 // takes at most one record for each.
-func (i *SourceImage) PreserveBlank(runs []block.RunIndex) error {
+func (i *SourceImage) PreserveBlank(groups []block.GroupIndex) error {
 	if i.BaseChain() == nil {
 		return nil
 	}
 	x := i.Index
-	extents, err := i.Index.ExtentsOf(slices.Compact(slices.Sorted(slices.Values(runs))))
+	extents, err := i.Index.ExtentsOf(slices.Compact(slices.Sorted(slices.Values(groups))))
 	if err == nil {
 		extents, err = x.ExtentsWhere(extents, func(r index.Slot) bool { return !x.Holds(r.Extent) || r.Flags&index.Written == 0 })
 	}

@@ -73,7 +73,7 @@ func (i *SourceImage) Join(create bool) *History {
 		if h == nil {
 			break
 		}
-		if h.attach(i) && len(i.histories.StrayRuns(i.Handle)) > 0 { // once a snapshot is taken, only a sweep finds them
+		if h.attach(i) && len(i.histories.StrayExtentGroups(i.Handle)) > 0 { // once a snapshot is taken, only a sweep finds them
 			h.MayReclaim.Store(true)
 		}
 	}
@@ -138,5 +138,5 @@ func (i *SourceImage) openAsBase() error {
 // reverting reports whether the image is a retired base that an attempt plans to reuse.
 func (i *SourceImage) reverting() bool {
 	h := i.BaseChain()
-	return h != nil && h.Retired.Cutting.Load() > 0 && i.Retired()
+	return h != nil && h.Retired.Cloning.Load() > 0 && i.Retired()
 }

@@ -72,7 +72,7 @@ func (h *History) mergeSome(step Stepper) (more bool, err error) {
 type sweep struct {
 	layers []*chain.Layer
 	off    int64 // in the first of them
-	run    block.RunIndex
+	group  block.GroupIndex
 }
 
 // sweepSome continues the sweep, or starts one that is due.
@@ -100,17 +100,17 @@ func (h *History) sweepStep(borrowed chain.Base) error {
 		return nil
 	}
 	i := BaseImage(borrowed)
-	if i == nil || int64(s.run) >= i.Index.Geometry.Runs(i.Size()) {
+	if i == nil || int64(s.group) >= i.Index.Geometry.ExtentGroups(i.Size()) {
 		err := h.Chain.Commit(borrowed)
 		if err == nil {
 			h.sweep = nil
 		}
 		return err
 	}
-	if err := i.ReclaimRuns([]block.RunIndex{s.run}); err != nil {
+	if err := i.ReclaimExtentGroups([]block.GroupIndex{s.group}); err != nil {
 		return err
 	}
-	s.run++
+	s.group++
 	return nil
 }
 

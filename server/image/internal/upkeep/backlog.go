@@ -56,10 +56,10 @@ type stepState struct {
 }
 
 // place queues the extent groups that the metadata has given to the disk, or taken from it.
-func (b *Backlog) place(version block.Version, g block.Geometry, runs []block.RunIndex) {
+func (b *Backlog) place(version block.Version, g block.Geometry, groups []block.GroupIndex) {
 	var now grid.Ranges
-	for _, run := range runs {
-		now.Add(grid.WholeBlocks(int64(run)*g.RunSize(), g.RunSize()))
+	for _, group := range groups {
+		now.Add(grid.WholeBlocks(int64(group)*g.GroupSize(), g.GroupSize()))
 	}
 	for _, r := range now.Without(b.placed).Union(b.placed.Without(now)) {
 		b.Examine(r)

@@ -28,7 +28,7 @@ type PreallocationRequest struct {
 	Version      block.Version
 	Size         int64
 	TakeSpace    bool
-	Placed       func() []block.RunIndex
+	Placed       func() []block.GroupIndex
 	UnshareBelow func(block.VolumeID) float64
 }
 

@@ -38,7 +38,7 @@ type Entry struct {
 	// relative.
 	Proven  atomic.Uint64
 	Written atomic.Int64 // bytes since the disk was opened
-	Cutting atomic.Int32 // unfinished attempts to create the volume that have a layer
+	Cloning atomic.Int32 // unfinished attempts to create the volume that have a layer
 	Losses  Losses
 }
 

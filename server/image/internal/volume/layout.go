@@ -153,9 +153,9 @@ func (v *Handle) syncLayout(sync func() error) error {
 }
 
 // IsWhole reports whether a disk's image is in sync and has every allocated extent.
-func IsWhole(l *block.Layout, disk block.DiskID, content block.Generation, lost func([]block.RunIndex) []block.ExtentIndex) bool {
-	m, runs := l.Member(disk), l.RunsOn(disk)
-	return m.In && content >= m.Admitted && len(runs) == len(l.Runs) && len(lost(runs)) == 0
+func IsWhole(l *block.Layout, disk block.DiskID, content block.Generation, lost func([]block.GroupIndex) []block.ExtentIndex) bool {
+	m, groups := l.Replica(disk), l.ExtentGroupsOn(disk)
+	return m.In && content >= m.Admitted && len(groups) == len(l.ExtentGroups) && len(lost(groups)) == 0
 }
 
 // CurrentLayout returns the current layout record if this handle has stored it, or nil. It does not

@@ -83,12 +83,14 @@ func (c *layoutCopies) write(f vfs.File, n int, record []byte) error {
 // onlyAdds reports whether next differs from l at most by new extent groups and by facts that do
 // not say who is in sync. If damage later makes a reader fall back to l, it trusts no stale disk.
 func onlyAdds(l, next *block.Layout) bool {
-	sameState := func(a, b block.LayoutMember) bool { return a.Disk == b.Disk && a.In == b.In && a.Joining == b.Joining }
-	if l.Target != next.Target || l.TargetRun != next.TargetRun || !slices.EqualFunc(l.Members, next.Members, sameState) {
+	sameState := func(a, b block.LayoutReplica) bool {
+		return a.Disk == b.Disk && a.In == b.In && a.Resyncing == b.Resyncing
+	}
+	if l.Target != next.Target || l.TargetGroup != next.TargetGroup || !slices.EqualFunc(l.Replicas, next.Replicas, sameState) {
 		return false
 	}
-	left := l.Runs
-	for _, r := range next.Runs {
+	left := l.ExtentGroups
+	for _, r := range next.ExtentGroups {
 		if len(left) > 0 && left[0].Index == r.Index && slices.Equal(left[0].Disks, r.Disks) {
 			left = left[1:]
 		}

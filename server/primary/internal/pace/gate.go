@@ -27,8 +27,8 @@ const (
 	catchUp = clientShare + 20*time.Millisecond
 	// A step may never report back. It stops counting after this multiple of the duration of recent
 	// steps, within these limits.
-	patience                 = 4
-	minPatience, maxPatience = 200 * time.Millisecond, 5 * time.Second
+	timeoutFactor          = 4
+	minTimeout, maxTimeout = 200 * time.Millisecond, 5 * time.Second
 )
 
 // conditions is what a stream must consider besides its own steps.
@@ -66,7 +66,7 @@ type gate struct {
 }
 
 func newGate(work core.Work) gate {
-	g := gate{work: work, idle: window.New(idleFloor, MaxWindow), contended: window.New(contendedFloor, MaxWindow), slowest: minPatience}
+	g := gate{work: work, idle: window.New(idleFloor, MaxWindow), contended: window.New(contendedFloor, MaxWindow), slowest: minTimeout}
 	if work == core.WorkScrub {
 		g.idle, g.contended = window.New(1, MaxWindow), window.New(1, MaxWindow)
 	}
@@ -86,7 +86,7 @@ func (g *gate) width() int { return int(g.window(g.contenders > 0).Size()) }
 // admit starts a step, or returns how long it must wait unless another ends first.
 func (g *gate) admit(now time.Duration, bytes int64) (_ core.Ticket, wait time.Duration) {
 	g.expire(now)
-	due := now + maxPatience
+	due := now + maxTimeout
 	if g.rate > 0 {
 		due = g.paidUntil + time.Duration(bytes)*time.Second/time.Duration(g.rate)
 	}
@@ -138,7 +138,7 @@ func (g *gate) untilFewer(now time.Duration, n int) time.Duration {
 }
 
 func (g *gate) expiry(f flight) time.Duration {
-	return f.began + min(max(patience*g.slowest, minPatience), maxPatience)
+	return f.began + min(max(timeoutFactor*g.slowest, minTimeout), maxTimeout)
 }
 
 func (g *gate) expire(now time.Duration) {

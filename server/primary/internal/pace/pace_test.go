@@ -136,7 +136,7 @@ func TestStreamOutlastsStepsThatHang(t *testing.T) {
 		for range contendedFloor + 1 {
 			s.Wait(t.Context(), Step{Bytes: mib, Busy: true})
 		}
-		if want := patience * minPatience; time.Since(began) != want {
+		if want := timeoutFactor * minTimeout; time.Since(began) != want {
 			t.Errorf("waited for %v, want %v", time.Since(began), want)
 		}
 	})

@@ -17,9 +17,9 @@ import (
 )
 
 const (
-	labRun  = block.MinExtentSize * block.ExtentsPerRun
-	labSize = 3 * labRun
-	source  = 1
+	labGroup = block.MinExtentSize * block.ExtentsPerGroup
+	labSize  = 3 * labGroup
+	source   = 1
 	// labSlack allows for the index of a layer. A stripe is far larger.
 	labSlack = 10 * page
 	stripe   = 32 * page
@@ -92,7 +92,7 @@ func (l *lab) ChainUsage() []usage.Chain {
 }
 
 func (l *lab) allocate(n byte, img *imagestore.Image) {
-	testkit.Check(l.t, errors.Join(img.Seal(2, 0), img.Birth(2, []block.RunIndex{0, 1})))
+	testkit.Check(l.t, errors.Join(img.Seal(2, 0), img.Allocate(2, []block.GroupIndex{0, 1})))
 	l.model[n] = map[int64]int{}
 }
 
@@ -125,16 +125,16 @@ func (l *lab) set(n byte, off, length int64, write int) {
 }
 
 // churn writes and trims a few stripes, at the start of an extent group.
-func (l *lab) churn(n byte, run int64, r *rand.Rand) {
-	l.set(n, run*labRun+r.Int64N(6)*stripe, stripe, 0)
-	l.write(n, run*labRun+r.Int64N(6)*stripe, (1+r.Int64N(3))*stripe)
+func (l *lab) churn(n byte, group int64, r *rand.Rand) {
+	l.set(n, group*labGroup+r.Int64N(6)*stripe, stripe, 0)
+	l.write(n, group*labGroup+r.Int64N(6)*stripe, (1+r.Int64N(3))*stripe)
 }
 
-// cut makes a logged snapshot or a reflinked copy.
-func (l *lab) cut(from, n byte, logged bool) {
+// clone makes a logged snapshot or a reflinked copy.
+func (l *lab) clone(from, n byte, logged bool) {
 	img := l.image(from)
-	c := block.Cut{Volume: id(n), Size: labSize, Generation: 1, Runs: []block.RunIndex{0, 1, 2}, Snapshot: logged}
-	testkit.Check(l.t, errors.Join(img.Cut(c), img.Finish(c.Volume)(l.t.Context())))
+	c := block.Clone{Volume: id(n), Size: labSize, Generation: 1, ExtentGroups: []block.GroupIndex{0, 1, 2}, Snapshot: logged}
+	testkit.Check(l.t, errors.Join(img.StartClone(c), img.Finish(c.Volume)(l.t.Context())))
 	l.model[n] = maps.Clone(l.model[from])
 }
 
@@ -146,9 +146,9 @@ func (l *lab) remove(n byte) {
 // moveAway removes the second extent group of an image.
 func (l *lab) moveAway(n byte) {
 	img := l.image(n)
-	testkit.Check(l.t, img.Settle(img.Generation(), nil, []block.RunIndex{1}))
+	testkit.Check(l.t, img.Settle(img.Generation(), nil, []block.GroupIndex{1}))
 	l.moved = l.moved || n == source
-	maps.DeleteFunc(l.model[n], func(off int64, _ int) bool { return off/labRun == 1 })
+	maps.DeleteFunc(l.model[n], func(off int64, _ int) bool { return off/labGroup == 1 })
 }
 
 // tidy merges deleted layers, and frees journals and replaced segments.
@@ -182,7 +182,7 @@ func (l *lab) verify(when string) {
 		for off, write := range blocks {
 			key := [2]int64{off, int64(write)}
 			if readers[key]++; readers[key] == 1 {
-				stored[off/labRun] += page
+				stored[off/labGroup] += page
 			}
 		}
 	}
@@ -197,18 +197,18 @@ func (l *lab) verify(when string) {
 		if s == nil || s.Exclusive > s.Charged || s.Charged > used[id(n)] {
 			l.t.Fatalf("%s: image %d uses %d bytes: %+v", when, n, used[id(n)], s)
 		}
-		if i := len(s.Runs) - 1; n == source && l.moved && i >= 0 && s.Runs[i].Run == 1 {
-			unfreed = s.Runs[i].Charged
+		if i := len(s.ExtentGroups) - 1; n == source && l.moved && i >= 0 && s.ExtentGroups[i].ExtentGroup == 1 {
+			unfreed = s.ExtentGroups[i].Charged
 			used[id(n)] -= unfreed
 		}
 		check("used by image", int(n), used[id(n)], int64(len(blocks))*page, slack)
 		check("exclusive to image", int(n), s.Exclusive, exclusive, slack)
-		for _, r := range s.Runs {
-			charged[r.Run] += r.Charged
+		for _, r := range s.ExtentGroups {
+			charged[r.ExtentGroup] += r.Charged
 		}
 	}
 	charged[1] -= unfreed
-	for run, want := range stored {
-		check("charged in group", run, charged[run], want, int64(len(l.model))*labSlack+want/50)
+	for group, want := range stored {
+		check("charged in group", group, charged[group], want, int64(len(l.model))*labSlack+want/50)
 	}
 }

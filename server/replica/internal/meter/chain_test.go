@@ -45,8 +45,8 @@ func TestLoggedSnapshotsAgainstAModel(t *testing.T) {
 	t.Parallel()
 	for seed := range uint64(10) {
 		l, r := newLab(t), rand.New(rand.NewPCG(seed, 0))
-		l.write(source, labRun, 4*stripe)
-		l.cut(source, 100, true)
+		l.write(source, labGroup, 4*stripe)
+		l.clone(source, 100, true)
 		for step := byte(2); step < 40; step++ {
 			n := slices.Sorted(maps.Keys(l.model))[r.IntN(len(l.model))]
 			switch choice := r.IntN(12); {
@@ -58,7 +58,7 @@ func TestLoggedSnapshotsAgainstAModel(t *testing.T) {
 				l.restart()
 			case l.model[source] == nil:
 			case choice < 8:
-				l.cut(source, step, true)
+				l.clone(source, step, true)
 			case l.moved:
 				l.churn(source, 0, r)
 			default:
@@ -75,9 +75,9 @@ func TestIndexesOfManyBatches(t *testing.T) {
 	t.Parallel()
 	l, r := newLab(t), rand.New(rand.NewPCG(1, 0))
 	for n, writes := range []int{2500, 1500, 300, 1500} {
-		l.cut(source, byte(2+n), true)
+		l.clone(source, byte(2+n), true)
 		for range writes {
-			l.write(source, r.Int64N(2*labRun/page)*page, page)
+			l.write(source, r.Int64N(2*labGroup/page)*page, page)
 		}
 	}
 	l.verify("written")
@@ -109,7 +109,7 @@ func TestChainWithoutABase(t *testing.T) {
 		l.allocate(n, testkit.Must(l.CreateSnapshotImage(imagestore.Description{ID: id(n), Size: labSize}, id(source), nil)))
 		l.verify("created")
 		l.set(n, 0, 4*stripe, 1000)
-		l.write(n, labRun, int64(n)*stripe)
+		l.write(n, labGroup, int64(n)*stripe)
 		l.verify("filled")
 	}
 	testkit.Check(t, l.Quarantine(id(4), "test"))
@@ -125,7 +125,7 @@ func TestWorkDoesNotGrowWithTheSnapshots(t *testing.T) {
 		l := newLab(t)
 		for n := range snapshots {
 			l.write(source, 0, 4*page)
-			l.cut(source, 2+n, true)
+			l.clone(source, 2+n, true)
 		}
 		l.tidy()
 		l.measure()
@@ -133,10 +133,10 @@ func TestWorkDoesNotGrowWithTheSnapshots(t *testing.T) {
 			func() {},
 			func() { l.write(source, 0, page) },
 			func() { // where no snapshot has an extent
-				testkit.Check(t, l.image(source).Birth(2, []block.RunIndex{2}))
-				l.write(source, 2*labRun, page)
+				testkit.Check(t, l.image(source).Allocate(2, []block.GroupIndex{2}))
+				l.write(source, 2*labGroup, page)
 			},
-			func() { l.cut(source, 200, true) },
+			func() { l.clone(source, 200, true) },
 			func() { l.remove(2) },
 			func() { l.remove(6); l.tidy() },
 		} {
@@ -158,8 +158,8 @@ func TestClosedSnapshotsAfterARestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLab(t)
 		l.write(source, 0, 4*stripe)
-		l.cut(source, 2, true)
-		l.cut(source, 3, true)
+		l.clone(source, 2, true)
+		l.clone(source, 3, true)
 		l.set(source, 0, 3*stripe, 0)
 		l.restart()
 		if used, spaces := l.meter.Measure(l, 0); used[id(2)] < 4*stripe || spaces[id(2)] != nil {

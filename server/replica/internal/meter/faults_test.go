@@ -22,7 +22,7 @@ func TestFiguresReturnAfterAFaultAtEveryOperation(t *testing.T) {
 		return fault
 	}), "/disk")
 	l.write(source, 0, 2*stripe)
-	l.cut(source, 2, true)
+	l.clone(source, 2, true)
 	l.write(source, 0, stripe)
 	l.verify("without a fault")
 	l.restart()

@@ -24,7 +24,7 @@ type Disk interface {
 
 // Meter measures one disk, in repeated passes. It is not safe for concurrent use.
 type Meter struct {
-	runSize   int64
+	groupSize int64
 	relatives func(block.VolumeID) []block.VolumeID
 	files     map[string]*file
 	chains    map[string]*chain
@@ -38,7 +38,7 @@ type job interface{ step(Disk) (done bool) }
 
 // New returns a Meter. relatives lists all volumes that may share blocks with a volume.
 func New(g block.Geometry, relatives func(block.VolumeID) []block.VolumeID) *Meter {
-	return &Meter{runSize: g.RunSize(), relatives: relatives, files: map[string]*file{}, chains: map[string]*chain{}}
+	return &Meter{groupSize: g.GroupSize(), relatives: relatives, files: map[string]*file{}, chains: map[string]*chain{}}
 }
 
 // Measure makes one pass. It returns the used bytes of every image, and the Space of those that have
@@ -170,7 +170,7 @@ func (m *Meter) dueScan(family []*file) *scan {
 	if !due || scanning {
 		return nil
 	}
-	s := &scan{runSize: m.runSize}
+	s := &scan{groupSize: m.groupSize}
 	for _, f := range family {
 		f.due, f.scanning, f.drift, f.driftAge = false, true, 0, 0
 		s.cursors = append(s.cursors, &cursor{file: f, tallies: map[block.VolumeID]*tally{}})

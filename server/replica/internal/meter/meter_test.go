@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	page     = 4096
-	runPages = 256
+	page       = 4096
+	groupPages = 256
 )
 
 // fakeDisk is a file system with reflinks. Images 0 to 9 are one family, 10 to 19 the next.
@@ -44,7 +44,7 @@ func newFakeDisk() *fakeDisk {
 		}
 		return list
 	}
-	g := block.Geometry{ExtentSize: runPages * page / block.ExtentsPerRun}
+	g := block.Geometry{ExtentSize: groupPages * page / block.ExtentsPerGroup}
 	return &fakeDisk{files: map[byte]*fakeFile{}, owners: map[int64]int{}, reads: map[byte]int{}, meter: New(g, relatives)}
 }
 
@@ -134,7 +134,7 @@ func (d *fakeDisk) measure(passes int, budget time.Duration) (spaces map[block.V
 // verify compares the figures with a count of every page.
 func (d *fakeDisk) verify(t *testing.T, spaces map[block.VolumeID]*Space) {
 	t.Helper()
-	want, got, counted := map[block.RunIndex]int64{}, map[block.RunIndex]int64{}, map[int64]bool{}
+	want, got, counted := map[block.GroupIndex]int64{}, map[block.GroupIndex]int64{}, map[int64]bool{}
 	for n, f := range d.files {
 		var exclusive, fair, sum int64
 		for at, physical := range f.pages {
@@ -145,13 +145,13 @@ func (d *fakeDisk) verify(t *testing.T, spaces map[block.VolumeID]*Space) {
 				exclusive += page
 			}
 			if !counted[physical] {
-				want[block.RunIndex(at/runPages)] += page
+				want[block.GroupIndex(at/groupPages)] += page
 			}
 			counted[physical] = true
 		}
 		s := spaces[id(n)]
-		for _, r := range s.Runs {
-			got[r.Run] += r.Charged
+		for _, r := range s.ExtentGroups {
+			got[r.ExtentGroup] += r.Charged
 			sum += r.Charged
 		}
 		if s.Exclusive != exclusive || s.Charged != sum || s.Charged < fair || s.Charged > fair+fair/50 {
@@ -296,12 +296,12 @@ func TestWithoutExtentMap(t *testing.T) {
 
 func TestTooManyExtentGroups(t *testing.T) {
 	d := newFakeDisk()
-	for run := range maxRuns {
-		d.write(0, run*runPages, 1)
+	for group := range maxGroups {
+		d.write(0, group*groupPages, 1)
 	}
 	d.verify(t, d.measure(1, time.Hour))
-	d.write(0, maxRuns*runPages, 1)
-	if s := d.measure(1, time.Hour)[id(0)]; s.Runs != nil || s.Charged != (maxRuns+1)*page {
-		t.Errorf("%d bytes in %d extent groups", s.Charged, len(s.Runs))
+	d.write(0, maxGroups*groupPages, 1)
+	if s := d.measure(1, time.Hour)[id(0)]; s.ExtentGroups != nil || s.Charged != (maxGroups+1)*page {
+		t.Errorf("%d bytes in %d extent groups", s.Charged, len(s.ExtentGroups))
 	}
 }

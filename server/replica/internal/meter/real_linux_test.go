@@ -63,12 +63,12 @@ func TestRealXFS(t *testing.T) {
 	}
 
 	write(48*mib, 48*mib)
-	want := &Space{Exclusive: 48 * mib, Charged: 48 * mib, Unshared: 48 * mib, Runs: []RunSpace{{0, 16 * mib}, {1, 32 * mib}}}
+	want := &Space{Exclusive: 48 * mib, Charged: 48 * mib, Unshared: 48 * mib, ExtentGroups: []GroupSpace{{0, 16 * mib}, {1, 32 * mib}}}
 	if got, _ := measure("before write-back"); !got.Equal(want) {
 		t.Errorf("want %+v", want)
 	}
 	testkit.Check(t, snapshot.CloneRange(source, 0, 0, 128*mib))
-	want = &Space{Charged: 24 * mib, Runs: []RunSpace{{0, 8 * mib}, {1, 16 * mib}}}
+	want = &Space{Charged: 24 * mib, ExtentGroups: []GroupSpace{{0, 8 * mib}, {1, 16 * mib}}}
 	if a, b := measure("cloned"); !a.Equal(want) || !b.Equal(want) {
 		t.Errorf("want %+v", want)
 	}
@@ -92,12 +92,12 @@ func TestLoggedAndReflinkedRelatives(t *testing.T) {
 	_, point := loopdisk.MountTemp(t, "xfs")
 	l := newLabAt(t, vfs.OS{}, point)
 	l.write(source, 0, 2*mib)
-	l.cut(source, 2, false)
-	l.write(source, labRun, 2*mib)
-	l.cut(source, 3, true)
-	l.write(source, labRun, mib)
-	l.cut(source, 4, false)
-	l.cut(4, 5, true)
+	l.clone(source, 2, false)
+	l.write(source, labGroup, 2*mib)
+	l.clone(source, 3, true)
+	l.write(source, labGroup, mib)
+	l.clone(source, 4, false)
+	l.clone(4, 5, true)
 	l.write(4, 3*mib, mib)
 	l.verify("mixed")
 	for _, n := range []byte{source, 4, 2} { // in the end, only two retired bases share blocks
@@ -113,10 +113,10 @@ func TestCloneThatSharesALog(t *testing.T) {
 	_, point := loopdisk.MountTemp(t, "xfs")
 	l := newLabAt(t, vfs.OS{}, point)
 	l.write(source, 0, 3*mib)
-	l.cut(source, 2, true)
+	l.clone(source, 2, true)
 	l.write(source, 0, 2*mib)
 	l.verify("without a clone")
-	l.cut(2, 3, false)
+	l.clone(2, 3, false)
 	l.verify("cloned")
 	l.write(3, 0, mib)
 	l.verify("the clone is written")

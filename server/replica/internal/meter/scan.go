@@ -16,10 +16,10 @@ const batchExtents = 128
 // scan reads the extent maps of a family side by side. Images share a block only at the same
 // offset, so it can account for one window of offsets at a time and then forget it.
 type scan struct {
-	runSize int64
-	cursors []*cursor
-	cost    int    // extents and records read so far
-	edges   []edge // of the current window
+	groupSize int64
+	cursors   []*cursor
+	cost      int    // extents and records read so far
+	edges     []edge // of the current window
 }
 
 // cursor is a scan's position in one file.
@@ -67,10 +67,10 @@ func (s *scan) advance(d Disk) (done bool, err error) {
 	if start == usage.End {
 		return true, nil
 	}
-	run := start / s.runSize
+	group := start / s.groupSize
 	s.edges = s.edges[:0]
 	for _, c := range s.cursors {
-		s.count(c, block.RunIndex(run), min(end, (run+1)*s.runSize))
+		s.count(c, block.GroupIndex(group), min(end, (group+1)*s.groupSize))
 	}
 	s.divideShared()
 	return false, nil
@@ -112,7 +112,7 @@ func (c *cursor) read(d Disk) (_ usage.Batch, err error) {
 
 // count consumes a file's pieces up to end, which lie in one extent group. It leaves the reflinked
 // ones to divideShared.
-func (s *scan) count(c *cursor, run block.RunIndex, end int64) {
+func (s *scan) count(c *cursor, group block.GroupIndex, end int64) {
 	for len(c.pieces) > 0 && c.pieces[0].Offset < end {
 		e := &c.pieces[0]
 		t, n := c.tallies[e.Owner], min(e.Length, end-e.Offset)
@@ -120,7 +120,7 @@ func (s *scan) count(c *cursor, run block.RunIndex, end int64) {
 			t = new(tally)
 			c.tallies[e.Owner] = t
 		}
-		t.enter(run)
+		t.enter(group)
 		t.mapped += n
 		switch {
 		case e.Shared && c.file.log: // the data files that share it are charged

@@ -8,16 +8,16 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// maxRuns bounds the extent groups that a Space lists, and so its size in a heartbeat.
-const maxRuns = 4096
+// maxGroups bounds the extent groups that a Space lists, and so its size in a heartbeat.
+const maxGroups = 4096
 
 // Space is the space of one image, in bytes. It is immutable.
 type Space struct {
 	Exclusive int64 // in blocks that no other image shares
 	Charged   int64 // Exclusive, plus a part of the blocks that it shares with relatives
-	// Runs divides Charged among the extent groups with data, in ascending order. It is empty if
+	// ExtentGroups divides Charged among the extent groups with data, in ascending order. It is empty if
 	// they are unknown or too many.
-	Runs []RunSpace
+	ExtentGroups []GroupSpace
 	// Logged means that it is not charged for blocks that its source or a newer snapshot has.
 	Logged bool
 	// Pinned is in blocks of its logs that other files share. Those are charged, but cannot free them.
@@ -26,16 +26,16 @@ type Space struct {
 	Unshared int64
 }
 
-// RunSpace is the part of an image's charge that lies in one extent group.
-type RunSpace struct {
-	Run     block.RunIndex
-	Charged int64
+// GroupSpace is the part of an image's charge that lies in one extent group.
+type GroupSpace struct {
+	ExtentGroup block.GroupIndex
+	Charged     int64
 }
 
 // Equal reports whether two Spaces, which may be nil, have the same figures.
 func (s *Space) Equal(o *Space) bool {
 	return s == o || s != nil && o != nil && s.Exclusive == o.Exclusive && s.Charged == o.Charged && s.Logged == o.Logged &&
-		s.Pinned == o.Pinned && s.Unshared == o.Unshared && slices.Equal(s.Runs, o.Runs)
+		s.Pinned == o.Pinned && s.Unshared == o.Unshared && slices.Equal(s.ExtentGroups, o.ExtentGroups)
 }
 
 // tally is what a scan found in a file for one image. Its ExtentGroups end with the first beyond
@@ -49,15 +49,15 @@ type tally struct {
 }
 
 // enter makes group the extent group that charge adds to.
-func (t *tally) enter(run block.RunIndex) {
-	if n := len(t.Runs); n == 0 || n <= maxRuns && t.Runs[n-1].Run != run {
-		t.Runs = append(t.Runs, RunSpace{Run: run})
+func (t *tally) enter(group block.GroupIndex) {
+	if n := len(t.ExtentGroups); n == 0 || n <= maxGroups && t.ExtentGroups[n-1].ExtentGroup != group {
+		t.ExtentGroups = append(t.ExtentGroups, GroupSpace{ExtentGroup: group})
 	}
 }
 
 func (t *tally) charge(bytes int64) {
 	t.Charged += bytes
-	t.Runs[len(t.Runs)-1].Charged += bytes
+	t.ExtentGroups[len(t.ExtentGroups)-1].Charged += bytes
 }
 
 // share is an image's part of a file.
@@ -70,7 +70,7 @@ type share struct {
 // spaceOf adds up an image's shares. Bytes of its own files that their maps lacked are exclusive:
 // copy-on-write reservations, indexes, journals, and writes since the scan.
 func spaceOf(shares iter.Seq[share]) *Space {
-	s, runs, scanned := new(Space), map[block.RunIndex]int64{}, int64(0)
+	s, groups, scanned := new(Space), map[block.GroupIndex]int64{}, int64(0)
 	for part := range shares {
 		var t tally
 		if part.tally != nil {
@@ -85,22 +85,22 @@ func spaceOf(shares iter.Seq[share]) *Space {
 		s.Pinned += t.Pinned
 		s.Unshared += min(t.Unshared, part.allocated)
 		scanned += t.Charged
-		for _, r := range t.Runs {
-			runs[r.Run] += r.Charged
+		for _, r := range t.ExtentGroups {
+			groups[r.ExtentGroup] += r.Charged
 		}
 	}
-	if len(runs) > maxRuns || scanned == 0 {
+	if len(groups) > maxGroups || scanned == 0 {
 		return s
 	}
-	s.Runs = make([]RunSpace, len(runs))
-	for i, run := range slices.Sorted(maps.Keys(runs)) {
-		s.Runs[i] = RunSpace{run, runs[run]}
+	s.ExtentGroups = make([]GroupSpace, len(groups))
+	for i, group := range slices.Sorted(maps.Keys(groups)) {
+		s.ExtentGroups[i] = GroupSpace{group, groups[group]}
 	}
 	scale, left := float64(s.Charged)/float64(scanned), s.Charged
-	for i, r := range s.Runs {
-		s.Runs[i].Charged = min(left, int64(float64(r.Charged)*scale))
-		left -= s.Runs[i].Charged
+	for i, r := range s.ExtentGroups {
+		s.ExtentGroups[i].Charged = min(left, int64(float64(r.Charged)*scale))
+		left -= s.ExtentGroups[i].Charged
 	}
-	s.Runs[0].Charged += left
+	s.ExtentGroups[0].Charged += left
 	return s
 }

@@ -62,7 +62,7 @@ func runIsolated(t *testing.T, dir string, flags []string) error {
 	defer stop()
 	if deadline, ok := t.Deadline(); ok {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-Patience))
+		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-Timeout))
 		defer cancel()
 	}
 	test, _, _ := strings.Cut(t.Name(), "/")
@@ -71,7 +71,7 @@ func runIsolated(t *testing.T, dir string, flags []string) error {
 	child.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET, Pdeathsig: syscall.SIGTERM}
 	child.Stdout, child.Stderr = os.Stdout, os.Stdout
 	child.Cancel = func() error { return child.Process.Signal(syscall.SIGTERM) }
-	child.WaitDelay = Patience / 2
+	child.WaitDelay = Timeout / 2
 	return child.Run()
 }
 

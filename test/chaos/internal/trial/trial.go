@@ -15,8 +15,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
-// Patience limits every wait for which the product promises no time.
-const Patience = 2 * time.Minute
+// Timeout limits every wait for which the product promises no time.
+const Timeout = 2 * time.Minute
 
 // Trial is one run on one cluster. The first failure cancels Ctx, and every task ends at its next
 // check.
@@ -111,8 +111,8 @@ func (r *Trial) Await(what string, check func() error) {
 		if err == nil {
 			return
 		}
-		if time.Since(began) > Patience {
-			r.Failf("not within %v: %s: %w", Patience, what, err)
+		if time.Since(began) > Timeout {
+			r.Failf("not within %v: %s: %w", Timeout, what, err)
 		}
 	}
 }

@@ -155,7 +155,7 @@ const maxLockups = 2
 // node's kernel.
 func (n *Lab) WaitReady(ctx context.Context, name string) error {
 	lockups := 0
-	err := lab.Until(ctx, Patience, func(ctx context.Context) error {
+	err := lab.Until(ctx, Timeout, func(ctx context.Context) error {
 		if now := vm.Lockups(n.Machines[name].Log()); now > lockups {
 			lockups = now
 			fmt.Fprintf(os.Stderr, "the kernel of %s locked up in boot %d\n", name, lockups)
@@ -202,7 +202,7 @@ func Ready(node *corev1.Node) bool {
 
 // Timeout limits every wait on an emulated node. It only has to end a hung test. Six
 // tests share one node, so on a slow host a single wait can last as long as all of them together.
-const Patience = 12 * time.Minute
+const Timeout = 12 * time.Minute
 
 // Kubelet sends a request to a node's kubelet. Any status other than OK is an error.
 func (n *Lab) Kubelet(ctx context.Context, node, method, path string, query url.Values) (string, error) {

@@ -174,7 +174,7 @@ func (p *pod) report(ctx context.Context, phase corev1.PodPhase, waiting string,
 
 // persist repeats a call until it succeeds, or the pod is gone or replaced.
 func (p *pod) persist(ctx context.Context, call func() error) {
-	err := lab.Until(ctx, lab.Patience, func(context.Context) error {
+	err := lab.Until(ctx, lab.Timeout, func(context.Context) error {
 		if err := call(); !apierrors.IsNotFound(err) && !apierrors.IsConflict(err) && (!apierrors.IsInvalid(err) || p.wanted.Err() == nil) {
 			return err
 		}

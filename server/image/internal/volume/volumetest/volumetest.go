@@ -30,7 +30,7 @@ var (
 )
 
 // Size is the size of every volume, in bytes: one extent group.
-const Size = block.ExtentsPerRun * devicetest.Extent
+const Size = block.ExtentsPerGroup * devicetest.Extent
 
 // Catalog is a volume.Catalog that opens and closes no image. It is not safe for concurrent use.
 type Catalog struct {
@@ -64,7 +64,7 @@ func (c *Catalog) Open(id block.VolumeID) (*volume.Handle, vfs.Dir) {
 
 // Allocate seals an image whose hooks are registered at generation 1, and allocates its extents.
 func Allocate(v *volume.Handle) error {
-	return errors.Join(v.Index.Seal(1, 0, func() {}), v.Index.Birth(1, []block.RunIndex{0}))
+	return errors.Join(v.Index.Seal(1, 0, func() {}), v.Index.Allocate(1, []block.GroupIndex{0}))
 }
 
 // Blocks returns a block of each letter. A space stands for zeros.

@@ -11,9 +11,9 @@ import (
 
 func TestRunsAreCountedPerDisk(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		versions := []*runs{newRuns()}
+		versions := []*extentGroups{newExtentGroups()}
 		for range 30 {
-			s, index := rapid.SampledFrom(versions).Draw(t, "version"), block.RunIndex(rapid.IntRange(0, 3).Draw(t, "run"))
+			s, index := rapid.SampledFrom(versions).Draw(t, "version"), block.GroupIndex(rapid.IntRange(0, 3).Draw(t, "run"))
 			var r replicas
 			if copy(r[:], rapid.SliceOfNDistinct(rapid.SampledFrom([]diskNumber{1, 2, 3, 4}), 0, 3, rapid.ID).Draw(t, "disks")) == 0 {
 				versions = append(versions, s.Delete(index))
@@ -28,7 +28,7 @@ func TestRunsAreCountedPerDisk(t *testing.T) {
 					want[on]++
 				}
 			}
-			if delete(want, 0); !maps.Equal(s.perDisk, want) || !maps.Equal(runsOf(s.SortedMap).perDisk, want) {
+			if delete(want, 0); !maps.Equal(s.perDisk, want) || !maps.Equal(extentGroupsOf(s.SortedMap).perDisk, want) {
 				t.Fatalf("the counts are %v, want %v", s.perDisk, want)
 			}
 		}

@@ -18,7 +18,7 @@ import (
 )
 
 // Cluster is a set of Gabion servers, one in each rack.
-type Cell struct {
+type Cluster struct {
 	Servers []*cluster.Server
 	API     *client.Client // of the metadata service
 	Backups string         // the directory of the backup target "default"
@@ -27,20 +27,20 @@ type Cell struct {
 	address string // of all servers
 }
 
-// startCell starts a server named "server-RACK" for each rack, the first of which bootstraps the
+// startCluster starts a server named "server-RACK" for each rack, the first of which bootstraps the
 // cluster with TLS. The others join with their ServiceAccount tokens.
-func startCell(ctx context.Context, release Release, dir, binary string, cell Options) (*Cell, error) {
-	c := &Cell{binary: binary, address: cmp.Or(cell.Address, "127.0.0.1"), Backups: filepath.Join(dir, "backups")}
+func startCluster(ctx context.Context, release Release, dir, binary string, cl Options) (*Cluster, error) {
+	c := &Cluster{binary: binary, address: cmp.Or(cl.Address, "127.0.0.1"), Backups: filepath.Join(dir, "backups")}
 	targets := filepath.Join(dir, "targets.yaml")
 	if err := os.WriteFile(targets, fmt.Appendf(nil, "targets: {default: {url: %q, min-age: 0}}\n", c.Backups), 0o600); err != nil {
 		return c, err
 	}
 	flags := []string{"--fault-injection", "--backup-targets", targets}
-	if cell.Address != "" {
-		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cell.Address)
+	if cl.Address != "" {
+		flags = append(flags, "--listen=0.0.0.0", "--advertise="+cl.Address)
 	}
 	servers := rig.New(rig.Spec{Binary: binary, Dir: dir}) // owns only processes, which stop kills
-	for _, rack := range cell.Racks {
+	for _, rack := range cl.Racks {
 		identity, err := release.ServerFlags(ctx, "server-"+rack)
 		if err != nil {
 			return c, err
@@ -60,7 +60,7 @@ func startCell(ctx context.Context, release Release, dir, binary string, cell Op
 }
 
 // Addresses are those of the metadata service, as --server takes them.
-func (c *Cell) Addresses() string {
+func (c *Cluster) Addresses() string {
 	var all []string
 	for _, s := range c.Servers {
 		all = append(all, fmt.Sprintf("%s:%d", c.address, s.Ports.Metadata))
@@ -68,7 +68,7 @@ func (c *Cell) Addresses() string {
 	return strings.Join(all, ",")
 }
 
-func (c *Cell) stop() {
+func (c *Cluster) stop() {
 	if c.API != nil {
 		_ = c.API.Close()
 	}
@@ -78,7 +78,7 @@ func (c *Cell) stop() {
 }
 
 // Delay makes the next hit of a fault point with this detail, on whichever server, wait.
-func (c *Cell) Delay(ctx context.Context, point, match string, by time.Duration) error {
+func (c *Cluster) Delay(ctx context.Context, point, match string, by time.Duration) error {
 	rule := fmt.Sprintf(`{"point":%q,"match":%q,"delay":%q,"count":1}`, point, match, by)
 	for _, s := range c.Servers {
 		if status, body, err := s.HTTP(ctx, http.MethodPost, "/faults", rule); err != nil || status/100 != 2 {
@@ -89,7 +89,7 @@ func (c *Cell) Delay(ctx context.Context, point, match string, by time.Duration)
 }
 
 // Delayed says whether a rule of a point with this detail was hit.
-func (c *Cell) Delayed(ctx context.Context, point, match string) error {
+func (c *Cluster) Delayed(ctx context.Context, point, match string) error {
 	for _, s := range c.Servers {
 		_, body, err := s.Get(ctx, "/faults")
 		var rules []struct {

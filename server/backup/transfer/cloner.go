@@ -11,20 +11,20 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Cuts takes snapshots and makes clones under the names that a user has chosen. Their content is
+// Cloner takes snapshots and makes clones under the names that a user has chosen. Their content is
 // proven only once Check has passed, because a name may belong to the result of an earlier call.
-type Cuts struct {
-	repeated []repeatedCut
+type Cloner struct {
+	repeated []repeatedClone
 }
 
-type repeatedCut struct {
+type repeatedClone struct {
 	what    string
 	made    *metapb.Volume
 	pending bool // when this call found it
 }
 
-// Cut takes a snapshot or makes a clone, or waits for the one that has the name.
-func (s *Cuts) Cut(ctx context.Context, api metapb.MetadataClient, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
+// Clone takes a snapshot or makes a clone, or waits for the one that has the name.
+func (s *Cloner) Clone(ctx context.Context, api metapb.MetadataClient, in *metapb.CutVolumeRequest) (*metapb.Volume, error) {
 	earlier, err := Cluster{API: api}.named(ctx, in.GetVolume().GetName())
 	if err != nil {
 		return nil, err
@@ -39,7 +39,7 @@ func (s *Cuts) Cut(ctx context.Context, api metapb.MetadataClient, in *metapb.Cu
 }
 
 // SnapshotGroup is Clone for a group snapshot. It returns the members.
-func (s *Cuts) CutGroup(ctx context.Context, api metapb.MetadataClient, in *metapb.CutGroupRequest) ([]*metapb.Volume, error) {
+func (s *Cloner) SnapshotGroup(ctx context.Context, api metapb.MetadataClient, in *metapb.CutGroupRequest) ([]*metapb.Volume, error) {
 	earlier, err := apiclient.Group(ctx, api, in.GetName())
 	if err != nil && !errors.Is(err, block.ErrNotFound) {
 		return nil, err
@@ -53,19 +53,19 @@ func (s *Cuts) CutGroup(ctx context.Context, api metapb.MetadataClient, in *meta
 
 // add records a result for Check if it existed before the call. That includes a pending one, because its
 // primary may have chosen the moment before the metadata says so.
-func (s *Cuts) add(what string, made *metapb.Volume, earlier ...*metapb.Volume) {
+func (s *Cloner) add(what string, made *metapb.Volume, earlier ...*metapb.Volume) {
 	for _, e := range earlier {
 		if e != nil && e.GetId() == made.GetId() {
-			s.repeated = append(s.repeated, repeatedCut{what, made, e.GetSource().GetPending()})
+			s.repeated = append(s.repeated, repeatedClone{what, made, e.GetSource().GetPending()})
 		}
 	}
 }
 
 // Repeated reports whether Check has anything to compare.
-func (s *Cuts) Repeated() bool { return len(s.repeated) > 0 }
+func (s *Cloner) Repeated() bool { return len(s.repeated) > 0 }
 
 // Check returns ErrExists if the result of an earlier call differs from its source.
-func (s *Cuts) Check(ctx context.Context, c Cluster) error {
+func (s *Cloner) Check(ctx context.Context, c Cluster) error {
 	for _, r := range s.repeated {
 		from, err := c.volume(ctx, r.made.GetSource().GetVolumeId())
 		if neitherCouldChange := r.pending && from.GetVolume().GetSnapshot(); err == nil && !neitherCouldChange {

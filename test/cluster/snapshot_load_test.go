@@ -47,7 +47,7 @@ func TestSnapshotsUnderLoad(t *testing.T) {
 		})
 	}
 	for k := range writers {
-		testkit.Eventually(t, patience, "it writes", func() bool { return acknowledged[k].Load() > 0 })
+		testkit.Eventually(t, timeout, "it writes", func() bool { return acknowledged[k].Load() > 0 })
 	}
 	r.whole(t)
 	r.survivesAny(t)

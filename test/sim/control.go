@@ -30,9 +30,9 @@ func (f fate) String() string {
 	return [...]string{"answered", "unavailable", "lost", "unanswered", "late"}[f]
 }
 
-// cell is the metadata service: the real state machine on a model of the Raft log. It answers
+// controlPlane is the metadata service: the real state machine on a model of the Raft log. It answers
 // linearizably or not at all.
-type cell struct {
+type controlPlane struct {
 	*world
 	state *metadata.State
 	index uint64
@@ -52,7 +52,7 @@ type cell struct {
 	scatter bool
 	narrow  bool // some new extent groups get two replicas of three
 	// layout, if set, chooses the disks of a new extent group instead of the real placement.
-	layout func(block.RunIndex) []string
+	layout func(block.GroupIndex) []string
 	// judge checks each state transition.
 	judge func(before, after *metadata.View) error
 	// proposed, if set, is called when a command is submitted.
@@ -66,19 +66,19 @@ type cell struct {
 // downAfter is how long a node may be silent before the leader considers it down.
 const downAfter = 10 * time.Second
 
-func (c *cell) isUp(node string) bool { return c.now-c.seen[node] < downAfter }
+func (c *controlPlane) isUp(node string) bool { return c.now-c.seen[node] < downAfter }
 
-func newCell(w *world) *cell {
-	c := &cell{world: w, state: metadata.New(), fates: map[string][]fate{}, seen: map[string]time.Duration{}}
+func newControlPlane(w *world) *controlPlane {
+	c := &controlPlane{world: w, state: metadata.New(), fates: map[string][]fate{}, seen: map[string]time.Duration{}}
 	c.elect()
 	c.keepPlanning()
 	return c
 }
 
 // next sets the fates of the next calls of a kind.
-func (c *cell) next(kind string, f ...fate) { c.fates[kind] = append(c.fates[kind], f...) }
+func (c *controlPlane) next(kind string, f ...fate) { c.fates[kind] = append(c.fates[kind], f...) }
 
-func (c *cell) fate(kind string) fate {
+func (c *controlPlane) fate(kind string) fate {
 	if f := c.fates[kind]; len(f) > 0 {
 		c.fates[kind] = f[1:]
 		return f[0]
@@ -98,7 +98,7 @@ var (
 )
 
 // submit proposes a command; done comes exactly once.
-func (c *cell) submit(kind string, cmd *metapb.Command, done func(metadata.Result, error)) {
+func (c *controlPlane) submit(kind string, cmd *metapb.Command, done func(metadata.Result, error)) {
 	f := c.fate(kind)
 	c.tracef("cell: %s is %s", kind, f)
 	if c.proposed != nil {
@@ -131,12 +131,12 @@ func (c *cell) submit(kind string, cmd *metapb.Command, done func(metadata.Resul
 }
 
 // apply applies one log entry and checks the invariants.
-func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
+func (c *controlPlane) apply(kind string, cmd *metapb.Command) metadata.Result {
 	c.index++
 	before := c.state.View()
 	cmd = proto.CloneOf(cmd)
-	if l := cmd.GetFenced().GetLeave(); l != nil {
-		if err := c.checkLeave(before, volumeID(cmd.GetFenced().Fence.VolumeId), l); err != nil {
+	if l := cmd.GetFenced().GetMarkOut(); l != nil {
+		if err := c.checkMarkOut(before, volumeID(cmd.GetFenced().Fence.VolumeId), l); err != nil {
 			c.tracef("leader: %v", err)
 			return metadata.Result{Err: err}
 		}
@@ -167,7 +167,7 @@ func (c *cell) apply(kind string, cmd *metapb.Command) metadata.Result {
 }
 
 // tell notifies every server that a volume changed.
-func (c *cell) tell(id block.VolumeID) {
+func (c *controlPlane) tell(id block.VolumeID) {
 	for _, f := range c.watch {
 		f(id)
 	}
@@ -194,7 +194,7 @@ func outcome(err error) string {
 }
 
 // read is a linearizable read of a volume's map.
-func (c *cell) read(kind string, id block.VolumeID, done func(core.Map, error)) {
+func (c *controlPlane) read(kind string, id block.VolumeID, done func(core.Map, error)) {
 	f := c.fate(kind)
 	if f != answered {
 		c.tracef("cell: %s is %s", kind, f)
@@ -209,7 +209,7 @@ func (c *cell) read(kind string, id block.VolumeID, done func(core.Map, error)) 
 
 // replyDelay is the time that a response travels. A delayed one is stale: the caller may have newer
 // information by then.
-func (c *cell) replyDelay() time.Duration {
+func (c *controlPlane) replyDelay() time.Duration {
 	if c.chance(c.trouble) {
 		return c.between(0, 3*time.Second)
 	}

@@ -6,16 +6,16 @@ import (
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
-func member() []lab.Scenario {
+func replicaFaults() []lab.Scenario {
 	return []lab.Scenario{
-		{Name: "member/failing-disk", Run: memberDisk, Once: true, Timeout: 5 * time.Minute},
+		{Name: "member/failing-disk", Run: replicaDisk, Once: true, Timeout: 5 * time.Minute},
 	}
 }
 
-// memberDisk: a disk of a server other than the primary fails under load. Clients see no error or
+// replicaDisk: a disk of a server other than the primary fails under load. Clients see no error or
 // long pause. Once the disk is repaired the replica is resynced, including writes that the disk
 // falsely acknowledged.
-func memberDisk(t *lab.T) {
+func replicaDisk(t *lab.T) {
 	t.LoadDriver()
 	servers := t.NewRacks()
 	primary, victim := servers[0], servers[2]
@@ -26,7 +26,7 @@ func memberDisk(t *lab.T) {
 	p := t.Plugin()
 	v := t.Volume(p, p, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true, Parameters: map[string]string{"replicas": "3"}})
 	l := t.LoadOf(lab.Shape{Workers: 2, Span: mib, Pace: 200 * time.Millisecond}, v.Up("pod"))
-	copies := func(n float64) func() bool {
+	replicas := func(n float64) func() bool {
 		return func() bool { return primary.Metric("gabion_volume_members", `state="in"`) == n }
 	}
 	for range t.Rounds(1, 5) {
@@ -38,13 +38,13 @@ func memberDisk(t *lab.T) {
 			l.Quiet("a member's disk "+fault.name, longestPause, func() {
 				disk.Fail(fault.how)
 				if fault.shows {
-					t.Eventually(30*time.Second, "the member is taken out", copies(2))
+					t.Eventually(30*time.Second, "the member is taken out", replicas(2))
 				}
 				l.Steady(30 * time.Second)
 				disk.Repair()
-				t.Eventually(30*time.Second, "the member is out", copies(2))
+				t.Eventually(30*time.Second, "the member is out", replicas(2))
 				victim.Start()
-				t.Eventually(time.Minute, "every copy counts", copies(3))
+				t.Eventually(time.Minute, "every copy counts", replicas(3))
 			})
 		}
 	}

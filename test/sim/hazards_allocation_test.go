@@ -14,13 +14,13 @@ import (
 // The hazards of resizing, allocation and full disks.
 
 func TestH64GrowInterrupted(t *testing.T) {
-	const size, larger = 2 * runSize, 3*runSize + 5*blockSize
+	const size, larger = 2 * groupSize, 3*groupSize + 5*blockSize
 	steps := map[string]func(s *sim){
 		"wish not heard":    func(s *sim) { s.server.kill() },
 		"copies hang":       func(s *sim) { s.disk(0).hold(grows) },
-		"confirmation lost": func(s *sim) { s.cell.next("confirm-size", lost, late) },
-		"answer lost":       func(s *sim) { s.cell.next("confirm-size", unanswered) },
-		"no majority":       func(s *sim) { s.cell.next("confirm-size", unavailable, unavailable, unavailable) },
+		"confirmation lost": func(s *sim) { s.control.next("confirm-size", lost, late) },
+		"answer lost":       func(s *sim) { s.control.next("confirm-size", unanswered) },
+		"no majority":       func(s *sim) { s.control.next("confirm-size", unavailable, unavailable, unavailable) },
 		"disk fails":        func(s *sim) { s.disk(0).arm("truncate head.img #1 eio") },
 	}
 	for _, name := range sortedKeys(steps) {
@@ -64,7 +64,7 @@ func TestH64GrowInterrupted(t *testing.T) {
 
 func TestH65BornAndNeverWritten(t *testing.T) {
 	for _, end := range []string{"kill", "power"} {
-		for n := 1; n < 500; n += birthStep { // during and after the allocation
+		for n := 1; n < 500; n += allocationStep { // during and after the allocation
 			s := start(t, uint64(n), setup{})
 			n1 := s.device("n1")
 			struck := false
@@ -113,10 +113,10 @@ func countEvents(s *sim, kind string) int {
 func TestH65UnbornNeedsNoMetadata(t *testing.T) {
 	s := start(t, 1, setup{})
 	n1 := s.device("n1")
-	s.cell.down = true
-	s.do(n1, read(0, 2*runSize), trim(0, 2*runSize), zero(X, blockSize), flush())
+	s.control.down = true
+	s.do(n1, read(0, 2*groupSize), trim(0, 2*groupSize), zero(X, blockSize), flush())
 	s.waits(10*time.Second, n1.submit(write(X, blockSize)))
-	s.cell.down = false
+	s.control.down = false
 	s.until("the birth resumes", func() bool { return len(n1.pending) == 0 })
 	s.verify(n1)
 }
@@ -128,10 +128,10 @@ func TestH66BirthNotCommitted(t *testing.T) {
 				t.Run(fmt.Sprintf("%s by %v, killed %t", fate, delay, killed), func(t *testing.T) {
 					s := start(t, 3, setup{disks: 3, scatter: true})
 					n1 := s.device("n1")
-					s.cell.delay = delay
-					s.cell.next("commit", fate)
+					s.control.delay = delay
+					s.control.next("commit", fate)
 					w1 := n1.submit(write(X, blockSize))
-					s.until("the commit is under way", func() bool { return len(s.cell.fates["commit"]) == 0 })
+					s.until("the commit is under way", func() bool { return len(s.control.fates["commit"]) == 0 })
 					if killed {
 						s.run(time.Millisecond)
 						s.killed()
@@ -210,7 +210,7 @@ func TestH68FullAndFreeAgain(t *testing.T) {
 		s.do(n1, write(X, blockSize))
 		s.disk(0).leave(-1)
 		s.disk(0).arm("write head.idx #1+ enospc")
-		w := n1.submit(write(runSize, blockSize))
+		w := n1.submit(write(groupSize, blockSize))
 		s.waits(20*time.Second, w)
 		s.disk(0).rules.Clear()
 		s.disk(0).roomAgain()

@@ -15,32 +15,32 @@ import (
 	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
-// newMembersRig returns a rig whose volume has three replicas, two of them remote.
-func newMembersRig(t testing.TB) *rig {
+// newReplicasRig returns a rig whose volume has three replicas, two of them remote.
+func newReplicasRig(t testing.TB) *rig {
 	r := newRig(t, func(m *core.Map) { m.Volume.Replicas = 3 })
 	r.addFar(2, 2*rigSize)
 	var disks []block.DiskID
-	for _, m := range r.disks.members {
+	for _, m := range r.disks.replicas {
 		disks = append(disks, m.disk)
 	}
-	r.meta.place = func(block.RunIndex) []block.DiskID { return disks }
+	r.meta.place = func(block.GroupIndex) []block.DiskID { return disks }
 	return r
 }
 
 // addFar adds n disks behind links, which have room for the first size bytes of the volume.
-func (r *rig) addFar(n int, size int64) []*memMember {
-	have := len(r.disks.members)
+func (r *rig) addFar(n int, size int64) []*memReplica {
+	have := len(r.disks.replicas)
 	for i := range n {
-		m := newMember(block.DiskID{UUID: id(byte(have + i + 1))}, r.disk.geometry, size)
+		m := newReplica(block.DiskID{UUID: id(byte(have + i + 1))}, r.disk.geometry, size)
 		m.far, m.exact = true, true
-		r.disks.members = append(r.disks.members, m)
+		r.disks.replicas = append(r.disks.replicas, m)
 	}
-	return r.disks.members[have:]
+	return r.disks.replicas[have:]
 }
 
 func TestConformanceOfMembers(t *testing.T) {
 	nbdtest.Conformance(t, func(t *testing.T, s block.Stream) block.Device {
-		r := newMembersRig(t)
+		r := newReplicasRig(t)
 		d, err := r.m.Open(t.Context(), r.name("/1/1"), s)
 		testkit.Check(t, err)
 		return d
@@ -50,7 +50,7 @@ func TestConformanceOfMembers(t *testing.T) {
 // Under load, one replica at a time becomes unreachable and returns. All replicas end up identical.
 func TestMembersComeAndGo(t *testing.T) {
 	seeds(t, 2, func(t *testing.T, rnd *rand.Rand) {
-		newMembersRig(t).comeAndGo(t, rnd, func(block.DiskID) {})
+		newReplicasRig(t).comeAndGo(t, rnd, func(block.DiskID) {})
 	})
 }
 
@@ -64,7 +64,7 @@ func (r *rig) comeAndGo(t *testing.T, rnd *rand.Rand, cut func(block.DiskID)) {
 	var trouble, clients sync.WaitGroup
 	trouble.Go(func() {
 		for n := 0; ; n++ {
-			m := r.disks.members[1+n/2%2]
+			m := r.disks.replicas[1+n/2%2]
 			select {
 			case <-stop:
 				m.set(func() { m.available = true })
@@ -88,8 +88,8 @@ func (r *rig) comeAndGo(t *testing.T, rnd *rand.Rand, cut func(block.DiskID)) {
 	testkit.Eventually(t, 10*time.Second, "all members are in", func() bool {
 		in := 0
 		r.read(func(m *core.Map) bool {
-			for _, mb := range m.Members {
-				if mb.In {
+			for _, rec := range m.Replicas {
+				if rec.In {
 					in++
 				}
 			}
@@ -97,7 +97,7 @@ func (r *rig) comeAndGo(t *testing.T, rnd *rand.Rand, cut func(block.DiskID)) {
 		})
 		return in == 3
 	})
-	for _, m := range r.disks.members[1:] {
+	for _, m := range r.disks.replicas[1:] {
 		if why := differ(r.disk, m); why != "" {
 			t.Error(why)
 		}
@@ -105,14 +105,14 @@ func (r *rig) comeAndGo(t *testing.T, rnd *rand.Rand, cut func(block.DiskID)) {
 }
 
 func holds(m *core.Map, disk block.DiskID) bool {
-	return slices.ContainsFunc(m.Runs, func(r core.Run) bool { return slices.Contains(r.Disks, disk) })
+	return slices.ContainsFunc(m.ExtentGroups, func(r core.ExtentGroup) bool { return slices.Contains(r.Disks, disk) })
 }
 
 // TestRunsMoveUnderLoad drains the disks in turn under load. Each extent group migrates to the
 // previously drained disk.
 func TestRunsMoveUnderLoad(t *testing.T) {
 	seeds(t, 1, func(t *testing.T, rnd *rand.Rand) {
-		r := newMembersRig(t)
+		r := newReplicasRig(t)
 		spare := r.addFar(1, 2*rigSize)[0]
 		overLinks(t, r)
 		var clients sync.WaitGroup
@@ -132,24 +132,24 @@ func TestRunsMoveUnderLoad(t *testing.T) {
 				}
 			})
 		}
-		for _, m := range r.disks.members[:3] {
-			testkit.Eventually(t, 10*time.Second, "a run is there", func() bool { return r.read(func(m *core.Map) bool { return len(m.Runs) > 0 }) })
+		for _, m := range r.disks.replicas[:3] {
+			testkit.Eventually(t, 10*time.Second, "a run is there", func() bool { return r.read(func(m *core.Map) bool { return len(m.ExtentGroups) > 0 }) })
 			testkit.Eventually(t, 10*time.Second, "the disk has no run any more, and forgot them", func() bool {
-				if r.read(func(mp *core.Map) bool { return len(mp.Move.Runs) == 0 && holds(mp, m.disk) }) { // clients allocate more
+				if r.read(func(mp *core.Map) bool { return len(mp.Move.ExtentGroups) == 0 && holds(mp, m.disk) }) { // clients allocate more
 					r.meta.edit(func(mp *core.Map) { drain(mp, m.disk, spare.disk) })
 					r.m.Changed(r.meta.m.Volume.ID)
 				}
 				return r.read(func(mp *core.Map) bool {
 					return !holds(mp, m.disk) &&
-						!slices.ContainsFunc(mp.Members, func(mb core.Membership) bool { return mb.Disk == m.disk && mb.Moved > 0 })
+						!slices.ContainsFunc(mp.Replicas, func(rec core.ReplicaRecord) bool { return rec.Disk == m.disk && rec.Moved > 0 })
 				})
 			})
 			spare = m
 		}
 		close(stop)
 		clients.Wait()
-		var all []*memMember
-		for _, m := range r.disks.members {
+		var all []*memReplica
+		for _, m := range r.disks.replicas {
 			if m != spare {
 				all = append(all, m)
 			}
@@ -162,7 +162,7 @@ func TestRunsMoveUnderLoad(t *testing.T) {
 	})
 }
 
-func differ(a, b *memMember) string {
+func differ(a, b *memReplica) string {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	b.mu.Lock()
@@ -182,8 +182,8 @@ func (r *rig) dump() string {
 		v.v.mu.Lock()
 		c := v.v.core
 		out += fmt.Sprintf("core %+v\n", *c)
-		for _, cp := range c.Copies() {
-			out += fmt.Sprintf("replica %+v\n", *cp)
+		for _, rep := range c.Replicas() {
+			out += fmt.Sprintf("replica %+v\n", *rep)
 		}
 		v.v.mu.Unlock()
 	}

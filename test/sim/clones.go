@@ -20,17 +20,17 @@ type moments struct {
 	by  map[block.Generation]*checker.Log // each primary's last attempt
 }
 
-// cut requests a snapshot or clone without waiting. It returns a sim for the new volume, or nil if
+// clone requests a snapshot or clone without waiting. It returns a sim for the new volume, or nil if
 // the request was refused.
-func (s *sim) cut(name string, snapshot bool) *sim {
+func (s *sim) clone(name string, snapshot bool) *sim {
 	s.t.Helper()
-	return s.cutAs(&metapb.CreateVolume{Name: name, Policy: s.volume().Wanted(), Snapshot: snapshot})
+	return s.cloneAs(&metapb.CreateVolume{Name: name, Policy: s.volume().Wanted(), Snapshot: snapshot})
 }
 
 // restore is like cut, for a clone that converges to its own policy.
 func (s *sim) restore(name string, p *metapb.Policy) *sim {
 	s.t.Helper()
-	return s.cutAs(&metapb.CreateVolume{Name: name, Policy: p, Converge: true})
+	return s.cloneAs(&metapb.CreateVolume{Name: name, Policy: p, Converge: true})
 }
 
 // expectClone returns a sim for a snapshot or clone that is about to be requested.
@@ -43,11 +43,11 @@ func (s *sim) expectClone() *sim {
 	return &o
 }
 
-func (s *sim) cutAs(c *metapb.CreateVolume) *sim {
+func (s *sim) cloneAs(c *metapb.CreateVolume) *sim {
 	s.t.Helper()
 	o := s.expectClone()
 	c.Id, c.Size, c.Source = o.id.String(), s.volume().WantedSize, s.id.String()
-	r := s.cell.apply("cut", &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
+	r := s.control.apply("cut", &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 	if r.Err != nil {
 		return nil
 	}
@@ -57,9 +57,9 @@ func (s *sim) cutAs(c *metapb.CreateVolume) *sim {
 	return o
 }
 
-// taken records a committed TakeCut. The primary makes no other attempt until it knows the outcome.
+// taken records a committed TakeClone. The primary makes no other attempt until it knows the outcome.
 func (n *network) taken(f *metapb.FencedCommand) {
-	if t := f.GetTakeCut(); t != nil {
+	if t := f.GetTakeClone(); t != nil {
 		n.inheritOrders(volumeID(f.Fence.VolumeId), volumeID(t.VolumeId))
 		m := n.moments[volumeID(t.VolumeId)]
 		if m.of.log = m.by[block.Generation(f.Fence.Generation)]; m.of.log == nil { // no data yet
@@ -70,34 +70,34 @@ func (n *network) taken(f *metapb.FencedCommand) {
 
 func (s *sim) pending() bool { return s.volume().GetSource().GetPending() }
 
-// cutCopy starts cloning a replica. Writes that the core failed to pause would show in the clone.
-func (v *volume) cutCopy(a core.CutCopy) {
-	if m := v.net.moments[a.Cut.Volume]; m.at != v.now {
+// startClone starts cloning a replica. Writes that the core failed to pause would show in the clone.
+func (v *volume) startClone(a core.StartClone) {
+	if m := v.net.moments[a.Clone.Volume]; m.at != v.now {
 		m.at, m.by[v.core.Generation()] = v.now, m.now()
 	}
-	v.call(births, a.Member, func() error {
-		handleOf(a.Member).disk.posted.meet(v.id, "the start of a snapshot or clone")
-		err := a.Member.Cut(context.Background(), v.core.Generation(), a.Cut)
-		v.tracef("disk %d: cut for generation %d: %s", diskOf(a.Member), a.Cut.Generation, outcome(err))
+	v.call(allocations, a.Handle, func() error {
+		handleOf(a.Handle).disk.posted.meet(v.id, "the start of a snapshot or clone")
+		err := a.Handle.StartClone(context.Background(), v.core.Generation(), a.Clone)
+		v.tracef("disk %d: cut for generation %d: %s", diskOf(a.Handle), a.Clone.Generation, outcome(err))
 		return err
-	}, func(err error) { v.event(func(c *core.Core) { c.Cut(a, err) }) })
+	}, func(err error) { v.event(func(c *core.Core) { c.CloneStarted(a, err) }) })
 }
 
-// finishCopy completes a clone's replica atomically, after a delay. Until then the two volumes
+// awaitClone completes a clone's replica atomically, after a delay. Until then the two volumes
 // share their unchanged data.
-func (v *volume) finishCopy(a core.FinishCopy) {
+func (v *volume) awaitClone(a core.AwaitClone) {
 	v.later(v.between(0, 3*time.Second), func() {
-		v.call(births, a.Member, func() error {
-			handleOf(a.Member).disk.posted.meet(v.id, "the commit of a snapshot or clone")
-			err := a.Member.FinishCut(context.Background(), v.core.Generation(), a.Volume)
-			v.tracef("disk %d: the cut is finished: %s", diskOf(a.Member), outcome(err))
+		v.call(allocations, a.Handle, func() error {
+			handleOf(a.Handle).disk.posted.meet(v.id, "the commit of a snapshot or clone")
+			err := a.Handle.FinishClone(context.Background(), v.core.Generation(), a.Volume)
+			v.tracef("disk %d: the cut is finished: %s", diskOf(a.Handle), outcome(err))
 			return err
-		}, func(err error) { v.event(func(c *core.Core) { c.CopyFinished(a, err) }) })
+		}, func(err error) { v.event(func(c *core.Core) { c.CloneAwaited(a, err) }) })
 	})
 }
 
-// judgeCut verifies a whole clone, both through its primary and from its files.
-func (s *sim) judgeCut() {
+// judgeClone verifies a whole clone, both through its primary and from its files.
+func (s *sim) judgeClone() {
 	s.t.Helper()
 	s.until(fmt.Sprintf("volume %q is made", s.volume().Name), func() bool { return !s.pending() })
 	a, err := s.attach("reader")

@@ -14,21 +14,21 @@ import (
 // Invariants of a volume's replicas, checked from outside the primary.
 
 // holders returns the disks of an extent group, in placement order.
-func (s *sim) holders(run block.RunIndex) []*disk {
+func (s *sim) holders(group block.GroupIndex) []*disk {
 	var list []*disk
-	for _, id := range s.view().Run(s.id, run).GetDisks() {
+	for _, id := range s.view().ExtentGroup(s.id, group).GetDisks() {
 		list = append(list, s.net.disk(diskID(id)))
 	}
 	return list
 }
 
 // isIn reports whether the metadata has the disk's replica marked in.
-func (s *sim) isIn(d *disk) bool { return s.cell.isIn(s.id, d) }
+func (s *sim) isIn(d *disk) bool { return s.control.isIn(s.id, d) }
 
-func (c *cell) isIn(volume block.VolumeID, d *disk) bool {
-	for _, m := range c.state.View().Members(volume) {
+func (c *controlPlane) isIn(volume block.VolumeID, d *disk) bool {
+	for _, m := range c.state.View().ReplicaRecords(volume) {
 		if m.DiskId == d.id.String() {
-			return m.State == metapb.Member_IN
+			return m.State == metapb.Replica_IN
 		}
 	}
 	return false
@@ -36,8 +36,8 @@ func (c *cell) isIn(volume block.VolumeID, d *disk) bool {
 
 // complete counts the in-sync replicas.
 func (s *sim) complete() (n int) {
-	for _, m := range s.view().Members(s.id) {
-		if m.State == metapb.Member_IN {
+	for _, m := range s.view().ReplicaRecords(s.id) {
+		if m.State == metapb.Replica_IN {
 			n++
 		}
 	}
@@ -51,21 +51,21 @@ func (s *sim) whole() bool {
 			return false
 		}
 	}
-	for _, m := range s.view().Members(s.id) {
-		if !s.hasRuns(m.DiskId) { // its extent groups moved away, so it is not needed
+	for _, m := range s.view().ReplicaRecords(s.id) {
+		if !s.hasGroups(m.DiskId) { // its extent groups moved away, so it is not needed
 			continue
 		}
 		now, ok := s.net.incarnation(m)
-		if !ok || m.State != metapb.Member_IN || now != incarnationOf(m.Incarnation) {
+		if !ok || m.State != metapb.Replica_IN || now != incarnationOf(m.Incarnation) {
 			return false
 		}
 	}
 	return true
 }
 
-// hasRuns reports whether a disk holds an extent group of the volume.
-func (s *sim) hasRuns(disk string) bool {
-	for r := range s.view().Runs(s.id) {
+// hasGroups reports whether a disk holds an extent group of the volume.
+func (s *sim) hasGroups(disk string) bool {
+	for r := range s.view().ExtentGroups(s.id) {
 		if slices.Contains(r.Disks, disk) {
 			return true
 		}
@@ -74,7 +74,7 @@ func (s *sim) hasRuns(disk string) bool {
 }
 
 // incarnation returns the current incarnation of a replica's disk, or false if it is not open.
-func (n *network) incarnation(m *metapb.Member) (block.Incarnation, bool) {
+func (n *network) incarnation(m *metapb.Replica) (block.Incarnation, bool) {
 	d := n.disk(diskID(m.DiskId))
 	if d == nil || !d.isOpen() {
 		return block.Incarnation{}, false
@@ -102,17 +102,17 @@ func (n *network) judgeEpochs(before, after *metadata.View) error {
 // unreachable for long: the primary's wait has a timeout.
 func (n *network) mayHaveLost(m *metapb.VolumeMap, primary *server) bool {
 	safe := map[string]bool{}
-	for _, mb := range m.Members {
-		now, ok := n.incarnation(mb)
+	for _, rec := range m.Replicas {
+		now, ok := n.incarnation(rec)
 		if !ok {
 			continue
 		}
-		at := n.disk(diskID(mb.DiskId))
+		at := n.disk(diskID(rec.DiskId))
 		way := n.route(primary, at.host.server)
-		safe[mb.DiskId] = way.within(n.now, at.opened) > 1500*time.Millisecond && !way.tooLong(n.now, primary.began) &&
-			mb.State == metapb.Member_IN && now.Since(incarnationOf(mb.Incarnation)) != block.Rebooted
+		safe[rec.DiskId] = way.within(n.now, at.opened) > 1500*time.Millisecond && !way.tooLong(n.now, primary.began) &&
+			rec.State == metapb.Replica_IN && now.Since(incarnationOf(rec.Incarnation)) != block.Rebooted
 	}
-	for _, r := range m.Runs {
+	for _, r := range m.ExtentGroups {
 		kept := false
 		for _, d := range r.Disks {
 			kept = kept || safe[d]
@@ -126,15 +126,15 @@ func (n *network) mayHaveLost(m *metapb.VolumeMap, primary *server) bool {
 
 // alike compares the replicas' files byte by byte, for every extent group.
 func (s *sim) alike() error {
-	first, other := make([]byte, runSize), make([]byte, runSize)
-	for _, r := range s.view().Map(s.id).Runs {
+	first, other := make([]byte, groupSize), make([]byte, groupSize)
+	for _, r := range s.view().Map(s.id).ExtentGroups {
 		for i, d := range r.Disks {
 			p := first
 			if i > 0 {
 				p = other
 			}
 			clear(p)
-			if err := s.readImage(mustUUID(d), p, int64(r.Index)*runSize); err != nil {
+			if err := s.readImage(mustUUID(d), p, int64(r.Index)*groupSize); err != nil {
 				return err
 			}
 			if i > 0 && !bytes.Equal(first, other) {
@@ -142,7 +142,7 @@ func (s *sim) alike() error {
 				for first[at] == other[at] {
 					at++
 				}
-				return fmt.Errorf("disks %s and %s differ at %d", r.Disks[0], d, int64(r.Index)*runSize+int64(at))
+				return fmt.Errorf("disks %s and %s differ at %d", r.Disks[0], d, int64(r.Index)*groupSize+int64(at))
 			}
 		}
 	}
@@ -152,7 +152,7 @@ func (s *sim) alike() error {
 // leftovers collects garbage, and then looks for data outside the extent groups that a disk should
 // hold.
 func (s *sim) leftovers() error {
-	p := make([]byte, runSize)
+	p := make([]byte, groupSize)
 	for _, n := range s.net.servers {
 		n.collect()
 		for _, d := range n.host.disks {
@@ -160,14 +160,14 @@ func (s *sim) leftovers() error {
 			if d.broken || d.rolledBack || d.harm.data || d.allocated(s.id) == 0 {
 				continue
 			}
-			for run := block.RunIndex(0); int64(run)*runSize < s.volume().Size; run++ {
-				if slices.Contains(s.holders(run), d) || s.keptForSnapshot(d, run) {
+			for group := block.GroupIndex(0); int64(group)*groupSize < s.volume().Size; group++ {
+				if slices.Contains(s.holders(group), d) || s.keptForSnapshot(d, group) {
 					continue
 				}
 				clear(p)
-				err := s.readImage(d.id.UUID, p, int64(run)*runSize)
+				err := s.readImage(d.id.UUID, p, int64(group)*groupSize)
 				if err != nil || bytes.Count(p, []byte{0}) != len(p) {
-					return fmt.Errorf("disk %d has something of run %d, which is not there: %v", d.n, run, err)
+					return fmt.Errorf("disk %d has something of run %d, which is not there: %v", d.n, group, err)
 				}
 			}
 		}
@@ -177,9 +177,9 @@ func (s *sim) leftovers() error {
 
 // keptForSnapshot reports whether a snapshot of the volume has an extent group on a disk, so that the
 // volume's image may keep its blocks.
-func (s *sim) keptForSnapshot(d *disk, run block.RunIndex) bool {
+func (s *sim) keptForSnapshot(d *disk, group block.GroupIndex) bool {
 	return slices.ContainsFunc(s.view().Relatives(s.id), func(id block.VolumeID) bool {
-		return s.view().Volume(id).Snapshot && slices.Contains(s.view().Run(id, run).GetDisks(), d.id.String())
+		return s.view().Volume(id).Snapshot && slices.Contains(s.view().ExtentGroup(id, group).GetDisks(), d.id.String())
 	})
 }
 

@@ -13,9 +13,9 @@ import (
 // written creates a volume with data in two extent groups, each replicated on three nodes.
 func written(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	t.Helper()
-	s = start(t, seed, setup{nodes: 3, copies: 3})
+	s = start(t, seed, setup{nodes: 3, replicas: 3})
 	n1 = s.device("n1")
-	for off := int64(0); off < s.size; off += runSize / 4 {
+	for off := int64(0); off < s.size; off += groupSize / 4 {
 		s.do(n1, write(off, 4*blockSize))
 	}
 	return s, n1
@@ -52,7 +52,7 @@ func TestH56SnapshotIsOnePoint(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := range uint64(12) {
 				s, n1 := written(t, 1+seed)
-				snap := s.cut("snap", true)
+				snap := s.clone("snap", true)
 				var all []*call
 				for range 20 + s.rand.IntN(80) { // before it, in it, or after it
 					all = append(all, n1.submit(write(s.rand.Int64N(8)*blockSize, blockSize)))
@@ -66,8 +66,8 @@ func TestH56SnapshotIsOnePoint(t *testing.T) {
 				} else {
 					s.done(all...)
 				}
-				s.do(n1, write(X, blockSize), write(0, runSize/2), flush())
-				snap.judgeCut()
+				s.do(n1, write(X, blockSize), write(0, groupSize/2), flush())
+				snap.judgeClone()
 				s.verify(n1)
 			}
 		})
@@ -80,14 +80,14 @@ func TestH57CutOutcomeUnknown(t *testing.T) {
 	for _, f := range []fate{unavailable, lost, unanswered, late} {
 		t.Run(f.String(), func(t *testing.T) {
 			s, n1 := written(t, 1)
-			s.cell.next("take-cut", f)
-			s.cell.next("finish-cut", f)
-			snap := s.cut("snap", true)
+			s.control.next("take-clone", f)
+			s.control.next("finish-clone", f)
+			snap := s.clone("snap", true)
 			for range 20 {
 				s.do(n1, write(X, blockSize))
 				s.run(20 * time.Millisecond)
 			}
-			snap.judgeCut()
+			snap.judgeClone()
 		})
 	}
 }
@@ -100,16 +100,16 @@ func TestH60SnapshotMeetsRepair(t *testing.T) {
 		away := s.on(1 + int(seed%2))
 		away.host.server.kill()
 		s.leaves(away)
-		s.do(n1, write(0, runSize/2), write(runSize, runSize/2))
-		first := s.cut("away", true)
+		s.do(n1, write(0, groupSize/2), write(groupSize, groupSize/2))
+		first := s.clone("away", true)
 		first.taken()
-		s.do(n1, write(0, runSize/4))
+		s.do(n1, write(0, groupSize/4))
 		away.host.server.start()
 		s.catchesUp(away)
-		second := s.cut("half-way", true)
+		second := s.clone("half-way", true)
 		s.do(n1, write(blockSize, blockSize))
 		for _, snap := range []*sim{first, second} {
-			snap.judgeCut()
+			snap.judgeClone()
 			snap.same()
 		}
 		s.joins(away)
@@ -123,9 +123,9 @@ func TestH60AwayFromTheCut(t *testing.T) {
 	away := s.on(1)
 	away.host.server.kill()
 	s.leaves(away)
-	snap := s.cut("snap", true)
+	snap := s.clone("snap", true)
 	snap.until("it is made", func() bool { return !snap.pending() })
-	s.do(n1, write(0, runSize/4))
+	s.do(n1, write(0, groupSize/4))
 	s.run(10 * time.Second)
 	away.host.server.start()
 	snap.joins(away)
@@ -139,13 +139,13 @@ func TestH61DeleteInAnyOrder(t *testing.T) {
 		s, n1 := written(t, 1)
 		var snaps []*sim
 		for _, name := range []string{"old", "middle", "new"} {
-			snaps = append(snaps, s.cut(name, true))
-			s.do(n1, write(0, runSize/4), trim(runSize, runSize/4))
+			snaps = append(snaps, s.clone(name, true))
+			s.do(n1, write(0, groupSize/4), trim(groupSize, groupSize/4))
 		}
 		for i, n := range order {
 			snaps[n].drop()
 			for _, left := range order[i+1:] {
-				snaps[left].judgeCut()
+				snaps[left].judgeClone()
 			}
 			s.do(n1, write(X, blockSize))
 		}
@@ -156,19 +156,19 @@ func TestH61DeleteInAnyOrder(t *testing.T) {
 // TestH62CloneAndItsSource: a clone and its source each survive the other's deletion.
 func TestH62CloneAndItsSource(t *testing.T) {
 	s, n1 := written(t, 1)
-	snap := s.cut("snap", true)
+	snap := s.clone("snap", true)
 	s.until("it is made", func() bool { return !snap.pending() })
-	clone := snap.cut("clone", false)
-	if err := s.cell.apply("delete", &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: snap.id.String()}}}).Err; clone.pending() && err == nil {
+	clone := snap.clone("clone", false)
+	if err := s.control.apply("delete", &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: snap.id.String()}}}).Err; clone.pending() && err == nil {
 		s.failf("the snapshot was deleted while a volume was made of it")
 	}
-	clone.judgeCut()
+	clone.judgeClone()
 	snap.drop()
 	c1 := clone.device("c1")
-	clone.do(c1, write(0, runSize/4), trim(runSize, runSize/2), write(runSize+X, blockSize))
-	s.do(n1, write(blockSize, runSize/4), write(runSize, blockSize))
-	again := clone.cut("again", false)
-	again.judgeCut()
+	clone.do(c1, write(0, groupSize/4), trim(groupSize, groupSize/2), write(groupSize+X, blockSize))
+	s.do(n1, write(blockSize, groupSize/4), write(groupSize, blockSize))
+	again := clone.clone("again", false)
+	again.judgeClone()
 	clone.verify(c1)
 	s.verify(n1)
 }
@@ -178,13 +178,13 @@ func TestH62CloneAndItsSource(t *testing.T) {
 func TestCloneWhileItsSourceLeaves(t *testing.T) {
 	met := false
 	for seed := range uint64(6) {
-		s := start(t, seed, setup{nodes: 2, size: runSize, mixed: true})
+		s := start(t, seed, setup{nodes: 2, size: groupSize, mixed: true})
 		s.do(s.device("n1"), write(0, 4*blockSize), flush())
 		s.run(time.Second) // taken cannot see a clone at time zero
-		from, clone := s.holders(0)[0], s.cut("clone", false)
+		from, clone := s.holders(0)[0], s.clone("clone", false)
 		clone.taken()
 		s.drain(from)
-		s.until("the source has left", func() bool { return !s.hasRuns(from.id.String()) })
+		s.until("the source has left", func() bool { return !s.hasGroups(from.id.String()) })
 		s.mark(metapb.MarkDisks_KEPT, from) // or the clone starts again on the other disk
 		met = met || from.noReflink && clone.pending()
 		s.until("the clone is made", func() bool { return !clone.pending() })

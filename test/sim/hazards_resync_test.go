@@ -47,9 +47,9 @@ func TestH44JoinerBetweenFlushAndCommit(t *testing.T) {
 			s, n1 := onThree(t, 1)
 			c := s.on(2)
 			s.away(n1, c, 20)
-			s.cell.next("join", f, f)
+			s.control.next("mark-in", f, f)
 			c.host.server.start()
-			s.until("the command is under way", func() bool { return len(s.cell.fates["join"]) == 1 })
+			s.until("the command is under way", func() bool { return len(s.control.fates["mark-in"]) == 1 })
 			w := write(X, blockSize)
 			s.do(n1, w, flush())
 			s.do(n1, flush())
@@ -142,7 +142,7 @@ func TestH47JoinAbandoned(t *testing.T) {
 			s.away(n1, s.on(2), 100)
 			s.on(2).host.server.start()
 			s.catchesUp(s.on(2))
-			w := write(runSize-blockSize, blockSize) // mirrored to the resyncing replica
+			w := write(groupSize-blockSize, blockSize) // mirrored to the resyncing replica
 			s.do(n1, w)
 			c.what(s)
 			s.shows(n1, w)
@@ -177,10 +177,10 @@ func TestH48AdmittedThenCrash(t *testing.T) {
 
 // TestH49HolesOverOldBytes: the returning replica has old data in a range that the others trimmed.
 func TestH49HolesOverOldBytes(t *testing.T) {
-	for _, length := range []int64{blockSize, block.DigestBlock, runSize} {
+	for _, length := range []int64{blockSize, block.DigestBlock, groupSize} {
 		t.Run(fmt.Sprint(length, " bytes"), func(t *testing.T) {
 			s, n1 := onThree(t, 1)
-			for off := int64(0); off < runSize; off += 256 << 10 {
+			for off := int64(0); off < groupSize; off += 256 << 10 {
 				s.do(n1, write(off, 256<<10))
 			}
 			s.same()
@@ -201,12 +201,12 @@ func TestH50BirthsThatAMemberMissed(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	c := s.on(2)
 	s.away(n1, c, 1)
-	w := write(runSize+X, blockSize)
-	s.do(n1, w, write(runSize, blockSize))
+	w := write(groupSize+X, blockSize)
+	s.do(n1, w, write(groupSize, blockSize))
 	for range 3 {
 		c.host.server.start()
 		s.catchesUp(c)
-		s.do(n1, write(X, blockSize), read(runSize+X, blockSize))
+		s.do(n1, write(X, blockSize), read(groupSize+X, blockSize))
 		c.host.server.cutPower()
 		s.do(n1, write(X, blockSize), flush())
 	}
@@ -303,7 +303,7 @@ func TestH53FromThePastAtAnOpen(t *testing.T) {
 	for _, through := range []bool{false, true} {
 		for _, alone := range []bool{false, true} {
 			t.Run(fmt.Sprintf("write-through %t, alone %t", through, alone), func(t *testing.T) {
-				s := start(t, 1, setup{copies: 3, writeThrough: through})
+				s := start(t, 1, setup{replicas: 3, writeThrough: through})
 				n1 := s.device("n1")
 				s.do(n1, write(X, blockSize), flush())
 				past := s.on(0).mem.Crash(0)
@@ -318,10 +318,10 @@ func TestH53FromThePastAtAnOpen(t *testing.T) {
 					n.kill()
 					n.start()
 				}
-				s.cell.next("takeover", lost)
+				s.control.next("takeover", lost)
 				s.restart()
 				r := n1.submit(read(X, blockSize))
-				s.until("a takeover is under way", func() bool { return len(s.cell.fates["takeover"]) == 0 })
+				s.until("a takeover is under way", func() bool { return len(s.control.fates["takeover"]) == 0 })
 				s.killed()
 				if alone {
 					s.waits(20*time.Second, r)
@@ -339,7 +339,7 @@ func TestH53FromThePastAtAnOpen(t *testing.T) {
 func TestH65BornOnThreeAndNeverWritten(t *testing.T) {
 	for _, how := range []string{"together", "one by one", "killed"} {
 		t.Run(how, func(t *testing.T) {
-			s := start(t, 1, setup{copies: 3})
+			s := start(t, 1, setup{replicas: 3})
 			n1 := s.device("n1")
 			for i := range 3 {
 				s.on(i).hold(writes) // allocated and committed, but never written
@@ -380,12 +380,12 @@ func TestH66BirthOnThreeNotCommitted(t *testing.T) {
 	for _, fate := range []fate{lost, late, unanswered, unavailable} {
 		for _, away := range []int{0, 1} { // nodes that miss the second attempt
 			t.Run(fmt.Sprintf("%s, %d away", fate, away), func(t *testing.T) {
-				s := start(t, 3, setup{copies: 3, disks: 2, scatter: true})
+				s := start(t, 3, setup{replicas: 3, disks: 2, scatter: true})
 				n1 := s.device("n1")
-				s.cell.delay = 500 * time.Millisecond
-				s.cell.next("commit", fate)
+				s.control.delay = 500 * time.Millisecond
+				s.control.next("commit", fate)
 				w1 := n1.submit(write(X, blockSize))
-				s.until("the commit is under way", func() bool { return len(s.cell.fates["commit"]) == 0 })
+				s.until("the commit is under way", func() bool { return len(s.control.fates["commit"]) == 0 })
 				s.run(time.Millisecond)
 				s.killed()
 				if away > 0 {
@@ -431,7 +431,7 @@ func TestH90ChoosingRacesWithInFlight(t *testing.T) {
 		// Sent before the replica returns, completed after its dirty bits could have been read.
 		s.on(i).hold(writes)
 	}
-	w := n1.submit(write(runSize-blockSize, blockSize))
+	w := n1.submit(write(groupSize-blockSize, blockSize))
 	s.until("w is in flight", func() bool { return s.status().InFlight == 1 })
 	c.host.server.start()
 	s.run(time.Second)
@@ -452,10 +452,10 @@ func TestH91LookedUpNotThere(t *testing.T) {
 			s, n1 := onThree(t, 1)
 			c := s.on(2)
 			s.away(n1, c, 20)
-			s.cell.delay = time.Second
-			s.cell.next("join", fate, late)
+			s.control.delay = time.Second
+			s.control.next("mark-in", fate, late)
 			c.host.server.start()
-			s.until("the command is under way", func() bool { return len(s.cell.fates["join"]) == 1 })
+			s.until("the command is under way", func() bool { return len(s.control.fates["mark-in"]) == 1 })
 			c.hold(writes) // from here on it would miss things
 			w := n1.submit(write(X, blockSize))
 			s.run(10 * time.Second)

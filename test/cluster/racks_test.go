@@ -62,8 +62,8 @@ func (r *racks) whole(t *testing.T) time.Duration {
 	service := api(t, r.Servers[0])
 	return testkit.Eventually(t, time.Minute, "every copy counts", func() bool {
 		v, err := service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: r.uris.VolumeID()}})
-		out := func(m *metapb.Member) bool { return m.State != metapb.Member_IN }
-		return err == nil && v.Grant.GetOpened() && len(v.Members) == len(r.Servers) && !slices.ContainsFunc(v.Members, out)
+		out := func(m *metapb.Replica) bool { return m.State != metapb.Replica_IN }
+		return err == nil && v.Grant.GetOpened() && len(v.Replicas) == len(r.Servers) && !slices.ContainsFunc(v.Replicas, out)
 	})
 }
 
@@ -191,7 +191,7 @@ func troubles() []trouble {
 	return []trouble{
 		{name: "killed", begin: func(_ *testing.T, s *cluster.Server) { s.Kill() }, end: func(t *testing.T, s *cluster.Server) { ready(t, s) }, lasts: brief, rounds: rounds},
 		{name: "frozen", begin: signal(syscall.SIGSTOP), end: signal(syscall.SIGCONT), lasts: time.Duration(scaled(1, 60)) * time.Second, rounds: scaled(1, 10)},
-		{name: "cut off", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Cut()) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Mend()) }, lasts: brief, rounds: rounds},
+		{name: "cut off", begin: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Cut()) }, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, s.In.Heal()) }, lasts: brief, rounds: rounds},
 		{name: "its disk is full", begin: stuffAroundImages, end: func(t *testing.T, s *cluster.Server) { testkit.Check(t, os.Remove(ballast(s.Disks[0]))) }, stays: true, lasts: brief, rounds: rounds},
 		{name: "each answer 30 ms late", begin: func(t *testing.T, s *cluster.Server) { arm(t, s, `{"point":"link.request","delay":"30ms"}`) }, end: disarm, stays: true, lasts: brief, rounds: rounds},
 		{name: "its disk cannot write", begin: func(t *testing.T, s *cluster.Server) { arm(t, s, `{"point":"disk.write","error":"io","count":1}`) }, end: passes, lasts: brief, rounds: rounds},

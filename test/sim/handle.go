@@ -9,17 +9,17 @@ import (
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica"
-	"github.com/gabion-storage/gabion/server/replica/member"
+	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // handle is the primary's handle on a replica, either local or over a link.
 type handle struct {
-	*replica.Copy // of the open instance that was sealed
-	volume        block.VolumeID
-	disk          *disk
-	near          *server // where the primary runs
-	life          int     // of that process
-	link          *link   // nil: the disk is the primary's own
+	*replica.Replica // of the open instance that was sealed
+	volume           block.VolumeID
+	disk             *disk
+	near             *server // where the primary runs
+	life             int     // of that process
+	link             *link   // nil: the disk is the primary's own
 }
 
 // reach returns a handle on a disk's replica, or nil if no server has opened that disk.
@@ -46,7 +46,7 @@ func (m *handle) open(v core.VolumeInfo) (err error) {
 	if v.Preallocate {
 		desc.Policy = map[string]string{image.PreallocateKey: "true"}
 	}
-	m.Copy, err = d.store.Copy(desc, d.id)
+	m.Replica, err = d.store.Replica(desc, d.id)
 	return err
 }
 
@@ -57,23 +57,23 @@ func (m *handle) Remote() bool { return m.link != nil }
 func (m *handle) Close() { m.link.fail("closed") }
 
 // linkOf returns the link to a remote replica, and otherwise nil. m may be nil.
-func linkOf(m member.Replica) *link {
+func linkOf(m replicaio.Replica) *link {
 	if m == nil {
 		return nil
 	}
 	return handleOf(m).link
 }
 
-func handleOf(m member.Replica) *handle { return m.(*handle) }
+func handleOf(m replicaio.Replica) *handle { return m.(*handle) }
 
 func (m *handle) Inspect(ctx context.Context, q block.Inspection, found []block.Inspected) error {
 	m.disk.compared += q.Blocks().Bytes() / blockSize
-	return m.Copy.Inspect(ctx, q, found)
+	return m.Replica.Inspect(ctx, q, found)
 }
 
 func (m *handle) Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error {
 	m.disk.compared += length / blockSize
-	return m.Copy.Digest(ctx, g, seed, off, length, sums)
+	return m.Replica.Digest(ctx, g, seed, off, length, sums)
 }
 
 // Reserve takes credit on a local disk. A remote write takes its credit on arrival.
@@ -81,22 +81,22 @@ func (m *handle) Reserve(io *block.IO) error {
 	if m.link != nil {
 		return nil
 	}
-	return m.Copy.Reserve(io)
+	return m.Replica.Reserve(io)
 }
 
 func (m *handle) Release(io *block.IO) {
 	if m.link == nil {
-		m.Copy.Release(io)
+		m.Replica.Release(io)
 	}
 }
 
 func (m *handle) Write(io *block.IO) error {
 	if m.link != nil {
-		if err := m.Copy.Reserve(io); err != nil {
+		if err := m.Replica.Reserve(io); err != nil {
 			return err
 		}
 	}
-	return m.Copy.Write(io)
+	return m.Replica.Write(io)
 }
 
 // chains reports whether the driver chains an early sync to its write. The real one does so over a

@@ -43,7 +43,7 @@ func (c *tried) cutOff(t *testing.T) {
 	testkit.Check(t, other.In.Cut())
 	<-time.After(time.Duration(scaled(3, 600)) * time.Second) // many elections long
 	cli(t, leader, "volume", "create", "meanwhile", "--size", "1GiB")
-	testkit.Check(t, other.In.Mend())
+	testkit.Check(t, other.In.Heal())
 	follows(t, other, leader)
 	if now := metric(t, leader, "gabion_raft_term"); now > term+1 { // a busy machine may cost one election
 		t.Errorf("term %v became %v", term, now)

@@ -11,21 +11,21 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-func isOut(m *metapb.Member) bool { return m.GetState() == metapb.Member_OUT }
+func isOut(m *metapb.Replica) bool { return m.GetState() == metapb.Replica_OUT }
 
-// leave marks a replica out for all extent groups on its disk at once, so a failure costs one
+// markOut marks a replica out for all extent groups on its disk at once, so a failure costs one
 // command per volume and disk.
-func (d *draft) leave(v *volume, c *metapb.Leave) error {
-	m := v.member(c.DiskId)
+func (d *draft) markOut(v *volume, c *metapb.MarkOut) error {
+	m := v.record(c.DiskId)
 	if m == nil {
-		return noMember(v, c.DiskId)
+		return noReplica(v, c.DiskId)
 	}
-	if m.State == metapb.Member_OUT {
+	if m.State == metapb.Replica_OUT {
 		return nil
 	}
 	m = proto.CloneOf(m)
-	m.State, m.Chosen, m.RolledBack = metapb.Member_OUT, false, false
-	v.setMember(m)
+	m.State, m.Chosen, m.RolledBack = metapb.Replica_OUT, false, false
+	v.setReplica(m)
 	least, why := 1, "the disk is unreachable"
 	switch {
 	case c.Full: // the replica is intact, so giving it up must leave redundancy
@@ -36,7 +36,7 @@ func (d *draft) leave(v *volume, c *metapb.Leave) error {
 	if err := d.checkWithout(v, m.DiskId, max(int(c.Least), least)); err != nil {
 		return err
 	}
-	d.emitMember(MemberLeft, v, m, why)
+	d.emitReplica(MemberLeft, v, m, why)
 	return nil
 }
 
@@ -44,56 +44,56 @@ func (d *draft) leave(v *volume, c *metapb.Leave) error {
 // in-sync replicas. Groups on other disks are not checked.
 func (d *draft) checkWithout(v *volume, disk string, least int) error {
 	in, leaver := d.disksIn(v), d.number(disk)
-	for index, r := range entries(v.runs) {
+	for index, r := range entries(v.extentGroups) {
 		if !slices.Contains(r[:], leaver) {
 			continue
 		}
 		if left := r.among(in); left < least {
 			return fmt.Errorf("%w: disk %s cannot be marked out of volume %q: extent group %d would have %d of the %d in-sync replicas it needs: "+
-				"start the servers of disks %s", block.ErrPrecondition, disk, v.Name, index, left, least, strings.Join(d.run(index, r).Disks, ", "))
+				"start the servers of disks %s", block.ErrPrecondition, disk, v.Name, index, left, least, strings.Join(d.extentGroup(index, r).Disks, ", "))
 		}
 	}
 	return nil
 }
 
-// join marks in a replica that has resynced its extent groups and deleted those that moved away. A
+// markIn marks in a replica that has resynced its extent groups and deleted those that moved away. A
 // replica that is already in is readmitted only with the same incarnation. Another incarnation may
 // have lost writes, which only a takeover can handle, since it can raise the cache epoch.
-func (d *draft) join(v *volume, m *metapb.Member) error {
-	old := v.member(m.GetDiskId())
+func (d *draft) markIn(v *volume, m *metapb.Replica) error {
+	old := v.record(m.GetDiskId())
 	switch {
 	case old == nil:
-		return noMember(v, m.GetDiskId())
-	case m.State != metapb.Member_IN || m.AdmittedGeneration != v.grant.Generation:
+		return noReplica(v, m.GetDiskId())
+	case m.State != metapb.Replica_IN || m.AdmittedGeneration != v.grant.Generation:
 		return fmt.Errorf("%w: member %s of volume %q joins without being admitted in generation %d",
 			block.ErrInvalid, m.DiskId, v.Name, v.grant.Generation)
 	case sameButForStamps(old, record(m, 0)):
 		return nil
-	case old.State == metapb.Member_IN && !proto.Equal(old.Incarnation, m.Incarnation):
+	case old.State == metapb.Replica_IN && !proto.Equal(old.Incarnation, m.Incarnation):
 		return fmt.Errorf("%w: member %s of volume %q is in sync under another incarnation: it must be marked out first, or admitted by a takeover",
 			block.ErrPrecondition, m.DiskId, v.Name)
 	}
 	if err := checkAdmission(v, m); err != nil {
 		return err
 	}
-	v.setMember(record(m, 0))
+	v.setReplica(record(m, 0))
 	v.raiseStamp(m.DiskId, old.Stamp)
-	if old.State == metapb.Member_OUT {
+	if old.State == metapb.Replica_OUT {
 		why := "the replica is in sync again"
 		if !v.hasDataOn(d.number(m.DiskId)) {
 			why = "the leftover data of migrated extent groups was deleted"
 		}
-		d.emitMember(MemberJoined, v, m, why)
+		d.emitReplica(MemberJoined, v, m, why)
 	}
 	return nil
 }
 
-func noMember(v *volume, disk string) error {
+func noReplica(v *volume, disk string) error {
 	return fmt.Errorf("%w: disk %.80q is not a member of volume %q", block.ErrInvalid, disk, v.Name)
 }
 
-// emitMember records that a replica was marked out or in, and why.
-func (d *draft) emitMember(kind string, v *volume, m *metapb.Member, why string) {
+// emitReplica records that a replica was marked out or in, and why.
+func (d *draft) emitReplica(kind string, v *volume, m *metapb.Replica, why string) {
 	node, went := d.Disk(d.numbered[d.number(m.DiskId)-1]).GetNode(), "was marked out of"
 	if kind == MemberJoined {
 		went = "was marked in for"
@@ -104,56 +104,56 @@ func (d *draft) emitMember(kind string, v *volume, m *metapb.Member, why string)
 
 // search is where the replica record of a disk is, or would be.
 func (v *volume) search(disk string) (int, bool) {
-	return slices.BinarySearchFunc(v.members, disk, func(m *metapb.Member, id string) int { return strings.Compare(m.DiskId, id) })
+	return slices.BinarySearchFunc(v.records, disk, func(m *metapb.Replica, id string) int { return strings.Compare(m.DiskId, id) })
 }
 
-// member is the replica record of a disk id, nil if there is none.
-func (v *volume) member(disk string) *metapb.Member {
+// record is the replica record of a disk id, nil if there is none.
+func (v *volume) record(disk string) *metapb.Replica {
 	if i, ok := v.search(disk); ok {
-		return v.members[i]
+		return v.records[i]
 	}
 	return nil
 }
 
-// setMember adds or replaces a replica record.
-func (v *volume) setMember(m *metapb.Member) {
+// setReplica adds or replaces a replica record.
+func (v *volume) setReplica(m *metapb.Replica) {
 	i, ok := v.search(m.DiskId)
-	if v.members = slices.Clone(v.members); ok {
-		v.members[i] = m
+	if v.records = slices.Clone(v.records); ok {
+		v.records[i] = m
 	} else {
-		v.members = slices.Insert(v.members, i, m)
+		v.records = slices.Insert(v.records, i, m)
 	}
 }
 
-// pruneMembers forgets the replica records that have neither extent groups nor leftover data, which
+// pruneReplicas forgets the replica records that have neither extent groups nor leftover data, which
 // moves would otherwise accumulate. Only a new grant may do this, because a primary assumes that no
 // one else changes the records during its generation.
-func (d *draft) pruneMembers(v *volume) {
-	if d.rules.plansMoves() && v.runs.Len() > 0 {
-		v.members = slices.DeleteFunc(slices.Clone(v.members), func(m *metapb.Member) bool { return d.vacated(v, m) })
+func (d *draft) pruneReplicas(v *volume) {
+	if d.rules.plansMoves() && v.extentGroups.Len() > 0 {
+		v.records = slices.DeleteFunc(slices.Clone(v.records), func(m *metapb.Replica) bool { return d.vacated(v, m) })
 	}
 }
 
-func (v *View) vacated(vol *volume, m *metapb.Member) bool {
+func (v *View) vacated(vol *volume, m *metapb.Replica) bool {
 	return m.MovedGeneration == 0 && !vol.hasDataOn(v.number(m.DiskId))
 }
 
-// sortMembers sorts replica records by disk id and refuses duplicates.
-func sortMembers(v *volume, members []*metapb.Member) error {
-	slices.SortFunc(members, func(a, b *metapb.Member) int { return strings.Compare(a.DiskId, b.DiskId) })
-	for i := range members[:max(len(members)-1, 0)] {
-		if members[i].DiskId == members[i+1].DiskId {
-			return fmt.Errorf("%w: member %s of volume %q is listed twice", block.ErrInvalid, members[i].DiskId, v.Name)
+// sortReplicas sorts replica records by disk id and refuses duplicates.
+func sortReplicas(v *volume, replicas []*metapb.Replica) error {
+	slices.SortFunc(replicas, func(a, b *metapb.Replica) int { return strings.Compare(a.DiskId, b.DiskId) })
+	for i := range replicas[:max(len(replicas)-1, 0)] {
+		if replicas[i].DiskId == replicas[i+1].DiskId {
+			return fmt.Errorf("%w: member %s of volume %q is listed twice", block.ErrInvalid, replicas[i].DiskId, v.Name)
 		}
 	}
 	return nil
 }
 
-// checkInMembers refuses to leave an extent group without an in-sync replica. Only an operator may
+// checkInReplicas refuses to leave an extent group without an in-sync replica. Only an operator may
 // give up the last one.
-func (d *draft) checkInMembers(v *volume) error {
+func (d *draft) checkInReplicas(v *volume) error {
 	in := d.disksIn(v)
-	for index, r := range entries(v.runs) {
+	for index, r := range entries(v.extentGroups) {
 		if r.among(in) == 0 {
 			return fmt.Errorf("%w: extent group %d of volume %q would lose its last in-sync replica", block.ErrPrecondition, index, v.Name)
 		}
@@ -163,13 +163,13 @@ func (d *draft) checkInMembers(v *volume) error {
 
 // disksIn maps the disk of each replica record to whether it is in sync.
 func (v *View) disksIn(vol *volume) map[diskNumber]bool {
-	return v.disksWhere(vol, func(m *metapb.Member) bool { return m.State == metapb.Member_IN })
+	return v.disksWhere(vol, func(m *metapb.Replica) bool { return m.State == metapb.Replica_IN })
 }
 
 // disksWhere maps the disk of each replica record to the result of a test.
-func (v *View) disksWhere(vol *volume, test func(*metapb.Member) bool) map[diskNumber]bool {
-	disks := make(map[diskNumber]bool, len(vol.members))
-	for _, m := range vol.members {
+func (v *View) disksWhere(vol *volume, test func(*metapb.Replica) bool) map[diskNumber]bool {
+	disks := make(map[diskNumber]bool, len(vol.records))
+	for _, m := range vol.records {
 		disks[v.number(m.DiskId)] = test(m)
 	}
 	return disks

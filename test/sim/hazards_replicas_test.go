@@ -16,7 +16,7 @@ import (
 // onThree creates a volume with a replica on each of three nodes, and allocates extent group 0.
 func onThree(t *testing.T, seed uint64) (s *sim, n1 *device) {
 	t.Helper()
-	s = start(t, seed, setup{copies: 3})
+	s = start(t, seed, setup{replicas: 3})
 	n1 = s.device("n1")
 	s.do(n1, write(0, blockSize), flush())
 	return s, n1
@@ -62,7 +62,7 @@ func TestH08ReadAndUnacknowledgedWrite(t *testing.T) {
 func TestH08ReadAndPowerCut(t *testing.T) {
 	t.Run("of a write undone for want of space", func(t *testing.T) {
 		for seed := range uint64(20) {
-			s := start(t, seed, setup{copies: 2, nodes: 2, writeThrough: true, errorOnFull: true})
+			s := start(t, seed, setup{replicas: 2, nodes: 2, writeThrough: true, errorOnFull: true})
 			n1 := s.device("n1")
 			before := write(X, blockSize)
 			s.do(n1, before)
@@ -80,9 +80,9 @@ func TestH08ReadAndPowerCut(t *testing.T) {
 			}
 		}
 	})
-	for _, copies := range []int{1, 3} {
-		t.Run(fmt.Sprintf("of a write whose client left, %d copies", copies), func(t *testing.T) {
-			s := start(t, 1, setup{copies: copies, writeThrough: true})
+	for _, replicas := range []int{1, 3} {
+		t.Run(fmt.Sprintf("of a write whose client left, %d copies", replicas), func(t *testing.T) {
+			s := start(t, 1, setup{replicas: replicas, writeThrough: true})
 			a, err := s.attach("n1")
 			testkit.Check(t, err)
 			n1 := s.stage(a)
@@ -241,7 +241,7 @@ func outBeforeAcknowledged(t *testing.T, f fate, late bool) {
 	s, n1 := onThree(t, 1)
 	c := s.on(2)
 	n1.timeout = time.Minute // or a resend could arrive after the resync
-	s.cell.next("leave", f, f)
+	s.control.next("mark-out", f, f)
 	if late {
 		c.holdNext(writes)
 	} else {
@@ -267,7 +267,7 @@ func outBeforeAcknowledged(t *testing.T, f fate, late bool) {
 // TestH51RemovalCountsPerRun: extent group 0 is on disks A B C, group 2 on A D C. With D out, C is
 // needed, although group 0 could spare it.
 func TestH51RemovalCountsPerRun(t *testing.T) {
-	s := start(t, 1, setup{copies: 3, disks: 2, size: 4 * runSize})
+	s := start(t, 1, setup{replicas: 3, disks: 2, size: 4 * groupSize})
 	n1 := s.device("n1")
 	a, b, c, d := s.on(0), s.on(1), s.on(2), s.on(1).host.disks[1]
 	s.allocate(n1, 0, a, b, c)
@@ -275,7 +275,7 @@ func TestH51RemovalCountsPerRun(t *testing.T) {
 	d.missing = true
 	d.host.server.kill()
 	d.host.server.start()
-	s.do(n1, write(2*runSize, blockSize), write(0, blockSize))
+	s.do(n1, write(2*groupSize, blockSize), write(0, blockSize))
 	s.leaves(d)
 	s.joins(b)
 	c.hold(writes)
@@ -298,7 +298,7 @@ func TestH67NoSpaceOnOneOfThree(t *testing.T) {
 		for _, node := range []int{0, 1} {
 			for _, failing := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s on node %d, on-full error %t", rule, node, failing), func(t *testing.T) {
-					s := start(t, 1, setup{copies: 3, errorOnFull: failing})
+					s := start(t, 1, setup{replicas: 3, errorOnFull: failing})
 					n1 := s.device("n1")
 					s.do(n1, write(X, 4*blockSize))
 					for _, d := range s.holders(0) {
@@ -326,7 +326,7 @@ func TestH67NoSpaceOnOneOfThree(t *testing.T) {
 // a serves n1.
 func onDifferentDisks(t *testing.T) (s *sim, n1 *device, a, b, c *disk) {
 	t.Helper()
-	s = start(t, 1, setup{copies: 2, nodes: 3, size: 4 * runSize})
+	s = start(t, 1, setup{replicas: 2, nodes: 3, size: 4 * groupSize})
 	n1 = s.device("n1")
 	a, b, c = s.on(0), s.on(1), s.on(2)
 	s.allocate(n1, 0, a, b)
@@ -342,13 +342,13 @@ func TestH88TwoRunsOneDisk(t *testing.T) {
 	s, n1, _, b, c := onDifferentDisks(t)
 	s.blackout()
 	c.host.server.kill()
-	w0, w2 := write(0, blockSize), write(2*runSize, blockSize)
+	w0, w2 := write(0, blockSize), write(2*groupSize, blockSize)
 	s.do(n1, w0, w2)
 	b.host.server.kill()
-	s.run(block.PromiseTime) // until its read lease expires
+	s.run(block.LeaseTime) // until its read lease expires
 	s.shows(n1, w0)
 	waiting := []*call{
-		n1.submit(write(0, blockSize)), n1.submit(read(2*runSize, blockSize)), n1.submit(write(2*runSize, blockSize)),
+		n1.submit(write(0, blockSize)), n1.submit(read(2*groupSize, blockSize)), n1.submit(write(2*groupSize, blockSize)),
 	}
 	s.waits(20*time.Second, waiting...)
 	c.host.server.start() // it lacks w2
@@ -373,7 +373,7 @@ func TestH95BitmapOfAStranger(t *testing.T) {
 	a.host.server.kill()
 	b.host.server.kill()
 	n2 := s.goesTo(c.host.server, n1)
-	w2 := n2.submit(write(2*runSize, blockSize))
+	w2 := n2.submit(write(2*groupSize, blockSize))
 	s.waits(20*time.Second, w2)
 	if !s.isIn(b) {
 		t.Fatal("B is out, and nobody has seen the other copy of run 0")
@@ -414,8 +414,8 @@ func TestH41PrimaryIsTheSickOne(t *testing.T) {
 
 func TestH96RefusedAndRepeated(t *testing.T) {
 	s, n1 := onThree(t, 1)
-	s.cell.delay = 3 * time.Second
-	s.cell.next("leave", late, answered, late)
+	s.control.delay = 3 * time.Second
+	s.control.next("mark-out", late, answered, late)
 	s.net.isolate(s.server) // the primary is the sick one
 	w := n1.submit(write(X, blockSize))
 	s.waits(20*time.Second, w)
@@ -472,7 +472,7 @@ func TestH35LostAgainWhileOneIsAway(t *testing.T) {
 // disk.
 func TestH67PrimaryDiesInTheUndo(t *testing.T) {
 	for seed := range uint64(6) {
-		s := start(t, seed, setup{copies: 2, nodes: 2, errorOnFull: true})
+		s := start(t, seed, setup{replicas: 2, nodes: 2, errorOnFull: true})
 		n1 := s.device("n1")
 		s.do(n1, write(0, blockSize), flush())
 		s.on(1).leave(0)

@@ -1,5 +1,5 @@
-// Package member defines the interface of a replica, as a primary and a link's server use it.
-package member
+// Package replicaio defines the interface of a replica, as a primary and a link's server use it.
+package replicaio
 
 import (
 	"context"
@@ -28,38 +28,38 @@ type Replica interface {
 	// lower generations have finished and other primaries' read leases have expired. It creates the
 	// image if the disk has none.
 	Seal(ctx context.Context, s block.Seal) (block.Sealed, error)
-	// Promise grants a read lease: for block.PromiseTime, the replica answers no seal of a
+	// GrantLease grants a read lease: for block.LeaseTime, the replica answers no seal of a
 	// generation above g.
-	Promise(ctx context.Context, g block.Generation) error
-	// EndPromise releases the read lease of generation g, whose primary will never read again. It
+	GrantLease(ctx context.Context, g block.Generation) error
+	// EndLease releases the read lease of generation g, whose primary will never read again. It
 	// does not block. If the message is lost, the lease expires.
-	EndPromise(g block.Generation)
-	// Birth durably allocates the extent groups, filled with zeros. It may be repeated until the
+	EndLease(g block.Generation)
+	// Allocate durably allocates the extent groups, filled with zeros. It may be repeated until the
 	// first write. After ErrNoSpace, none of the groups is allocated.
-	Birth(ctx context.Context, g block.Generation, runs []block.RunIndex) error
+	Allocate(ctx context.Context, g block.Generation, groups []block.GroupIndex) error
 	// Restore durably recreates every extent of the extent groups that has no valid record, as zeros
 	// with all "behind" bits set. Other extents are unchanged, except on a rolled-back disk, where
 	// their "behind" bits are set too; groups must then list all groups of the disk.
-	Restore(ctx context.Context, g block.Generation, runs []block.RunIndex) error
+	Restore(ctx context.Context, g block.Generation, groups []block.GroupIndex) error
 	// Arrive allocates extent groups that are migrating to this disk, and discards the remains of
 	// earlier attempts. Until Settle confirms the groups, their content is not valid and may or may
 	// not survive a crash.
-	Arrive(ctx context.Context, g block.Generation, runs []block.RunIndex) error
+	Arrive(ctx context.Context, g block.Generation, groups []block.GroupIndex) error
 	// Settle durably ends migrations. The extent groups in here become ordinary groups of this disk.
 	// The groups in gone are deleted and their space is freed. It is idempotent.
-	Settle(ctx context.Context, g block.Generation, here, gone []block.RunIndex) error
-	// Cut starts a snapshot or clone: a replica of a new volume on the same disk, with the
+	Settle(ctx context.Context, g block.Generation, here, gone []block.GroupIndex) error
+	// StartClone starts a snapshot or clone: a replica of a new volume on the same disk, with the
 	// current content of clone.ExtentGroups. The caller must have no mutation of those groups in
 	// flight until StartClone returns. Later writes preserve the old content for the new replica
 	// before they proceed. StartClone aborts any unfinished clone of this replica. It returns
 	// ErrUnsupported if the disk cannot store the new replica.
-	Cut(ctx context.Context, g block.Generation, cut block.Cut) error
-	// FinishCut returns when the new replica is complete and durable. It may take minutes and may be
+	StartClone(ctx context.Context, g block.Generation, clone block.Clone) error
+	// FinishClone returns when the new replica is complete and durable. It may take minutes and may be
 	// repeated. ErrStale means that no clone into that volume is in progress: a failure, a seal or the
 	// end of the disk's open instance aborts it.
-	FinishCut(ctx context.Context, g block.Generation, volume block.VolumeID) error
-	// EndCut aborts an unfinished clone. It does not block, and the message may be lost.
-	EndCut(g block.Generation, volume block.VolumeID)
+	FinishClone(ctx context.Context, g block.Generation, volume block.VolumeID) error
+	// AbortClone aborts an unfinished clone. It does not block, and the message may be lost.
+	AbortClone(g block.Generation, volume block.VolumeID)
 	// Grow makes the image at least size bytes long, durably.
 	Grow(ctx context.Context, g block.Generation, size int64) error
 
@@ -86,16 +86,16 @@ type Replica interface {
 	// that there is nothing to sync.
 	Sync(ctx context.Context, g block.Generation) error
 
-	// ClearMarks clears the dirty bits that a completed Sync made redundant: the "unflushed" bits
+	// ClearDirtyBits clears the dirty bits that a completed Sync made redundant: the "unflushed" bits
 	// of extents not written after upto. If equal is set, all replicas are in sync, identical and
 	// synced, so it clears the "behind" bits too. The change need not be durable.
-	ClearMarks(ctx context.Context, g block.Generation, upto block.Sequence, equal bool) error
-	// ExpireMarks is ClearMarks with equal set, for a volume that is still being written. It clears
+	ClearDirtyBits(ctx context.Context, g block.Generation, upto block.Sequence, equal bool) error
+	// ExpireDirtyBits is ClearDirtyBits with equal set, for a volume that is still being written. It clears
 	// the bits only in shared memory, so a later write needs no commit to set them again.
-	ExpireMarks(ctx context.Context, g block.Generation, upto block.Sequence) error
-	// Marks returns the dirty bits in order of extent: the regions written since all replicas were
+	ExpireDirtyBits(ctx context.Context, g block.Generation, upto block.Sequence) error
+	// DirtyExtents returns the dirty bits in order of extent: the regions written since all replicas were
 	// last identical.
-	Marks(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
+	DirtyExtents(ctx context.Context, g block.Generation) ([]block.DirtyExtent, error)
 	// Digest fills sums with the seeded XXH64 of each block.DigestBlock of
 	// [off, off+length), the last of which may be short. Errors are those of Read.
 	Digest(ctx context.Context, g block.Generation, seed uint64, off, length int64, sums []uint64) error
@@ -115,7 +115,7 @@ type Replica interface {
 	// returns the errors of Write.
 	Resolve(ctx context.Context, g block.Generation, verdicts []block.Verdict) error
 	// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
-	Stale(ctx context.Context, g block.Generation) ([]block.ExtentMarks, error)
+	Stale(ctx context.Context, g block.Generation) ([]block.DirtyExtent, error)
 
 	// StoreLayout durably replaces the replica's layout record. ErrNoSpace, ErrTooLarge and
 	// ErrFormat mean that the replica has instead recorded, durably, that it has no current one.
