@@ -48,7 +48,7 @@ func flagBits(first, second bool) (bits byte) {
 // beyond a limit, and ErrInvalid if the layout breaks a rule at one of its fields.
 func (l *Layout) Encode() ([]byte, error) {
 	if len(l.Name) > maxLayoutName || len(l.Description) > MaxLayoutDescription || len(l.Replicas) >= math.MaxUint16 {
-		return nil, fmt.Errorf("layout record: %w: a name of %d bytes, a description of %d bytes and %d members",
+		return nil, fmt.Errorf("layout record: %w: a name of %d bytes, a description of %d bytes and %d replicas",
 			ErrTooLarge, len(l.Name), len(l.Description), len(l.Replicas))
 	}
 	numbers := make(map[DiskID]uint16, len(l.Replicas))
@@ -56,7 +56,7 @@ func (l *Layout) Encode() ([]byte, error) {
 		numbers[m.Disk] = uint16(i + 1)
 	}
 	if len(numbers) < len(l.Replicas) || !l.Target.IsZero() && numbers[l.Target] == 0 || ValidateSize(l.Size) != nil {
-		return nil, fmt.Errorf("layout record: %w: a member is repeated, the target is no member, or the size is impossible", ErrInvalid)
+		return nil, fmt.Errorf("layout record: %w: a replica is repeated, the target is no replica, or the size is impossible", ErrInvalid)
 	}
 	p, err := appendChunks(make([]byte, layoutHead), l.ExtentGroups, numbers)
 	if err != nil {
@@ -106,7 +106,7 @@ func appendChunks(p []byte, groups []LayoutGroup, numbers map[DiskID]uint16) ([]
 		entry := p[len(p)-chunkSize+4+int(r.Index%groupsPerChunk)*disksPerGroup*2:]
 		for k, d := range r.Disks {
 			if numbers[d] == 0 || slices.Contains(r.Disks[:k], d) {
-				return nil, fmt.Errorf("layout record: %w: disk %s of extent group %d is repeated, or no member", ErrInvalid, d, r.Index)
+				return nil, fmt.Errorf("layout record: %w: disk %s of extent group %d is repeated, or has no replica", ErrInvalid, d, r.Index)
 			}
 			le.PutUint16(entry[2*k:], numbers[d])
 		}

@@ -21,7 +21,7 @@ func (d *draft) commitExtentGroups(v *volume, c *metapb.CommitExtentGroups) erro
 	for _, m := range c.Replicas {
 		if !isOut(m) {
 			if !admittedNow(v, m) {
-				return fmt.Errorf("%w: new member %s of volume %q is not admitted in generation %d",
+				return fmt.Errorf("%w: new replica %s of volume %q is not admitted in generation %d",
 					block.ErrInvalid, m.DiskId, v.Name, v.grant.Generation)
 			}
 			if err := checkAdmission(v, m); err != nil {

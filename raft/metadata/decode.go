@@ -255,21 +255,21 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 
 func (l *loader) addExtentGroups(r *metapb.SnapshotExtentGroups) error {
 	if l.current == nil || l.stage != stageVolumes {
-		return corrupt("it has runs that belong to no volume")
+		return corrupt("it has extent groups that belong to no volume")
 	}
 	if len(r.Index) == 0 || len(r.Disk)%len(r.Index) != 0 || len(r.Disk)/len(r.Index) > len(replicas{}) {
-		return corrupt("volume %q has %d runs on %d disks in one record", l.current.Name, len(r.Index), len(r.Disk))
+		return corrupt("volume %q has %d extent groups on %d disks in one record", l.current.Name, len(r.Index), len(r.Disk))
 	}
 	width := len(r.Disk) / len(r.Index)
 	for i, index := range r.Index {
 		if int64(index) <= l.lastExtentGroup {
-			return corrupt("the runs of volume %q are out of order", l.current.Name)
+			return corrupt("the extent groups of volume %q are out of order", l.current.Name)
 		}
 		l.lastExtentGroup = int64(index)
 		var disks replicas
 		for j, number := range r.Disk[i*width : (i+1)*width] {
 			if number == 0 || int64(number) > int64(len(l.v.numbered)) {
-				return corrupt("run %d of volume %q is on disk number %d of %d", index, l.current.Name, number, len(l.v.numbered))
+				return corrupt("extent group %d of volume %q is on disk number %d of %d", index, l.current.Name, number, len(l.v.numbered))
 			}
 			disks[j] = diskNumber(number)
 		}

@@ -232,18 +232,18 @@ func checkReplicas(v *View, vol *volume) error {
 		}
 		switch {
 		case i > 0 && vol.records[i-1].DiskId >= m.DiskId:
-			return broken("the members of volume %q are not in order at %s", vol.Name, id)
+			return broken("the replicas of volume %q are not in order at %s", vol.Name, id)
 		case v.Disk(id) == nil:
-			return broken("member %s of volume %q is not a registered disk", id, vol.Name)
+			return broken("replica %s of volume %q is not a registered disk", id, vol.Name)
 		case m.State != metapb.Replica_IN && m.State != metapb.Replica_OUT:
-			return broken("member %s of volume %q is %s", id, vol.Name, m.State)
+			return broken("replica %s of volume %q is %s", id, vol.Name, m.State)
 		case m.Chosen && m.State != metapb.Replica_IN:
-			return broken("member %s of volume %q was chosen and is %s", id, vol.Name, m.State)
+			return broken("replica %s of volume %q was chosen and is %s", id, vol.Name, m.State)
 		case m.Leaving, m.Leftover, m.Full, m.MovedGeneration > vol.grant.GetGeneration():
-			return broken("member %s of volume %q had runs moved in generation %d of %d", id, vol.Name, m.MovedGeneration, vol.grant.GetGeneration())
+			return broken("replica %s of volume %q had extent groups moved in generation %d of %d", id, vol.Name, m.MovedGeneration, vol.grant.GetGeneration())
 		case m.AdmittedGeneration > vol.grant.GetGeneration(),
 			m.AdmittedGeneration == 0 && (m.State == metapb.Replica_IN || m.Incarnation != nil):
-			return broken("member %s of volume %q is %s, admitted in generation %d of %d",
+			return broken("replica %s of volume %q is %s, admitted in generation %d of %d",
 				id, vol.Name, m.State, m.AdmittedGeneration, vol.grant.GetGeneration())
 		}
 	}
@@ -255,21 +255,21 @@ func checkExtentGroups(v *View, vol *volume) error {
 	all := v.Geometry().ExtentGroups(vol.WantedSize)
 	for index, r := range entries(vol.extentGroups) {
 		if int64(index) >= all {
-			return broken("volume %q has run %d of %d", vol.Name, index, all)
+			return broken("volume %q has extent group %d of %d", vol.Name, index, all)
 		}
 		if r.count() < int(vol.Policy.Replicas) || slices.ContainsFunc(r[r.count():], func(n diskNumber) bool { return n != 0 }) {
-			return broken("run %d of volume %q has %d replicas", index, vol.Name, r.count())
+			return broken("extent group %d of volume %q has %d replicas", index, vol.Name, r.count())
 		}
 		someIn := false
 		for i, n := range r[:r.count()] {
 			in, known := replicas[n]
 			if !known || slices.Contains(r[:i], n) {
-				return broken("run %d of volume %q is on disk number %d, which is not a member or is listed twice", index, vol.Name, n)
+				return broken("extent group %d of volume %q is on disk number %d, which has no replica or is listed twice", index, vol.Name, n)
 			}
 			someIn = someIn || in
 		}
 		if !someIn {
-			return broken("run %d of volume %q has no in-sync replica", index, vol.Name)
+			return broken("extent group %d of volume %q has no in-sync replica", index, vol.Name)
 		}
 	}
 	return nil
@@ -304,7 +304,7 @@ func checkMove(v *View, vol *volume) error {
 	}
 	for _, index := range vol.move.GetExtentGroups() {
 		if _, ok := v.afterMove(vol, vol.move, index); !ok {
-			return broken("the move of volume %q does not apply to run %d", vol.Name, index)
+			return broken("the move of volume %q does not apply to extent group %d", vol.Name, index)
 		}
 	}
 	return nil

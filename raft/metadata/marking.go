@@ -65,12 +65,12 @@ func (d *draft) markIn(v *volume, m *metapb.Replica) error {
 	case old == nil:
 		return noReplica(v, m.GetDiskId())
 	case m.State != metapb.Replica_IN || m.AdmittedGeneration != v.grant.Generation:
-		return fmt.Errorf("%w: member %s of volume %q joins without being admitted in generation %d",
+		return fmt.Errorf("%w: replica %s of volume %q is marked in without being admitted in generation %d",
 			block.ErrInvalid, m.DiskId, v.Name, v.grant.Generation)
 	case sameButForStamps(old, record(m, 0)):
 		return nil
 	case old.State == metapb.Replica_IN && !proto.Equal(old.Incarnation, m.Incarnation):
-		return fmt.Errorf("%w: member %s of volume %q is in sync under another incarnation: it must be marked out first, or admitted by a takeover",
+		return fmt.Errorf("%w: replica %s of volume %q is in sync under another incarnation: it must be marked out first, or admitted by a takeover",
 			block.ErrPrecondition, m.DiskId, v.Name)
 	}
 	if err := checkAdmission(v, m); err != nil {
@@ -89,7 +89,7 @@ func (d *draft) markIn(v *volume, m *metapb.Replica) error {
 }
 
 func noReplica(v *volume, disk string) error {
-	return fmt.Errorf("%w: disk %.80q is not a member of volume %q", block.ErrInvalid, disk, v.Name)
+	return fmt.Errorf("%w: disk %.80q has no replica of volume %q", block.ErrInvalid, disk, v.Name)
 }
 
 // emitReplica records that a replica was marked out or in, and why.
@@ -143,7 +143,7 @@ func sortReplicas(v *volume, replicas []*metapb.Replica) error {
 	slices.SortFunc(replicas, func(a, b *metapb.Replica) int { return strings.Compare(a.DiskId, b.DiskId) })
 	for i := range replicas[:max(len(replicas)-1, 0)] {
 		if replicas[i].DiskId == replicas[i+1].DiskId {
-			return fmt.Errorf("%w: member %s of volume %q is listed twice", block.ErrInvalid, replicas[i].DiskId, v.Name)
+			return fmt.Errorf("%w: replica %s of volume %q is listed twice", block.ErrInvalid, replicas[i].DiskId, v.Name)
 		}
 	}
 	return nil

@@ -132,7 +132,7 @@ func (d *draft) takeover(v *volume, c *metapb.Takeover) error {
 	for _, m := range old {
 		now := v.record(m.DiskId)
 		if now == nil {
-			return fmt.Errorf("%w: the takeover of volume %q omits member %s", block.ErrInvalid, v.Name, m.DiskId)
+			return fmt.Errorf("%w: the takeover of volume %q omits replica %s", block.ErrInvalid, v.Name, m.DiskId)
 		}
 		if m.State == metapb.Replica_IN && now.State == metapb.Replica_OUT {
 			leaves = true
@@ -166,7 +166,7 @@ func (d *draft) admit(v *volume, m *metapb.Replica) (*metapb.Replica, error) {
 		return nil, err
 	}
 	if d.Disk(id) == nil {
-		return nil, fmt.Errorf("%w: volume %q cannot have member %s: no such disk", block.ErrNotFound, v.Name, id)
+		return nil, fmt.Errorf("%w: volume %q cannot have replica %s: no such disk", block.ErrNotFound, v.Name, id)
 	}
 	old := v.record(m.DiskId)
 	next := record(m, old.GetMovedGeneration())
@@ -174,18 +174,18 @@ func (d *draft) admit(v *volume, m *metapb.Replica) (*metapb.Replica, error) {
 	switch now := m.AdmittedGeneration == v.grant.Generation; {
 	case m.State == metapb.Replica_IN && now:
 		if old.GetState() == metapb.Replica_OUT && v.hasDataOn(d.number(m.DiskId)) {
-			return nil, fmt.Errorf("%w: member %s of volume %q is marked out: it must resync before it is admitted",
+			return nil, fmt.Errorf("%w: replica %s of volume %q is marked out: it must resync before it is admitted",
 				block.ErrPrecondition, id, v.Name)
 		}
 		return next, checkAdmission(v, m)
 	case old == nil:
-		return nil, fmt.Errorf("%w: disk %s is not a member of volume %q and not admitted in generation %d",
+		return nil, fmt.Errorf("%w: disk %s has no replica of volume %q and is not admitted in generation %d",
 			block.ErrInvalid, id, v.Name, v.grant.Generation)
 	case m.State == metapb.Replica_IN && (old.State != metapb.Replica_IN || m.AdmittedGeneration != old.AdmittedGeneration):
-		return nil, fmt.Errorf("%w: member %s of volume %q is neither admitted in generation %d nor as recorded (%s, admitted in %d)",
+		return nil, fmt.Errorf("%w: replica %s of volume %q is neither admitted in generation %d nor as recorded (%s, admitted in %d)",
 			block.ErrInvalid, id, v.Name, v.grant.Generation, old.State, old.AdmittedGeneration)
 	case m.State == metapb.Replica_STATE_UNSPECIFIED:
-		return nil, fmt.Errorf("%w: member %s of volume %q has no state", block.ErrInvalid, id, v.Name)
+		return nil, fmt.Errorf("%w: replica %s of volume %q has no state", block.ErrInvalid, id, v.Name)
 	}
 	next.Incarnation, next.AdmittedGeneration, next.Chosen = old.Incarnation, old.AdmittedGeneration, old.Chosen && m.State == metapb.Replica_IN
 	next.RolledBack = old.RolledBack && m.State == metapb.Replica_IN
@@ -195,10 +195,10 @@ func (d *draft) admit(v *volume, m *metapb.Replica) (*metapb.Replica, error) {
 // checkAdmission refuses an admission without a valid incarnation.
 func checkAdmission(v *volume, m *metapb.Replica) error {
 	if m.GetIncarnation() == nil {
-		return fmt.Errorf("%w: member %s of volume %q is admitted without an incarnation", block.ErrInvalid, m.DiskId, v.Name)
+		return fmt.Errorf("%w: replica %s of volume %q is admitted without an incarnation", block.ErrInvalid, m.DiskId, v.Name)
 	}
 	if err := checkIncarnation(m.Incarnation); err != nil {
-		return fmt.Errorf("member %s of volume %q: %w", m.DiskId, v.Name, err)
+		return fmt.Errorf("replica %s of volume %q: %w", m.DiskId, v.Name, err)
 	}
 	return nil
 }

@@ -183,16 +183,16 @@ func checkReplicas(old, now *volume) error {
 		switch next := now.replica(m.DiskId); {
 		case next == nil && m.MovedGeneration == 0 && !old.hasDataOn(m.DiskId) && now.generation() > old.generation():
 		case next == nil:
-			return broken("disk %s is no longer a member of volume %q", m.DiskId, old.Name)
+			return broken("disk %s no longer has a replica of volume %q", m.DiskId, old.Name)
 		case next.Stamp < m.Stamp && !old.pending():
-			return broken("the stamp of member %s of volume %q went from %d to %d", m.DiskId, old.Name, m.Stamp, next.Stamp)
+			return broken("the stamp of replica %s of volume %q went from %d to %d", m.DiskId, old.Name, m.Stamp, next.Stamp)
 		case next.AdmittedGeneration < m.AdmittedGeneration,
 			m.State == metapb.Replica_OUT && next.State == metapb.Replica_IN && !now.admitted(m.DiskId) && !declaredLost:
-			return broken("member %s of volume %q went from %s, admitted in %d, to %s in %d",
+			return broken("replica %s of volume %q went from %s, admitted in %d, to %s in %d",
 				m.DiskId, old.Name, m.State, m.AdmittedGeneration, next.State, next.AdmittedGeneration)
 		case next.MovedGeneration < m.MovedGeneration && (next.MovedGeneration > 0 || !now.admitted(m.DiskId)),
 			next.MovedGeneration > m.MovedGeneration && next.MovedGeneration != now.generation():
-			return broken("member %s of volume %q had runs moved in generation %d, and then in %d", m.DiskId, old.Name, m.MovedGeneration, next.MovedGeneration)
+			return broken("replica %s of volume %q had extent groups moved in generation %d, and then in %d", m.DiskId, old.Name, m.MovedGeneration, next.MovedGeneration)
 		}
 	}
 	return nil
@@ -248,22 +248,22 @@ func checkMoves(old, now *volume) error {
 		}
 		target, dropped := newDisk(was, is), droppedOne(was, is)
 		if moves++; !allocated || now.Version == old.Version || !dropped && (moves > 1 || target == "") {
-			return broken("run %d of volume %q is no longer allocated, or more than one disk changed", index, old.Name)
+			return broken("extent group %d of volume %q is no longer allocated, or more than one disk changed", index, old.Name)
 		}
 		for _, disk := range was {
 			if left := now.replica(disk); !slices.Contains(is, disk) && left.GetMovedGeneration() != now.generation() {
-				return broken("run %d of volume %q moved from %v without a leftover record", index, old.Name, left)
+				return broken("extent group %d of volume %q moved from %v without a leftover record", index, old.Name, left)
 			}
 		}
 		switch {
 		case dropped && now.awaitsPurge() && fenced(old, now) && slices.ContainsFunc(is, now.trusted):
 		case dropped && count(is, now.admitted) < int(now.Wanted().Replicas):
-			return broken("run %d of volume %q dropped a replica and kept only %d in sync", index, old.Name, count(is, now.admitted))
+			return broken("extent group %d of volume %q dropped a replica and kept only %d in sync", index, old.Name, count(is, now.admitted))
 		case dropped:
 		case !now.grant.Opened || !now.admitted(target) || count(is, now.inSync) < count(was, old.inSync):
-			return broken("run %d of volume %q moved from %v to %v, which lowers its redundancy", index, old.Name, was, is)
+			return broken("extent group %d of volume %q moved from %v to %v, which lowers its redundancy", index, old.Name, was, is)
 		case slices.Contains(was, target) || !now.aloneOnNode(is, target):
-			return broken("run %d of volume %q moved to a node which has it already", index, old.Name)
+			return broken("extent group %d of volume %q moved to a node which has it already", index, old.Name)
 		}
 	}
 	return nil
@@ -309,7 +309,7 @@ func checkNewExtentGroups(old, now *volume) error {
 	}
 	for index, disks := range now.extentGroups {
 		if old.extentGroups[index] == nil && slices.ContainsFunc(disks, func(disk string) bool { return !now.aloneOnNode(disks, disk) }) {
-			return broken("run %d of volume %q was allocated on one node twice, or on none", index, now.Name)
+			return broken("extent group %d of volume %q was allocated on one node twice, or on none", index, now.Name)
 		}
 	}
 	return nil

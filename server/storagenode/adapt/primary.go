@@ -64,7 +64,7 @@ func Map(m *metapb.VolumeMap) (core.Map, error) {
 		out.Attachments = append(out.Attachments, x)
 	}
 	for _, c := range m.PendingClones {
-		id, err := metapb.ParseVolumeID("cut.volume.id", c.GetVolume().GetId())
+		id, err := metapb.ParseVolumeID("pending_clone.volume.id", c.GetVolume().GetId())
 		if err != nil {
 			return core.Map{}, err
 		}
