@@ -21,11 +21,7 @@ func (v *volume) call(a core.Action) {
 		err := a.Replica.Handle.GrantLease(v.ctx, v.core.Generation())
 		v.event(func(c *core.Core) { c.LeaseGranted(a.Replica, err) })
 	case core.AllocateGroups:
-		err := v.hit(faultpoint.PrimaryAllocation)
-		if err == nil {
-			err = a.Replica.Handle.Allocate(v.ctx, v.core.Generation(), a.ExtentGroups)
-		}
-		v.event(func(c *core.Core) { c.Allocated(a.Replica, err) })
+		v.allocate(a)
 	case core.StoreLayout:
 		v.storeLayout(a)
 	case core.StoreStamp:
@@ -107,6 +103,14 @@ func (v *volume) reportFull(a core.ReportFull) {
 		return v.m.cfg.Metadata.ReportFull(ctx, v.id, v.core.Generation(), a.Disk, a.ExtentGroups)
 	})
 	v.event(func(c *core.Core) { c.FullReported(a, remedy, err) })
+}
+
+func (v *volume) allocate(a core.AllocateGroups) {
+	err := v.hit(faultpoint.PrimaryAllocation)
+	if err == nil {
+		err = a.Replica.Handle.Allocate(v.ctx, v.core.Generation(), a.ExtentGroups)
+	}
+	v.event(func(c *core.Core) { c.Allocated(a.Replica, err) })
 }
 
 func (v *volume) storeLayout(a core.StoreLayout) {
