@@ -2661,8 +2661,7 @@ func (x *Condition) GetVolumeId() string {
 
 type GetCapacityRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The rack that the volume must be reachable from; empty: the whole cluster. Without a policy,
-	// the rack that must hold all replicas.
+	// The rack that the volume must be reachable from; empty: the whole cluster.
 	Rack          string  `protobuf:"bytes,1,opt,name=rack,proto3" json:"rack,omitempty"`
 	Replicas      uint32  `protobuf:"varint,2,opt,name=replicas,proto3" json:"replicas,omitempty"` // 0: the cluster's default
 	Policy        *Policy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`      // the volume's policy; if set, it overrides replicas

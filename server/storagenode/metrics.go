@@ -62,8 +62,8 @@ func (p *controlPlane) rebalanceMetrics(m process.Scrape) {
 	for state, n := range map[string]int64{"running": r.GetRunning(), "queued": r.GetQueued(), "blocked": r.GetBlocked()} {
 		m.Gauge("rebalance_moves", "Planned moves by state: running, queued (or paused), blocked. Only the leader reports it.", "state").Set(float64(n), state)
 	}
-	m.Gauge("rebalance_left_bytes", "Estimated bytes that running and queued moves have yet to copy.").Set(float64(r.GetBytesLeft()))
-	m.Gauge("rebalance_paused", "1 if rebalancing is paused.").Set(boolValue(r.GetSettings().GetPaused()))
+	m.Gauge("rebalance_left_bytes", "Estimated bytes that running and queued moves have yet to copy. Only the leader reports it.").Set(float64(r.GetBytesLeft()))
+	m.Gauge("rebalance_paused", "1 if rebalancing is paused. Only the leader reports it.").Set(boolValue(r.GetSettings().GetPaused()))
 }
 
 func (s *Server) volumeMetrics(m process.Scrape) {
