@@ -69,8 +69,8 @@ func (d *draft) endGrant(v *volume) {
 	d.store(next)
 }
 
-// heldBy returns the names of the volumes that have extent groups on a node's disks. If members is
-// set, replica records without groups count too.
+// heldBy returns the names of the volumes that have extent groups on a node's disks. If countEmpty
+// is set, replica records without groups count too.
 func (v *View) heldBy(node string, countEmpty bool) (names []string) {
 	for vol := range values(v.volumes) {
 		holds := func(m *metapb.Replica) bool {

@@ -16,7 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// The blocks of a killLab. All lie in one region.
+// The blocks that newKillLab prepares. All lie in one region.
 const (
 	rottenAt = 0         // was damaged after its checksum had become durable
 	recentAt = grain     // has its checksum only in memory

@@ -177,7 +177,8 @@ func TestBlankExtentsAreMarkedWithTheirGroup(t *testing.T) {
 			t.Errorf("checksums=%v: %d commits for two groups", checksums, commits)
 		}
 		testkit.Check(t, i.Seal(2, 1))
-		testkit.Check(t, i.Allocate(2, []block.GroupIndex{2})) // the next group may be uncommitted, so it must stay blank
+		// The next group may be uncommitted, so it must stay blank.
+		testkit.Check(t, i.Allocate(2, []block.GroupIndex{2}))
 	}
 }
 

@@ -594,7 +594,7 @@ func (m *memReplica) set(f func()) {
 	f()
 }
 
-// memDisks is Replicas over memMembers.
+// memDisks is Replicas over memReplicas.
 type memDisks struct {
 	mu       sync.Mutex
 	replicas []*memReplica

@@ -14,7 +14,7 @@ import (
 //   - ErrInvalid, ErrPrecondition: rejected.
 //   - ErrUnavailable: try again later.
 //   - ErrNotFound: the volume does not exist.
-//   - ErrNoSpace, from PlaceRuns: no disk has room.
+//   - ErrNoSpace, from PlaceExtentGroups: no disk has room.
 //   - ErrUnknown, or any other error: the command may or may not be applied.
 type Metadata interface {
 	// Grant makes this server the primary under a new generation and returns the whole map at an

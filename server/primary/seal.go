@@ -46,7 +46,8 @@ func (v *volume) seal(a core.SealReplica) {
 			a.Replica.Tag = newLane(v, a.Replica)
 		}
 		c.Sealed(a.Replica, replica, sealed, err)
-		if replica != nil && !replica.Remote() && !a.Replica.IsSealed() { // the core rejected the seal, and closes only links
+		// The core has rejected such a seal, and closes only links.
+		if replica != nil && !replica.Remote() && !a.Replica.IsSealed() {
 			replica.Close()
 		}
 	})

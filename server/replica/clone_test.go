@@ -93,7 +93,8 @@ func TestLateFinishCut(t *testing.T) {
 	late := first.ticket.Load().img.Finish(snapshot(first, 1, 1).Volume)
 
 	second, _ := n.replicaOf(s, first, 5, 0)
-	n.must(second.StartClone(ctx, 5, snapshot(first, 1, 2))) // and its primary dies here: generation 2 is used again by the next
+	// The primary dies after this call, and the next one uses generation 2 again.
+	n.must(second.StartClone(ctx, 5, snapshot(first, 1, 2)))
 	if late(ctx) == nil {
 		t.Error("it is finished though it was given up")
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// replicaOf returns another handle to c's replica, sealed at g with the extent groups.
+// replicaOf returns another handle to rep's replica, sealed at g with the extent groups.
 func (n *node) replicaOf(s *Store, rep *Replica, g block.Generation, groups ...block.GroupIndex) (*Replica, block.Sealed) {
 	n.t.Helper()
 	return n.admitted(s, rep, g, 0, groups...)

@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// closes runs two sweeps and reports whether they closed the image of c.
+// closes runs two sweeps and reports whether they closed the image of rep.
 func closes(s *Store, rep *Replica) bool {
 	s.CloseIdle()
 	s.CloseIdle()

@@ -8,7 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// unsettled seals c again and checks which extent groups it reports as unsettled.
+// unsettled seals rep again and checks which extent groups it reports as unsettled.
 func (n *node) unsettled(s *Store, rep *Replica, by block.Seal, want ...block.GroupIndex) *Replica {
 	n.t.Helper()
 	other, err := s.Replica(rep.desc, rep.Disk())
@@ -40,7 +40,8 @@ func TestH70MovedRunsAreNoAlarm(t *testing.T) {
 	n.must(rep.Arrive(ctx, 1, []block.GroupIndex{1}))
 	put(rep, 1, 1)
 	rep = n.unsettled(s, rep, block.Seal{Generation: 2, Allocated: []block.GroupIndex{0}}, 1)
-	rep = n.unsettled(s, rep, block.Seal{Generation: 3, Allocated: []block.GroupIndex{0, 1}}, 1) // the move was committed
+	// The move was committed.
+	rep = n.unsettled(s, rep, block.Seal{Generation: 3, Allocated: []block.GroupIndex{0, 1}}, 1)
 	n.must(rep.Settle(ctx, 3, []block.GroupIndex{1}, nil))
 	n.must(rep.Allocate(ctx, 3, []block.GroupIndex{2}))
 	put(rep, 3, 2)

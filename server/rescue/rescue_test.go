@@ -212,7 +212,8 @@ func TestMigrations(t *testing.T) {
 	l.model = model
 
 	l.write("c", 0, 3, 'x')
-	l.layout.ExtentGroups[0].Disks = []block.DiskID{l.id('c')} // committed, but not cleaned up: /a and /b have leftovers
+	// The move is committed, but not cleaned up: /a and /b have leftovers.
+	l.layout.ExtentGroups[0].Disks = []block.DiskID{l.id('c')}
 	l.record("abc")
 	l.flushed("c", 0, 1, 'n')
 	l.rescue("abc", "")

@@ -27,7 +27,7 @@ func (s *sim) clone(name string, snapshot bool) *sim {
 	return s.cloneAs(&metapb.CreateVolume{Name: name, Policy: s.volume().Wanted(), Snapshot: snapshot})
 }
 
-// restore is like cut, for a clone that converges to its own policy.
+// restore is like clone, for a clone that converges to its own policy.
 func (s *sim) restore(name string, p *metapb.Policy) *sim {
 	s.t.Helper()
 	return s.cloneAs(&metapb.CreateVolume{Name: name, Policy: p, Converge: true})

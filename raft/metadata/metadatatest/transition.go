@@ -99,7 +99,7 @@ func checkChange(old, now *volume) error {
 		return checkRevert(old, now)
 	}
 	err := cmp.Or(checkVolume(old, now), checkAttachments(old, now), checkReplicas(old, now), checkIntegrity(old, now), checkLoad(old, now))
-	if err == nil && !old.pending() { // each attempt replaces a pending clone's runs
+	if err == nil && !old.pending() { // each attempt replaces a pending clone's extent groups
 		err = checkMoves(old, now)
 	}
 	return err
@@ -235,8 +235,8 @@ func checkLoad(old, now *volume) error {
 	return nil
 }
 
-// checkMoves checks that changes to existing runs never lower redundancy: one command moves or adds
-// at most one replica, on a disk that is admitted in the current generation, or drops surplus ones.
+// checkMoves checks that changes to existing extent groups never lower redundancy: one command moves or
+// adds at most one replica, on a disk that is admitted in the current generation, or drops surplus ones.
 // A deleted volume needs only one.
 func checkMoves(old, now *volume) error {
 	moves := 0
@@ -269,7 +269,8 @@ func checkMoves(old, now *volume) error {
 	return nil
 }
 
-// newDisk returns the disk that replaces one of a run's or is appended, or "" for any other change.
+// newDisk returns the disk that replaces one of an extent group's disks or is appended, or "" for any
+// other change.
 func newDisk(was, is []string) (disk string) {
 	for i := range is {
 		switch {
@@ -301,10 +302,10 @@ func count(disks []string, match func(string) bool) (n int) {
 	return n
 }
 
-// checkNewExtentGroups checks that new runs are on distinct nodes. Older runs need not be, because a disk
-// can be moved to a node that has another replica.
+// checkNewExtentGroups checks that new extent groups are on distinct nodes. Older groups need not be,
+// because a disk can be moved to a node that has another replica.
 func checkNewExtentGroups(old, now *volume) error {
-	if old.GetRecovery() != nil || now.pending() { // it gets its runs from the disks, or from its source
+	if old.GetRecovery() != nil || now.pending() { // it gets its groups from the disks, or from its source
 		return nil
 	}
 	for index, disks := range now.extentGroups {

@@ -82,7 +82,8 @@ func (v *volume) hasDataOn(disk string) bool {
 	return false
 }
 
-// aloneOnNode reports whether one of a run's disks has a node, and the node has no other replica.
+// aloneOnNode reports whether one of an extent group's disks has a node, and the node has no other
+// replica.
 func (v *volume) aloneOnNode(disks []string, disk string) bool {
 	nodeOf := func(text string) string {
 		id, _ := block.ParseUUID(text)

@@ -74,7 +74,7 @@ type StartClone struct {
 	Clone   block.Clone
 }
 
-// AwaitClone completes a clone with Handle.FinishClone. The result goes to CloneFinished.
+// AwaitClone completes a clone with Handle.FinishClone. The result goes to CloneAwaited.
 type AwaitClone struct {
 	Replica *Replica
 	Handle  replicaio.Replica

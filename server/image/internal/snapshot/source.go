@@ -73,7 +73,8 @@ func (i *SourceImage) Join(create bool) *History {
 		if h == nil {
 			break
 		}
-		if h.attach(i) && len(i.histories.StrayExtentGroups(i.Handle)) > 0 { // once a snapshot is taken, only a sweep finds them
+		// Once a snapshot is taken, only a sweep finds stray extent groups.
+		if h.attach(i) && len(i.histories.StrayExtentGroups(i.Handle)) > 0 {
 			h.MayReclaim.Store(true)
 		}
 	}

@@ -39,7 +39,7 @@ func (s *Space) Equal(o *Space) bool {
 }
 
 // tally is what a scan found in a file for one image. Its ExtentGroups end with the first beyond
-// maxRuns.
+// maxGroups.
 type tally struct {
 	Space
 	mapped int64 // shared or not
