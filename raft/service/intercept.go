@@ -182,7 +182,8 @@ const (
 )
 
 // awaitStart delays the calls whose answer depends on this server's disks until it has registered
-// them. The server's own start needs none of these calls.
+// them. The server's own start makes only one of these calls, below feature level 10, and then waits
+// for up to half of that call's time.
 func (s *interceptor) awaitStart(ctx context.Context, method string) {
 	switch method {
 	case metapb.Metadata_GetStatus_FullMethodName, metapb.Metadata_CreateVolume_FullMethodName, metapb.Metadata_GetCapacity_FullMethodName:

@@ -238,6 +238,9 @@ func (p *controlPlane) checkLeaderLevel(ctx context.Context) error {
 		call, cancel := context.WithTimeout(ctx, apiclient.CallTimeout)
 		defer cancel()
 		r, err = p.client.GetStatus(call, &metapb.GetStatusRequest{})
+		if err == nil && apiclient.Leaderless(r) { // this server has answered with its own level
+			return fmt.Errorf("%w: no leader has confirmed the feature level", block.ErrUnavailable)
+		}
 		return err
 	})
 	if err != nil || r.GetFeatureLevel() >= stampLevel {
