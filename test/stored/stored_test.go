@@ -23,6 +23,7 @@ func TestMain(m *testing.M) { os.Exit(rig.Main(m.Run)) }
 func TestDataOfEveryReleaseOpens(t *testing.T) {
 	commits, err := release.ParseCommits(string(testkit.Must(os.ReadFile("../compat/releases.txt"))))
 	testkit.Check(t, err)
+	testkit.Must(cluster.Binary("")) // Go's test cache does not see the files that child processes use
 	for _, commit := range commits {
 		t.Run(commit[:7], func(t *testing.T) {
 			t.Parallel()
@@ -50,6 +51,7 @@ func TestDataOfEveryReleaseOpens(t *testing.T) {
 // start starts all servers together, because none is ready without a quorum.
 func start(t *testing.T) *rig.Cluster {
 	spec := Spec("")
+	spec.Flags = []string{"--scrub-interval", "0"} // a scrub that is due by today's date could hide a misread replica
 	c := rig.New(spec)
 	for _, o := range spec.Overrides {
 		testkit.Check(t, c.Prepare(t, o).Launch())
