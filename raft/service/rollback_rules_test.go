@@ -93,7 +93,6 @@ func TestRollbackWaitsForTheLoadersDetach(t *testing.T) {
 	}
 }
 
-// Another restore may begin between two steps of a rollback.
 // beforeCommands calls a function when the service looks up the caller, as it does for each command.
 type beforeCommands struct {
 	context.Context
@@ -108,18 +107,26 @@ func (c beforeCommands) Value(key any) any {
 // The snapshot is pending when the rollback decides to delete it, and has the old content afterwards.
 func TestRollbackKeepsASnapshotThatHasJustFinished(t *testing.T) {
 	t.Parallel()
-	l := newRevertLab(t, nil)
-	in := &metapb.OverwriteVolumeRequest{VolumeId: l.id, SnapshotId: proc, Load: &metapb.Load{Origin: "backup"}}
-	seen := testkit.Must(l.service.OverwriteVolume(t.Context(), in))
-	finish := sync.OnceFunc(l.finishSnapshot)
-	ctx := beforeCommands{context.WithoutCancel(t.Context()), func() {
-		if l.service.store.view().Volume(query.ID(l.id)).GetLoad().GetPermanent() {
-			finish()
-		}
-	}}
-	wantError(t, l.service.stopOverwrite(ctx, seen, "why"), block.ErrInUse)
+	// After a quorum recovery has suspended the restore, only the version protects the snapshot.
+	for suspended, want := range map[bool]error{false: block.ErrInUse, true: block.ErrStale} {
+		l := newRevertLab(t, nil)
+		in := &metapb.OverwriteVolumeRequest{VolumeId: l.id, SnapshotId: proc, Load: &metapb.Load{Origin: "backup"}}
+		seen := testkit.Must(l.service.OverwriteVolume(t.Context(), in))
+		load := func() *metapb.Load { return l.service.store.view().Volume(query.ID(l.id)).GetLoad() }
+		finish := sync.OnceFunc(func() {
+			l.finishSnapshot()
+			load().Suspended = suspended
+		})
+		ctx := beforeCommands{context.WithoutCancel(t.Context()), func() {
+			if load().GetPermanent() {
+				finish()
+			}
+		}}
+		wantError(t, l.service.stopOverwrite(ctx, seen, "why"), want)
+	}
 }
 
+// Another restore may begin between two steps of a rollback.
 func TestRollbackRecognisesItsRestore(t *testing.T) {
 	t.Parallel()
 	restore := func(snapshot string) *metapb.Volume {

@@ -59,7 +59,6 @@ func TestBaseSavesBeforeAVerdict(t *testing.T) {
 	}
 }
 
-// A crash has left an outdated checksum, and a snapshot precedes the check of the replicas.
 func TestBaseSavesAnUnwrittenBlockBeforeAVerdict(t *testing.T) {
 	l := newSumsLab(t, extent)
 	takeLogged(t, l.Image, volB)
@@ -69,6 +68,7 @@ func TestBaseSavesAnUnwrittenBlockBeforeAVerdict(t *testing.T) {
 	}
 }
 
+// A crash has left an outdated checksum, and a snapshot precedes the check of the replicas.
 func TestBaseSavesNothingThatAVerdictConfirms(t *testing.T) {
 	written, zeros := blocksOf("a"), make([]byte, grain)
 	for name, c := range map[string]struct {

@@ -172,8 +172,6 @@ func TestCommitToAFileWithoutDurableWritesNeedsASync(t *testing.T) {
 	l.commitNeedsASync(l.image(volA))
 }
 
-// A declined durable write may still be posted as an ordinary one. It must also leave the backlog of
-// syncs, which the declined writes here would fill several times.
 func TestCommitThatIsDeclinedProvesNoProgress(t *testing.T) {
 	l := newWrappedCommitLab(t, func(fs vfs.FS) vfs.FS { return narrowFS{fs} })
 	i := l.image(volA)
@@ -188,6 +186,8 @@ func TestCommitThatIsDeclinedProvesNoProgress(t *testing.T) {
 	}
 }
 
+// A declined durable write may still be posted as an ordinary one. It must also leave the backlog of
+// syncs, which the declined writes here would fill several times.
 func TestCommitThatIsDeclinedNeedsASync(t *testing.T) {
 	l := newCommitLab(t)
 	i := l.image(volA)

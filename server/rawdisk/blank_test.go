@@ -2,6 +2,7 @@ package rawdisk
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -12,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/csi/mount/mounttest"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -121,6 +123,16 @@ func TestSampleOfAShorterDeviceFails(t *testing.T) {
 func TestSampleOfAMissingDeviceFails(t *testing.T) {
 	if got, err := (sampling{Path: filepath.Join(t.TempDir(), "missing"), Size: minSize}).fingerprint(); err == nil {
 		t.Errorf("got %q", got)
+	}
+}
+
+// A swap retires the old disk if its device is unreadable, so a failed process must not count as that.
+func TestSampleOfAFailedProcessSaysNothingOfTheDevice(t *testing.T) {
+	c := newBlankCase(t)
+	t.Setenv("GOMEMLIMIT", "malformed") // the Go runtime of the child exits at once
+	_, err := c.sample(t.Context(), c.device)
+	if _, refused := errors.AsType[unreadable](err); refused || !errors.Is(err, block.ErrUnavailable) {
+		t.Errorf("got %v", err)
 	}
 }
 

@@ -66,7 +66,6 @@ func TestOwedSpaceIsNotPromisedAgain(t *testing.T) {
 	}
 }
 
-// A preallocated volume of 20 GiB has no extent groups yet. The only disk has room for 35.2 GiB.
 func TestSharesEndWithTheVolume(t *testing.T) {
 	f := statetest.NewFleet(t, 3, 1, time.Unix(1e9, 0))
 	vol := f.View().Volume(statetest.VolumeID(0))
@@ -76,6 +75,7 @@ func TestSharesEndWithTheVolume(t *testing.T) {
 	}
 }
 
+// A preallocated volume of 20 GiB has no extent groups yet. The only disk has room for 35.2 GiB.
 func TestUnplacedVolumesCompeteForTheirDisks(t *testing.T) {
 	for name, c := range map[string]struct {
 		theirs, ours, disk string // types

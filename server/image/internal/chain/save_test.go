@@ -205,8 +205,6 @@ func TestSavesInARowOverwriteZeros(t *testing.T) {
 	}
 }
 
-// Callers that arrive during a batch share the next one. One whose blocks the first batch has saved
-// does not wait for the second.
 func TestSavesOfLargeBatchesWriteNoZeros(t *testing.T) {
 	l := newSaveLab(t)
 	for n := range int64(smallInARow) {
@@ -217,6 +215,8 @@ func TestSavesOfLargeBatchesWriteNoZeros(t *testing.T) {
 	}
 }
 
+// Callers that arrive during a batch share the next one. One whose blocks the first batch has saved
+// does not wait for the second.
 func TestSavesOfConcurrentCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l, _ := mixedLab(t, 1)
