@@ -112,7 +112,7 @@ func TestH86FailedAndHeldElsewhere(t *testing.T) {
 
 // The plugin is configured with another cluster's servers, which do not know the existing devices,
 // or with servers that do not identify their cluster. No device is ended.
-func TestAnotherCellIsNoProof(t *testing.T) {
+func TestAnotherClusterIsNoProof(t *testing.T) {
 	for name, other := range map[string]*kerneltest.Metadata{
 		"another": {Cluster: block.ClusterID{UUID: block.NewUUID()}},
 		"unsaid":  {},

@@ -219,7 +219,7 @@ func TestH80RefusalIsNotSuccess(t *testing.T) {
 }
 
 // An older generation's commit arrives after the extent group was allocated elsewhere.
-func TestH66BirthNotCommitted(t *testing.T) {
+func TestH66AllocationNotCommitted(t *testing.T) {
 	s := prepared(t, "alpha")
 	s.must(&metapb.Command{Kind: &metapb.Command_PutDisks{PutDisks: &metapb.PutDisks{Node: "n1", Disks: []*metapb.Disk{
 		{Id: id("d2"), Capacity: 1 << 40, Available: 1 << 40, State: metapb.Disk_ONLINE}}}}})

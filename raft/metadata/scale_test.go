@@ -89,8 +89,8 @@ func large(b failer, groups int) *checked {
 	return s
 }
 
-// BenchmarkBirth measures a command of 256 allocations in a cluster with many extent groups.
-func BenchmarkBirth(b *testing.B) {
+// BenchmarkAllocate measures a command of 256 allocations in a cluster with many extent groups.
+func BenchmarkAllocate(b *testing.B) {
 	s := large(b, 200_000)
 	base, from := s.View(), 50_000
 	for b.Loop() {

@@ -15,7 +15,7 @@ import (
 const extent = 64 << 20
 
 // Placement keeps its guarantees in any cluster where placement is possible.
-func TestPlaceKeepsThePromises(t *testing.T) {
+func TestPlaceKeepsRoomForProvisionedSpace(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := drawCluster(t, rapid.SampledFrom([]int64{1, extent, extent}).Draw(t, "least"))
 		racks := map[string]string{}

@@ -431,12 +431,12 @@ func TestH19CutBesideAFailedSync(t *testing.T) {
 	go func() { finished <- i.FinishClone(t.Context(), volB) }()
 	select {
 	case err := <-finished:
-		t.Errorf("FinishCut beside the failed sync: %v", err)
+		t.Errorf("FinishClone beside the failed sync: %v", err)
 		close(release)
 	case <-time.After(time.Second):
 		close(release)
 		if err := <-finished; err == nil {
-			t.Error("FinishCut succeeded after the instance had ended")
+			t.Error("FinishClone succeeded after the instance had ended")
 		}
 	}
 	want(t, <-synced, block.ErrIO)

@@ -14,8 +14,8 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
 )
 
-// familyGroup runs a familyModel on a memory disk that fails.
-type familyGroup struct {
+// familyRun runs a familyModel on a memory disk that fails.
+type familyRun struct {
 	familyModel
 	mem      *vfstest.Mem
 	mode     Mode
@@ -24,13 +24,13 @@ type familyGroup struct {
 	before   func(vfstest.Op) error // called before each operation that changes a file, or nil
 }
 
-func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyGroup)) *paths {
+func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyRun)) *paths {
 	t.Parallel()
 	first := number(t, "SEED", 1)
 	var seen paths
 	for seed := first; seed < first+number(t, "SEEDS", seeds); seed++ {
 		passed := t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
-			r := &familyGroup{mem: labFS(t), mode: Direct, reflinks: seed%3 > 0}
+			r := &familyRun{mem: labFS(t), mode: Direct, reflinks: seed%3 > 0}
 			if seed%4 == 1 {
 				r.mode = Buffered
 			}
@@ -59,7 +59,7 @@ func eachFamilySeed(t *testing.T, seeds uint64, run func(*familyGroup)) *paths {
 	return &seen
 }
 
-func (r *familyGroup) open() {
+func (r *familyRun) open() {
 	var mu sync.Mutex // a revert writes in parallel
 	changing := []string{"mkdir", "rename", "unlink", "rmdir", "syncdir", "write", "datasync", "sync", "punch", "zero", "truncate", "clone"}
 	hook := func(op vfstest.Op) error {
@@ -82,12 +82,12 @@ func (r *familyGroup) open() {
 	testkit.Check(r.t, err)
 }
 
-func (r *familyGroup) used() int64 {
+func (r *familyRun) used() int64 {
 	usage := testkit.Must(r.disk.Usage())
 	return usage.Capacity - usage.Available
 }
 
-func (r *familyGroup) verifyAll() {
+func (r *familyRun) verifyAll() {
 	for _, v := range r.volumes {
 		testkit.Check(r.t, v.verify(r.disk))
 	}
@@ -97,7 +97,7 @@ func (r *familyGroup) verifyAll() {
 }
 
 // verifySnapshots checks all snapshots but the one that is changing.
-func (r *familyGroup) verifySnapshots(d *Disk) (err error) {
+func (r *familyRun) verifySnapshots(d *Disk) (err error) {
 	for _, v := range r.volumes {
 		if v.source != nil && v != r.busy {
 			err = errors.Join(err, v.verify(d))
@@ -107,7 +107,7 @@ func (r *familyGroup) verifySnapshots(d *Disk) (err error) {
 }
 
 // stepWith runs a step during which before sees the changes to files.
-func (r *familyGroup) stepWith(before func(vfstest.Op) error) error {
+func (r *familyRun) stepWith(before func(vfstest.Op) error) error {
 	r.before = before
 	name, err := r.step()
 	r.before = nil
@@ -117,7 +117,7 @@ func (r *familyGroup) stepWith(before func(vfstest.Op) error) error {
 }
 
 // faultyStep runs a step that a power cut, a kill, an I/O error or a full disk may interrupt.
-func (r *familyGroup) faultyStep() {
+func (r *familyRun) faultyStep() {
 	fault, countdown, restart := r.random.IntN(20), r.random.IntN(1+r.random.IntN(60)), false
 	if fault == 0 {
 		r.mem.SetCapacity(r.used() + int64(countdown)*grain)
@@ -148,7 +148,7 @@ func (r *familyGroup) faultyStep() {
 }
 
 func TestFamilyModel(t *testing.T) {
-	eachFamilySeed(t, 20, func(r *familyGroup) {
+	eachFamilySeed(t, 20, func(r *familyRun) {
 		for range 150 {
 			r.faultyStep()
 			r.verifyAll()
@@ -158,7 +158,7 @@ func TestFamilyModel(t *testing.T) {
 
 // Most of the time, the disk has too little room for merges, or refuses their reflinks.
 func TestFamilyModelWithPostponedMerges(t *testing.T) {
-	eachFamilySeed(t, 10, func(r *familyGroup) {
+	eachFamilySeed(t, 10, func(r *familyRun) {
 		for n := range 200 {
 			if r.refusing = n%100 < 80; n%50 < 35 {
 				r.mem.SetCapacity(r.used() + mergeAllowance/2)
@@ -170,7 +170,7 @@ func TestFamilyModelWithPostponedMerges(t *testing.T) {
 }
 
 func TestFamilyModelWithLoans(t *testing.T) {
-	eachFamilySeed(t, 6, func(r *familyGroup) {
+	eachFamilySeed(t, 6, func(r *familyRun) {
 		r.preallocates, r.lends = r.random.IntN(2) == 0, true
 		for range 150 {
 			r.faultyStep()
@@ -180,7 +180,7 @@ func TestFamilyModelWithLoans(t *testing.T) {
 }
 
 func TestPreallocatedFamilyModel(t *testing.T) {
-	eachFamilySeed(t, 6, func(r *familyGroup) {
+	eachFamilySeed(t, 6, func(r *familyRun) {
 		r.preallocates = true
 		for range 150 {
 			r.faultyStep()
@@ -190,7 +190,7 @@ func TestPreallocatedFamilyModel(t *testing.T) {
 }
 
 func TestSnapshotsSurviveAPowerCutAtEveryOperation(t *testing.T) {
-	eachFamilySeed(t, 3, func(r *familyGroup) {
+	eachFamilySeed(t, 3, func(r *familyRun) {
 		cut := func(op vfstest.Op) error {
 			d, err := Open(r.mem.Crash(r.random.Uint64N(6)), labConfig())
 			if err == nil {

@@ -66,7 +66,7 @@ func TestH49HolesOverOldBytes(t *testing.T) {
 
 // A hole punch may fail for space after an earlier one succeeded. The next allocation must not
 // assume that the earlier hole is durable.
-func TestH49HoleOfABirthThatFailed(t *testing.T) {
+func TestH49HoleOfAnAllocationThatFailed(t *testing.T) {
 	m := labFS(t)
 	fs, rules := inject(t, m)
 	i := newImage(t, openDisk(t, fs), volA, 64*extent)
@@ -85,7 +85,7 @@ func TestH49HoleOfABirthThatFailed(t *testing.T) {
 	}
 }
 
-func TestH65BornAndNeverWritten(t *testing.T) {
+func TestH65AllocatedAndNeverWritten(t *testing.T) {
 	m := labFS(t)
 	i := newImage(t, openDisk(t, m), volA, 40*extent)
 	testkit.Check(t, i.Allocate(1, []block.GroupIndex{2, 0}))
@@ -107,7 +107,7 @@ func TestH65BornAndNeverWritten(t *testing.T) {
 	}
 }
 
-func TestH66BirthNotCommitted(t *testing.T) {
+func TestH66AllocationNotCommitted(t *testing.T) {
 	m := labFS(t)
 	i := newImage(t, openDisk(t, m), volA, 48*extent) // extent group 0 is committed
 	testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))

@@ -95,7 +95,7 @@ func TestH19FsyncFailsOnce(t *testing.T) {
 
 // A failed sync during allocation consumes the kernel's error. A flush before the open instance
 // ends must not succeed.
-func TestH19FlushBesideAFailedBirth(t *testing.T) {
+func TestH19FlushBesideAFailedAllocation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		flushed := make(chan error, 1)
 		var i *Image

@@ -214,7 +214,7 @@ func TestFirstWritersShareCommits(t *testing.T) {
 }
 
 // A sequential writer pays a few commits per extent. An occasional one marks only what it writes.
-func TestMarksAhead(t *testing.T) {
+func TestDirtyBitsAhead(t *testing.T) {
 	d := openDisk(t, labFS(t))
 	i := newImage(t, d, volA, 16*extent)
 	commits := func(write func()) uint64 {

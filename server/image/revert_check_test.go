@@ -49,10 +49,10 @@ func TestHasLostBlocksFindsRecordedDamage(t *testing.T) {
 	testkit.Check(t, k.start(volB, volC)())
 	testkit.Check(t, verdict(k.image(volA), block.CondemnBlind, 3*grain, 0)) // the snapshot has its own
 	// The volume has the corrupt block 4 too, so only the plain volC reads it.
-	for id, dirty := range map[block.VolumeID]string{volB: "xxx..xx.", volC: "xxx.xxx."} {
-		for n, mark := range dirty {
+	for id, marks := range map[block.VolumeID]string{volB: "xxx..xx.", volC: "xxx.xxx."} {
+		for n, mark := range marks {
 			if lost := testkit.Must(k.image(id).HasLostBlocks(int64(n)*grain, grain)); lost != (mark == 'x') {
-				t.Errorf("block %d of %s is lost: %t", n, dirty, lost)
+				t.Errorf("block %d of %s is lost: %t", n, marks, lost)
 			}
 		}
 		if !testkit.Must(k.image(id).HasLostBlocks(0, 2*extent)) {
@@ -94,8 +94,8 @@ func TestRevertReportsTheBadBlocksThatItWrites(t *testing.T) {
 	}
 	testkit.Check(t, k.startRevert(volB)())
 	for _, id := range []block.VolumeID{volA, volB} {
-		if dirty := getImage(t, k.disk, id).Damaged(); len(dirty) != 1 || dirty[0].Extent != 1 {
-			t.Errorf("volume %s reports %v", id, dirty)
+		if damaged := getImage(t, k.disk, id).Damaged(); len(damaged) != 1 || damaged[0].Extent != 1 {
+			t.Errorf("volume %s reports %v", id, damaged)
 		}
 	}
 }

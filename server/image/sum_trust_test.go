@@ -283,7 +283,7 @@ func TestRebuiltSnapshotKeepsItsChecksumsBesideAVolumeWithoutAny(t *testing.T) {
 }
 
 // badAfterCrash returns an error if a writable volume has a block that counts as damaged.
-func (r *familyGroup) badAfterCrash(d *Disk) error {
+func (r *familyRun) badAfterCrash(d *Disk) error {
 	found := make([]block.Inspected, windowBlocks)
 	for _, v := range r.volumes {
 		i, err := d.Image(v.id)
@@ -306,7 +306,7 @@ func (r *familyGroup) badAfterCrash(d *Disk) error {
 }
 
 func TestPowerCutWithSnapshotsIsNoCorruption(t *testing.T) {
-	eachFamilySeed(t, 3, func(r *familyGroup) {
+	eachFamilySeed(t, 3, func(r *familyRun) {
 		r.switchesChecksums = true
 		cut := func(op vfstest.Op) error {
 			if r.random.IntN(8) > 0 {

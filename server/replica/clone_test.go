@@ -83,7 +83,7 @@ func TestCutOfAnEarlierAttempt(t *testing.T) {
 
 // FinishClone stalls just after the fence, while the next primary seals the replica and starts its
 // own attempt. The stalled call must not finish that attempt, whose TakeClone is not committed.
-func TestLateFinishCut(t *testing.T) {
+func TestLateFinishClone(t *testing.T) {
 	n := newNode(t, "/a")
 	s := n.open()
 	ctx := t.Context()

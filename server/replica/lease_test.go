@@ -28,7 +28,7 @@ func (n *node) seal(s *Store, v image.Description, by block.Seal) time.Duration 
 	return time.Since(began)
 }
 
-func TestSealWaitsForAPromise(t *testing.T) {
+func TestSealWaitsForALease(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		by   block.Seal
@@ -69,7 +69,7 @@ func TestSealWaitsForAPromise(t *testing.T) {
 }
 
 // A newly started process assumes that its predecessor granted a read lease.
-func TestH13MemberForgetsItsPromise(t *testing.T) {
+func TestH13ReplicaForgetsItsLease(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		by   block.Seal
@@ -99,7 +99,7 @@ func TestH13MemberForgetsItsPromise(t *testing.T) {
 }
 
 // A cancelled seal leaves the replica closed and honours the read lease.
-func TestSealThatDoesNotOutwaitAPromise(t *testing.T) {
+func TestSealThatDoesNotOutwaitALease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, "/a")
 		s, v := n.open(), volume()

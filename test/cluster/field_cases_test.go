@@ -26,7 +26,7 @@ type tried struct{ *racks }
 
 // Known bug patterns for clusters with replicated volumes. Each step starts from the state that the
 // previous one left.
-func TestFieldCasesOfACell(t *testing.T) {
+func TestFieldCasesOfACluster(t *testing.T) {
 	t.Parallel() // it mostly waits: for votes, and for servers to count as down
 	if !ownNetwork(t) {
 		return

@@ -31,7 +31,7 @@ const survivesAny = "3 voters in 3 racks; survives the loss of any one server or
 
 // The lifecycle of a multi-server cluster. Each step starts from the state that the previous one
 // left.
-func TestCellOfSeveralServers(t *testing.T) {
+func TestClusterOfSeveralServers(t *testing.T) {
 	t.Parallel() // it mostly waits for what takes ten seconds: to be trusted with a vote, and to count as dead
 	c := &testCluster{servers: map[string]*cluster.Server{}, open: map[*cluster.Server]*raw{}}
 	prepared := rig.New(rig.Spec{Flags: []string{"--default-replicas", "1"}})

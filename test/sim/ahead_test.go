@@ -23,9 +23,9 @@ func zigzag(i int64) *call {
 
 // TestRandomScattered is a random run on a larger volume, whose first writes are scattered.
 func TestRandomScattered(t *testing.T) {
-	var ahead, groups int
+	var ahead, runs int
 	eachSeed(t, 5, func(t *testing.T, seed uint64) {
-		groups++
+		runs++
 		c := randomSetup(seed, *replicasFlag)
 		c.size = zigzagGroups * groupSize
 		randomRunOn(t, seed, c, func(o *owner, end time.Duration) {
@@ -33,7 +33,7 @@ func TestRandomScattered(t *testing.T) {
 			o.after(o.between(0, (end-o.now)/4), func() { o.scatter(0, &ahead) })
 		})
 	})
-	if t.Logf("%d of %d runs allocated ahead", ahead, groups); groups >= 5 && ahead == 0 {
+	if t.Logf("%d of %d runs allocated ahead", ahead, runs); runs >= 5 && ahead == 0 {
 		t.Error("the runs do not exercise it")
 	}
 }

@@ -7,9 +7,9 @@ import (
 
 // TestRandomBacklogged is a random run in which disks answer deep queues of small requests slowly.
 func TestRandomBacklogged(t *testing.T) {
-	var held, groups int
+	var held, runs int
 	eachSeed(t, 5, func(t *testing.T, seed uint64) {
-		groups++
+		runs++
 		randomRunWith(t, seed, *replicasFlag, func(o *owner, end time.Duration) {
 			for at := time.Duration(0); o.now+at+3*time.Second < end; at += o.between(2*time.Second, 8*time.Second) {
 				o.after(at, func() { o.setLag(time.Second); o.burstOf(16, blockSize) })
@@ -20,7 +20,7 @@ func TestRandomBacklogged(t *testing.T) {
 			}
 		})
 	})
-	if t.Logf("%d runs saw %d held requests", groups, held); groups >= 5 && held == 0 {
+	if t.Logf("%d runs saw %d held requests", runs, held); runs >= 5 && held == 0 {
 		t.Error("the runs do not reach the bound on the queue")
 	}
 }

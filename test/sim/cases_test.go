@@ -53,7 +53,7 @@ func TestB021FlushCoversAllCopies(t *testing.T) {
 // TestB104CatchUpDisturbed: any participant of a resync dies or hangs at any moment, under constant
 // load.
 func TestB104CatchUpDisturbed(t *testing.T) {
-	for seed := range uint64(fixedGroups / 8) {
+	for seed := range uint64(fixedRuns / 8) {
 		s := start(t, 1+seed, setup{replicas: 3})
 		o := newOwner(s)
 		o.work(time.Hour)

@@ -151,9 +151,9 @@ func (c *chain) disturb() (heal func()) {
 // becomes ready, and holds no write without those that it depends on. Groups overlap each other and
 // single snapshots.
 func TestGroupWriteOrder(t *testing.T) {
-	base, groups := seedRange(40, *runsFlag)
-	t.Logf("%d runs from seed %d", groups, base)
-	for seed := base; seed < base+uint64(groups) && (*allFlag || !t.Failed()); seed++ {
+	base, runs := seedRange(40, *runsFlag)
+	t.Logf("%d runs from seed %d", runs, base)
+	for seed := base; seed < base+uint64(runs) && (*allFlag || !t.Failed()); seed++ {
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { groupRun(t, seed) }) {
 			t.Logf("repeat with: go test -count=1 ./test/sim -run '^%s$' -seed %d", t.Name(), seed)
 		}

@@ -62,7 +62,7 @@ func TestH64GrowInterrupted(t *testing.T) {
 	}
 }
 
-func TestH65BornAndNeverWritten(t *testing.T) {
+func TestH65AllocatedAndNeverWritten(t *testing.T) {
 	for _, end := range []string{"kill", "power"} {
 		for n := 1; n < 500; n += allocationStep { // during and after the allocation
 			s := start(t, uint64(n), setup{})
@@ -121,7 +121,7 @@ func TestH65UnbornNeedsNoMetadata(t *testing.T) {
 	s.verify(n1)
 }
 
-func TestH66BirthNotCommitted(t *testing.T) {
+func TestH66AllocationNotCommitted(t *testing.T) {
 	for _, fate := range []fate{lost, late, unanswered, unavailable} {
 		for _, delay := range []time.Duration{time.Nanosecond, 500 * time.Millisecond, 5 * time.Second} {
 			for _, killed := range []bool{false, true} {

@@ -11,7 +11,7 @@ import (
 
 // The hazards of resync: writes that a replica missed, and writes that arrive while it resyncs.
 
-func TestH35MarksTellTheDifference(t *testing.T) {
+func TestH35DirtyBitsTellTheDifference(t *testing.T) {
 	for _, end := range []string{"kill", "power"} {
 		for _, marked := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, marked before %t", end, marked), func(t *testing.T) {
@@ -195,9 +195,9 @@ func TestH49HolesOverOldBytes(t *testing.T) {
 	}
 }
 
-// TestH50BirthsThatAMemberMissed: an extent group is allocated while a disk is unreachable, and
+// TestH50AllocationsThatAReplicaMissed: an extent group is allocated while a disk is unreachable, and
 // that disk fails halfway through resyncing it.
-func TestH50BirthsThatAMemberMissed(t *testing.T) {
+func TestH50AllocationsThatAReplicaMissed(t *testing.T) {
 	s, n1 := onThree(t, 1)
 	c := s.on(2)
 	s.away(n1, c, 1)
@@ -336,7 +336,7 @@ func TestH53FromThePastAtAnOpen(t *testing.T) {
 	}
 }
 
-func TestH65BornOnThreeAndNeverWritten(t *testing.T) {
+func TestH65AllocatedOnThreeAndNeverWritten(t *testing.T) {
 	for _, how := range []string{"together", "one by one", "killed"} {
 		t.Run(how, func(t *testing.T) {
 			s := start(t, 1, setup{replicas: 3})
@@ -376,7 +376,7 @@ func TestH65BornOnThreeAndNeverWritten(t *testing.T) {
 	}
 }
 
-func TestH66BirthOnThreeNotCommitted(t *testing.T) {
+func TestH66AllocationOnThreeNotCommitted(t *testing.T) {
 	for _, fate := range []fate{lost, late, unanswered, unavailable} {
 		for _, away := range []int{0, 1} { // nodes that miss the second attempt
 			t.Run(fmt.Sprintf("%s, %d away", fate, away), func(t *testing.T) {

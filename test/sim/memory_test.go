@@ -7,7 +7,7 @@ import (
 
 // TestRandomTightMemory is a random run in which bursts of reads wait for each other's buffers.
 func TestRandomTightMemory(t *testing.T) {
-	var waits, groups int
+	var waits, runs int
 	eachSeed(t, 5, func(t *testing.T, seed uint64) {
 		s := randomRunWith(t, seed, *replicasFlag, func(o *owner, end time.Duration) {
 			o.switches.tightMemory = true
@@ -15,9 +15,9 @@ func TestRandomTightMemory(t *testing.T) {
 				o.after(at, func() { o.burstOf(12, blockSize) })
 			}
 		})
-		groups, waits = groups+1, waits+s.transitions["read: waits for memory"]
+		runs, waits = runs+1, waits+s.transitions["read: waits for memory"]
 	})
-	if t.Logf("in %d runs, %d reads waited", groups, waits); groups >= 5 && waits == 0 {
+	if t.Logf("in %d runs, %d reads waited", runs, waits); runs >= 5 && waits == 0 {
 		t.Error("no read waits for memory")
 	}
 }

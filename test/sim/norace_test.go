@@ -4,6 +4,6 @@ package sim
 
 // These defaults keep `go test` to a few seconds.
 const (
-	fixedGroups    = 40
+	fixedRuns      = 40
 	allocationStep = 1
 )

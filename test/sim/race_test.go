@@ -3,6 +3,6 @@
 package sim
 
 const (
-	fixedRuns = 8
-	birthStep = 4 // inject a fault at every fourth file operation of an allocation
+	fixedRuns      = 8
+	allocationStep = 4 // inject a fault at every fourth file operation of an allocation
 )

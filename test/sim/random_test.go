@@ -31,9 +31,9 @@ func TestRandom(t *testing.T) {
 		}
 		return
 	}
-	base, groups := seedRange(fixedGroups, *runsFlag)
-	t.Logf("%d runs from seed %d", groups, base)
-	for seed := base; seed < base+uint64(groups) && (*allFlag || !t.Failed()); seed++ {
+	base, runs := seedRange(fixedRuns, *runsFlag)
+	t.Logf("%d runs from seed %d", runs, base)
+	for seed := base; seed < base+uint64(runs) && (*allFlag || !t.Failed()); seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			defer func() {
 				if t.Failed() {
@@ -46,7 +46,7 @@ func TestRandom(t *testing.T) {
 }
 
 // seedRange is the seeds that the flags select: the first few by default, or many others.
-func seedRange(few, many int) (base uint64, groups int) {
+func seedRange(few, many int) (base uint64, runs int) {
 	switch {
 	case *seedFlag > 0:
 		return uint64(*seedFlag), 1
@@ -62,8 +62,8 @@ func seedRange(few, many int) (base uint64, groups int) {
 // -runs say otherwise. -runs counts random runs; a scenario gets a tenth as many.
 func eachSeed(t *testing.T, few int, scenario func(t *testing.T, seed uint64)) {
 	t.Helper()
-	base, groups := seedRange(few, max(1, *runsFlag/10))
-	for seed := base; seed < base+uint64(groups) && (*allFlag || !t.Failed()); seed++ {
+	base, runs := seedRange(few, max(1, *runsFlag/10))
+	for seed := base; seed < base+uint64(runs) && (*allFlag || !t.Failed()); seed++ {
 		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { scenario(t, seed) }) {
 			t.Logf("repeat with: go test -count=1 ./test/sim -run '^%s$' -seed %d", t.Name(), seed)
 		}

@@ -93,7 +93,7 @@ func TestSharedGrowth(t *testing.T) {
 
 // TestSharedRandom is TestRandom with a second consumer, which overwrites the same blocks.
 func TestSharedRandom(t *testing.T) {
-	eachSeed(t, fixedGroups/4, func(t *testing.T, seed uint64) {
+	eachSeed(t, fixedRuns/4, func(t *testing.T, seed uint64) {
 		r := rand.New(rand.NewPCG(seed, 0x73686172))
 		replicas := oneOf(r, 1, 2, 3, 3)
 		s := start(t, seed, setup{

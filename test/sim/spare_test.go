@@ -58,7 +58,7 @@ func TestResyncComparesOnlyMissedRegions(t *testing.T) {
 
 // TestScatteredRandom is TestRandom with writes all over the volume.
 func TestScatteredRandom(t *testing.T) {
-	eachSeed(t, fixedGroups/4, func(t *testing.T, seed uint64) {
+	eachSeed(t, fixedRuns/4, func(t *testing.T, seed uint64) {
 		randomRunWith(t, seed, *replicasFlag, func(o *owner, _ time.Duration) {
 			for range 200 {
 				o.hot = append(o.hot, o.rand.Int64N(o.size/blockSize)*blockSize)

@@ -9,9 +9,9 @@ import (
 
 // TestRandomThrottled is a random run in which rate limits and shared disks come and go.
 func TestRandomThrottled(t *testing.T) {
-	var throttled, yielding, groups int
+	var throttled, yielding, runs int
 	eachSeed(t, 5, func(t *testing.T, seed uint64) {
-		groups++
+		runs++
 		randomRunWith(t, seed, *replicasFlag, func(o *owner, end time.Duration) {
 			for at := time.Duration(0); o.now+at < end; at += o.between(0, 3*time.Second) {
 				o.after(at, o.changeLimits)
@@ -27,8 +27,8 @@ func TestRandomThrottled(t *testing.T) {
 			}
 		})
 	})
-	t.Logf("%d runs saw %d throttled and %d yielding requests", groups, throttled, yielding)
-	if groups >= 5 && (throttled == 0 || yielding == 0) {
+	t.Logf("%d runs saw %d throttled and %d yielding requests", runs, throttled, yielding)
+	if runs >= 5 && (throttled == 0 || yielding == 0) {
 		t.Error("the runs do not exercise both kinds of waiting")
 	}
 }

@@ -126,7 +126,7 @@ func (r *round) gatherFamily(f *family) *transfer {
 			}
 			eligible := groupSet{}
 			for _, g := range r.admitted(jobs[from], to) {
-				eligible[g.group] = true
+				eligible[g.index] = true
 			}
 			if len(eligible) == 0 {
 				continue

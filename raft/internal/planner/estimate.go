@@ -30,7 +30,7 @@ func (f *family) sharesOn(c class) bool { return c.reflink || !f.needsReflink }
 
 // group is one extent group of all volumes of a job.
 type group struct {
-	group uint32
+	index uint32
 	footprint
 }
 
@@ -107,10 +107,10 @@ func (p part) sizeReporter(from *disk) *disk {
 }
 
 func (e *estimate) mergeGroups() {
-	slices.SortFunc(e.groups, func(a, b group) int { return cmp.Compare(a.group, b.group) })
+	slices.SortFunc(e.groups, func(a, b group) int { return cmp.Compare(a.index, b.index) })
 	merged := e.groups[:1]
 	for _, g := range e.groups[1:] {
-		if last := &merged[len(merged)-1]; last.group == g.group {
+		if last := &merged[len(merged)-1]; last.index == g.index {
 			last.add(g.footprint)
 		} else {
 			merged = append(merged, g)
@@ -254,11 +254,11 @@ func (p pricing) now(g group) int64 { return p.stored(g) + p.job.growth/int64(le
 func (p pricing) stored(g group) int64 {
 	size := g.size(p.to)
 	switch {
-	case p.wary && p.job.waiting[g.group]: // or a large write could send the group back and forth
-		return max(size, p.round.span(p.job.writer, g.group))
+	case p.wary && p.job.waiting[g.index]: // or a large write could send the group back and forth
+		return max(size, p.round.span(p.job.writer, g.index))
 	case p.wary && p.job.goal != freeSpace:
 		return size + size/8
-	case p.present[g.group]:
+	case p.present[g.index]:
 		return max(size-p.round.groupSize, portion(size, p.own, p.job.shared))
 	}
 	return size
@@ -270,7 +270,7 @@ func (p pricing) grown(g group) int64 {
 	if p.job.writer == nil {
 		return p.now(g)
 	}
-	return max(p.now(g), p.round.span(p.job.writer, g.group))
+	return max(p.now(g), p.round.span(p.job.writer, g.index))
 }
 
 // total is the room that the whole job needs.

@@ -86,10 +86,10 @@ func (a activeMove) progress(v *volume, from, to *disk) Work {
 	done.ExtentGroups = 0
 	var moved, total int64
 	for _, g := range a.groups {
-		if !listed[g.group] {
+		if !listed[g.index] {
 			continue
 		}
-		if total += g.shared; arrived[g.group] {
+		if total += g.shared; arrived[g.index] {
 			done.ExtentGroups, moved = done.ExtentGroups+1, moved+g.shared
 		}
 	}

@@ -33,13 +33,13 @@ func (r *round) addInherited(e *estimate, parts []part, from *disk) {
 	var total int64
 	stored := r.storedBy(parts[0].family, sources)
 	for _, g := range e.groups {
-		room[g.group] = min(room[g.group], max(stored[g.group]-g.shared, 0))
-		total += room[g.group]
+		room[g.index] = min(room[g.index], max(stored[g.index]-g.shared, 0))
+		total += room[g.index]
 	}
 	e.footprint = footprint{}
 	for i := range e.groups {
 		g := &e.groups[i]
-		g.shared += portion(min(limit, total), room[g.group], total)
+		g.shared += portion(min(limit, total), room[g.index], total)
 		g.unshared = max(g.unshared, g.shared)
 		e.add(g.footprint)
 	}

@@ -176,9 +176,9 @@ func (r *round) admitted(j *job, d *disk) []group {
 			}
 		}
 	}
-	groups := slices.DeleteFunc(slices.Clone(j.groups), func(g group) bool { return barred[g.group] })
+	groups := slices.DeleteFunc(slices.Clone(j.groups), func(g group) bool { return barred[g.index] })
 	slices.SortFunc(groups, func(a, b group) int {
-		return cmp.Or(query.TrueFirst(j.waiting[a.group], j.waiting[b.group]), cmp.Compare(b.group, a.group))
+		return cmp.Or(query.TrueFirst(j.waiting[a.index], j.waiting[b.index]), cmp.Compare(b.index, a.index))
 	})
 	return groups
 }

@@ -201,7 +201,7 @@ func (r *round) leastNeeded(j *job, d *disk) (needed int64, ok bool) {
 		return price.total(), r.admitsAll(j, d)
 	}
 	for _, g := range r.admitted(j, d) {
-		if j.helps(g.group, g.shared) {
+		if j.helps(g.index, g.shared) {
 			needed = min(needed, price.now(g))
 		}
 	}

@@ -94,7 +94,7 @@ func (t *transfer) uncopied() (size int64) {
 		begun[v.move.ExtentGroups[0]] = true
 	}
 	for _, g := range t.groups {
-		if !begun[g.group] {
+		if !begun[g.index] {
 			size += g.size(t.to)
 		}
 	}

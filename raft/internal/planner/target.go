@@ -115,16 +115,16 @@ func (r *round) placeSome(j *job, enough int64) *transfer {
 		o, useful := offer{to: d, groups: groupSet{}}, false
 		var freed, grown int64
 		for _, g := range r.admitted(j, d) {
-			if useful && freed >= enough && !j.waiting[g.group] {
+			if useful && freed >= enough && !j.waiting[g.index] {
 				break
 			}
 			// An urgent move goes beyond the ceiling only as far as it must.
 			if o.size+price.now(g) > d.room(j.limit()) || useful && j.urgent && grown+price.grown(g) > d.room(ceiling) {
 				continue
 			}
-			o.groups[g.group] = true
+			o.groups[g.index] = true
 			o.size, grown, freed = o.size+price.now(g), grown+price.grown(g), freed+g.shared
-			useful = useful || j.helps(g.group, freed)
+			useful = useful || j.helps(g.index, freed)
 		}
 		return o, useful
 	})

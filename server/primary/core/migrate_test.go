@@ -217,7 +217,7 @@ func TestMoveLosesTheNewDisk(t *testing.T) {
 	cn := m.open()
 	m.tick(20)
 	if len(m.held) != 1 {
-		t.Fatal("no MoveRun", m.log)
+		t.Fatal("no MoveExtentGroup", m.log)
 	}
 	m.ops = nil
 	r := m.write(cn, 0)
@@ -246,7 +246,7 @@ func TestMoveLosesTheNewDisk(t *testing.T) {
 
 // An extent group is allocated on a migration's target disk, which fails while another disk is
 // being sealed.
-func TestMoveAndBirthShareADiskThatFails(t *testing.T) {
+func TestMoveAndAllocationShareADiskThatFails(t *testing.T) {
 	m := byHand(t, moveOf(3, 4, 0), []ExtentGroup{{0, []block.DiskID{numbered(1), numbered(2), numbered(3)}}}, 1, 2, 3)
 	m.replace = func() (ExtentGroup, error) {
 		return ExtentGroup{0, []block.DiskID{numbered(1), numbered(2), numbered(4)}}, nil

@@ -23,8 +23,8 @@ func retain(c *storagev1.StorageClass) {
 	c.ReclaimPolicy = &policy
 }
 
-// testCluster looks up a Gabion volume by name.
-func testCluster(ctx context.Context, name string) (*metapb.GetVolumeResponse, error) {
+// getVolume looks up a Gabion volume by name.
+func getVolume(ctx context.Context, name string) (*metapb.GetVolumeResponse, error) {
 	return there.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
 }
 
@@ -133,7 +133,7 @@ func TestKilledBeforeVolumeIsKnown(t *testing.T) {
 	name := "pvc-" + string(s.claims[0])
 	var made *metapb.GetVolumeResponse
 	s.until("the cell has no volume", func(ctx context.Context) (err error) {
-		made, err = testCluster(ctx, name)
+		made, err = getVolume(ctx, name)
 		return err
 	})
 	there.Driver.Provisioner.Stop()
@@ -175,7 +175,7 @@ func (s *space) forbidVolumes() (allow func()) {
 
 // While all servers are down, the claim's event says so. The volume is created when they return,
 // and nothing that existed is lost (B148).
-func TestB148CellIsDown(t *testing.T) {
+func TestB148ClusterIsDown(t *testing.T) {
 	s := newSpace(t)
 	class := s.class(nil)
 	s.claim("before", class, "1Gi")
@@ -213,7 +213,7 @@ func TestB115ServerIsDown(t *testing.T) {
 
 // gone returns an error unless the Gabion cluster has no volume of that name.
 func gone(ctx context.Context, name string) error {
-	_, err := testCluster(ctx, name)
+	_, err := getVolume(ctx, name)
 	if errors.Is(err, block.ErrNotFound) {
 		return nil
 	}

@@ -8,14 +8,14 @@ import (
 
 func replicaFaults() []lab.Scenario {
 	return []lab.Scenario{
-		{Name: "member/failing-disk", Run: replicaDisk, Once: true, Timeout: 5 * time.Minute},
+		{Name: "member/failing-disk", Run: failingReplicaDisk, Once: true, Timeout: 5 * time.Minute},
 	}
 }
 
-// replicaDisk: a disk of a server other than the primary fails under load. Clients see no error or
+// failingReplicaDisk: a disk of a server other than the primary fails under load. Clients see no error or
 // long pause. Once the disk is repaired the replica is resynced, including writes that the disk
 // falsely acknowledged.
-func replicaDisk(t *lab.T) {
+func failingReplicaDisk(t *lab.T) {
 	t.LoadDriver()
 	servers := t.NewRacks()
 	primary, victim := servers[0], servers[2]

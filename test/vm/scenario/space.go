@@ -135,8 +135,8 @@ func hugeVolume(t *lab.T) {
 
 func allocated(t *lab.T, s *lab.Server, v *lab.Volume) string {
 	var view struct {
-		Born json.Number `json:"born_extents"`
+		Allocated json.Number `json:"born_extents"`
 	}
 	t.Check(json.Unmarshal([]byte(s.CLI("volume", "show", v.ID, "-o", "json")), &view), "volume show")
-	return view.Born.String()
+	return view.Allocated.String()
 }

@@ -89,7 +89,7 @@ func (c *clone) writeIndex(f vfs.File, hasLayout bool) error {
 // newRecord returns the first record of an extent in the new image.
 func (c *clone) newRecord(e block.ExtentIndex, data *datafile.Finder) (s index.Slot, err error) {
 	g := c.disk.Geometry
-	behind, wasSuspect := c.DirtyExtents(e)
+	behind, wasSuspect := c.DirtyBits(e)
 	s = index.Slot{Extent: e, Flags: index.Present, AllocatedAt: c.Generation, Behind: behind}
 	var at int64 // any extent of a logged snapshot may have data
 	if !c.Snapshot {

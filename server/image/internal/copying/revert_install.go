@@ -100,7 +100,7 @@ func (r *revert) renewRecord(old index.Slot) index.Slot {
 		s.Flags |= index.Kept
 		return s
 	}
-	behind, _ := r.DirtyExtents(s.Extent)
+	behind, _ := r.DirtyBits(s.Extent)
 	if s.Flags |= index.Present; behind != 0 {
 		s.Flags, s.Behind = s.Flags|index.Written, s.Behind|behind
 	}

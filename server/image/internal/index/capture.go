@@ -150,8 +150,8 @@ func (c *Capture) Extents(yield func(block.ExtentIndex) bool) {
 	}
 }
 
-// DirtyExtents returns the behind bits of an extent that it takes, and whether that was suspect.
-func (c *Capture) DirtyExtents(e block.ExtentIndex) (behind uint64, isSuspect bool) {
+// DirtyBits returns the behind bits of an extent that it takes, and whether that was suspect.
+func (c *Capture) DirtyBits(e block.ExtentIndex) (behind uint64, isSuspect bool) {
 	g, n := c.group(e), e%slotsPerPage
 	return g.behind[n], g.suspect>>n&1 != 0
 }
