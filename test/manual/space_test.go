@@ -17,6 +17,7 @@ func TestMarksOfThePageOnSpace(t *testing.T) {
 	want := []string{
 		percent(fill.LowWater), percent(fill.HighWater), percent(fill.Limit), margin,
 		percent(fill.HighWater - fill.Margin), percent(fill.Limit - fill.Margin), percent(fill.HighWater + fill.Margin),
+		percent(fill.HighWater - fill.Margin), // for deleted volumes
 	}
 	if got := captures(regexp.MustCompile(`([\d.]+(?:%| points))`), page); !slices.Equal(got, want) {
 		t.Errorf("the page has the percentages %q, want %q", got, want)
