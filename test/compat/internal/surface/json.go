@@ -67,7 +67,8 @@ type Shape struct {
 	Fields Surface
 }
 
-// Shapes returns the shapes of a package's struct types that have JSON tags.
+// Shapes returns the shapes of a package's struct types that have JSON tags. It omits generated protobuf
+// messages, because Gabion never encodes one as JSON.
 func Shapes(info *types.Info) (shapes []Shape) {
 	names := map[types.Type]string{}
 	for _, object := range info.Defs {
@@ -76,7 +77,10 @@ func Shapes(info *types.Info) (shapes []Shape) {
 		}
 	}
 	for expr, typed := range info.Types {
-		if _, ok := expr.(*ast.StructType); ok && strings.Contains(typed.Type.String(), `json:\"`) {
+		if _, ok := expr.(*ast.StructType); !ok {
+			continue
+		}
+		if text := typed.Type.String(); strings.Contains(text, `json:\"`) && !strings.Contains(text, `protobuf:\"`) {
 			shape := Shape{cmp.Or(names[typed.Type], "struct"), Surface{}}
 			shape.Fields.addType("", typed.Type, nil)
 			shapes = append(shapes, shape)
