@@ -72,7 +72,7 @@ func (n *Node) Pilot(ctx context.Context, app Application) {
 // pilotTerm runs autopilot for one term.
 func (n *Node) pilotTerm(ctx context.Context, app Application, term Leadership) {
 	t := n.config.Timing
-	p := &pilot{node: n, app: app}
+	p := &pilot{node: n, app: app, previous: &autopilot.State{}}
 	votes := promoter{stable: t.Stable, members: func() []hraft.Server { return n.raft.GetConfiguration().Configuration().Servers }}
 	votes.registered = func() int { return len(app.Servers()) }
 	auto := autopilot.New(piloted{n.raft, n}, p, autopilot.WithPromoter(votes), autopilot.WithLogger(newLogger(n.config.Log, "autopilot")),
@@ -102,8 +102,9 @@ func (n *Node) pilotTerm(ctx context.Context, app Application, term Leadership) 
 
 // pilot implements autopilot.ApplicationIntegration.
 type pilot struct {
-	node *Node
-	app  Application
+	node     *Node
+	app      Application
+	previous *autopilot.State // the last survey; only NotifyState uses it
 }
 
 // admit adds servers that an earlier leader registered but did not add, and corrects addresses.
@@ -136,8 +137,17 @@ func (p *pilot) AutopilotConfig() *autopilot.Config {
 	}
 }
 
-// NotifyState implements autopilot.ApplicationIntegration.
-func (p *pilot) NotifyState(*autopilot.State) {}
+// NotifyState implements autopilot.ApplicationIntegration. It dates each change of health, before the
+// library publishes the survey. raft-autopilot 0.3.0 compares a server's new health with itself, and
+// never renews StableSince: one missed survey would make a voter dead.
+func (p *pilot) NotifyState(survey *autopilot.State) {
+	for id, server := range survey.Servers {
+		if before := p.previous.Servers[id]; before != nil && before.Health.Healthy != server.Health.Healthy {
+			server.Health.StableSince = time.Now()
+		}
+	}
+	p.previous = survey
+}
 
 // KnownServers implements autopilot.ApplicationIntegration.
 func (p *pilot) KnownServers() map[hraft.ServerID]*autopilot.Server {

@@ -247,6 +247,27 @@ func TestB115VotersDie(t *testing.T) {
 	}
 }
 
+// A voter keeps its vote through a short failure, and a returning server proves itself before it
+// gets a vote. A slow machine only lengthens both waits.
+func TestVotesFollowOnlyLastingChanges(t *testing.T) {
+	t.Parallel()
+	f := newFleet(t, "r1", "r2", "r3", "r4", "r5")
+	f.counted(5, 0)
+	first := f.voter()
+	second, timing := f.voter(first), f.configs[first].Timing
+	change := func(verb string, act func(name string), voters int) {
+		began := time.Now()
+		act(first)
+		act(second)
+		f.counted(voters, 5-voters)
+		if took := time.Since(began); took < timing.Stable-timing.Survey {
+			t.Errorf("the votes changed %v after two servers %s, want %v", took, verb, timing.Stable)
+		}
+	}
+	change("stopped", f.stop, 3)
+	change("started", f.start, 5)
+}
+
 // H82: two of three voters in one rack, until there is a server in another.
 func TestH82VotersAreSpreadOverRacks(t *testing.T) {
 	t.Parallel()
