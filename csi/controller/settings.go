@@ -118,7 +118,7 @@ func choices(p metapb.PolicyParameter) string {
 func canonical(p metapb.PolicyParameter, value string) (string, bool) {
 	typed := strings.TrimSpace(value)
 	if p.Key == kms.KeyID {
-		return typed, kms.ValidKeyID(typed)
+		return typed, kms.ValidName(typed)
 	}
 	typed = p.Respell(typed)
 	value = strings.ToLower(typed)

@@ -57,7 +57,7 @@ func parseHeader(dump []byte) (header, error) {
 		var t storedToken
 		err := json.Unmarshal(text, &t) // a bad token must not stop a passphrase from working
 		h.foreignToken = t.Type != tokenType
-		if err == nil && !h.foreignToken && kms.ValidKeyID(t.KeyID) && t.Ciphertext.Version() > 0 {
+		if err == nil && !h.foreignToken && kms.ValidName(t.KeyID) && t.Ciphertext.Version() > 0 {
 			h.token = t.token
 		}
 	}

@@ -57,7 +57,7 @@ func (a *Attacher) secretsOf(secret map[string]string, keyID string) (s secrets,
 		return s, err
 	}
 	for _, name := range s.accepted {
-		if !kms.ValidKeyID(name) {
+		if !kms.ValidName(name) {
 			return s, fmt.Errorf("%w: %.80q is not the name of a transit key: correct kmsKeyId, or %s or %sNAME in the Secret",
 				block.ErrInvalid, name, previousIDsKey, nextIDPrefix)
 		}

@@ -18,8 +18,9 @@ const (
 
 var keyName = regexp.MustCompile(`^\w([\w.-]{0,126}\w)?$`)
 
-// ValidKeyID reports whether a transit key can have the name. It is then safe in a URL's path.
-func ValidKeyID(name string) bool { return keyName.MatchString(name) }
+// ValidName reports whether a transit key, or a segment of a mount or a namespace, can have the name.
+// The name is then safe in a URL's path.
+func ValidName(name string) bool { return keyName.MatchString(name) }
 
 // NamesKeys reports whether a key of a volume context or a Secret holds names of transit keys.
 // These are not secret, and errors must show them.

@@ -62,7 +62,7 @@ func New(secret map[string]string, logins *Logins) (*Client, error) {
 	c.mount = cmp.Or(strings.Trim(get(mountKey), "/"), "transit")
 	c.authMount = cmp.Or(strings.Trim(get(authMountKey), "/"), "approle")
 	for key, path := range map[string]string{namespaceKey: c.namespace, mountKey: c.mount, authMountKey: c.authMount} {
-		if path != "" && slices.ContainsFunc(strings.Split(path, "/"), func(s string) bool { return !kms.ValidKeyID(s) }) {
+		if path != "" && slices.ContainsFunc(strings.Split(path, "/"), func(s string) bool { return !kms.ValidName(s) }) {
 			return nil, invalid(key, "must be a path of names with letters, digits, underscores, hyphens and dots")
 		}
 	}

@@ -150,7 +150,7 @@ func FuzzSettings(f *testing.F) {
 	f.Add("http://[::1]", "..", "a?b")
 	f.Fuzz(func(t *testing.T, address, mount, name string) {
 		c, err := New(secret{addressKey: address, mountKey: mount, tokenKey: "t"}, new(Logins))
-		if err != nil || !kms.ValidKeyID(name) {
+		if err != nil || !kms.ValidName(name) {
 			return
 		}
 		path := "/v1/" + c.mount + "/decrypt/" + name
