@@ -26,7 +26,7 @@ type Server struct {
 	Rack    string
 	Address string // of its raft port
 	Alive   bool   // sent a heartbeat recently
-	Leaving bool   // is about to be removed, so another server should take its vote
+	Leaving bool   // is about to be removed or keeps failing, so another server should take its vote
 }
 
 // Progress is a server's own report of its replication progress.
@@ -137,9 +137,9 @@ func (p *pilot) AutopilotConfig() *autopilot.Config {
 	}
 }
 
-// NotifyState implements autopilot.ApplicationIntegration. It dates each change of health, before the
-// library publishes the survey. raft-autopilot 0.3.0 compares a server's new health with itself, and
-// never renews StableSince: one missed survey would make a voter dead.
+// NotifyState implements autopilot.ApplicationIntegration. It dates each change of health, because
+// raft-autopilot 0.3.0 compares a server's new health with itself and never renews StableSince: one
+// missed survey would make a voter dead. The library holds the survey's lock during this call.
 func (p *pilot) NotifyState(survey *autopilot.State) {
 	for id, server := range survey.Servers {
 		if before := p.previous.Servers[id]; before != nil && before.Health.Healthy != server.Health.Healthy {

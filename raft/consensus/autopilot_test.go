@@ -247,8 +247,8 @@ func TestB115VotersDie(t *testing.T) {
 	}
 }
 
-// A voter keeps its vote through a short failure, and a returning server proves itself before it
-// gets a vote. A slow machine only lengthens both waits.
+// Votes change only after servers have been down, or back, for Timing.Stable. A slow machine only
+// lengthens both waits.
 func TestVotesFollowOnlyLastingChanges(t *testing.T) {
 	t.Parallel()
 	f := newFleet(t, "r1", "r2", "r3", "r4", "r5")
@@ -260,7 +260,7 @@ func TestVotesFollowOnlyLastingChanges(t *testing.T) {
 		act(first)
 		act(second)
 		f.counted(voters, 5-voters)
-		if took := time.Since(began); took < timing.Stable-timing.Survey {
+		if took := time.Since(began); took < timing.Stable {
 			t.Errorf("the votes changed %v after two servers %s, want %v", took, verb, timing.Stable)
 		}
 	}

@@ -83,7 +83,8 @@ func (l Losses) survives() bool { return len(l.Fatal) == 0 && l.Servers >= 0 }
 
 // electorate returns the best set of voters for a cluster size: first the most tolerated failures,
 // then survival of any one rack's failure, then the fewest leaving servers, then the fewest
-// changes. It includes the leader unless that is leaving, and promotes only fit servers.
+// changes, then the fewest unhealthy servers. It includes the leader unless that is leaving, and
+// promotes only fit servers.
 //
 // Non-voters of one rack are interchangeable, so it enumerates only the subsets of current voters
 // and fills up the rest.
@@ -205,6 +206,15 @@ func (o *option) leaving() (n int) {
 	return n
 }
 
+func (o *option) unhealthy() (n int) {
+	for _, e := range o.set {
+		if !e.Healthy {
+			n++
+		}
+	}
+	return n
+}
+
 func (o *option) better(than *option) bool {
 	switch {
 	case o.losses.Servers != than.losses.Servers:
@@ -217,6 +227,8 @@ func (o *option) better(than *option) bool {
 		return o.leaving() < than.leaving()
 	case o.changes != than.changes:
 		return o.changes < than.changes
+	case o.unhealthy() != than.unhealthy():
+		return o.unhealthy() < than.unhealthy()
 	}
 	return slices.Compare(o.names(), than.names()) < 0
 }

@@ -74,6 +74,7 @@ func TestElectorate(t *testing.T) {
 		{"racks never cost tolerance", "A1* B1 C1 D1 E1 f2", "a b c d e", ""},
 		{"the leader stays", "A1 B1* C2 d3", "b c d", "+d -a"},
 		{"a server left: four", "A1* B2 C3 D4", "a b c", "-d"},
+		{"a server left while another restarts", "A1* B2+ C3 D4", "a c d", "-b"},
 		{"too few left", "A1* B2", "a", "-b"},
 	} {
 		list := electors(c.servers)

@@ -30,7 +30,9 @@ func (s *raftServers) Servers() (list []consensus.Server) {
 			continue
 		}
 		list = append(list, consensus.Server{
-			Name: n.GetName(), Rack: n.GetRack(), Address: n.GetRaftAddress(), Alive: s.nodes.HeardRecently(n.GetName()), Leaving: leaving[n.GetName()],
+			Name: n.GetName(), Rack: n.GetRack(), Address: n.GetRaftAddress(), Alive: s.nodes.HeardRecently(n.GetName()),
+			// A flapping server is never unhealthy for long enough to lose its vote as a dead one.
+			Leaving: leaving[n.GetName()] || s.nodes.Flapping(n.GetName()),
 		})
 	}
 	return list

@@ -134,8 +134,8 @@ func TestAdviceForARackOfTwoNodes(t *testing.T) {
 	c := startWithVolume(t, "4MiB", rig.Spec{Flags: []string{"--rebuild-after", "0", "--scrub-interval", "5s"}})
 	n1, n3 := c.Servers[0], c.Servers[2]
 	writeNoise(t, connect(t, n1, c.uris), 1, 0, mib)
+	c.AwaitVoters(t) // before n4 joins, so that the quorum survives its rack
 	n4 := c.AddWith(t, cluster.Options{Rack: n3.Rack, Disks: []string{}})
-	c.AwaitVoters(t)
 	n3.Kill()
 	n4.Kill()
 	c.AddWith(t, cluster.Options{Disks: []string{}})
