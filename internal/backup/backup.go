@@ -73,12 +73,15 @@ type Backup struct {
 	Data       int64     `json:"data_bytes"`     // size of its non-zero chunks, shared ones included
 	Read       int64     `json:"read_bytes"`     // read from the snapshot, over all attempts
 	Uploaded   int64     `json:"uploaded_bytes"` // written to the store, over all attempts
-	// Suspect means that damage was found in this backup, or in one that may share chunks with it.
-	// No new backup builds on it.
+	// Suspect means that the backup uses an object that was found damaged. In a backup of an earlier
+	// release, it means only that the backup may use one.
 	Suspect bool   `json:"suspect,omitempty"`
 	Problem string `json:"problem,omitempty"` // why it is Unreadable
 	Missing Ranges `json:"missing,omitempty"` // what an Incomplete backup lacks
 }
+
+// Good reports whether a backup can be restored, as far as its records tell.
+func (b Backup) Good() bool { return b.State == Finished && !b.Suspect }
 
 // Change is a range of a snapshot that may differ from an earlier one.
 type Change struct {

@@ -20,6 +20,7 @@ type builder struct {
 	savedOn  time.Time
 	uploads  sync.Map // from digest to *sharedUpload, in the open shard
 	progress Progress
+	damaged  damageSet // the objects that the finished index must not use
 
 	// These serve a backup that may patch its base.
 	patching bool
@@ -38,7 +39,10 @@ type sharedUpload struct {
 func (b *builder) build(ctx context.Context, baseSnapshotID string) (ref, error) {
 	b.buffers = make(chan []byte, b.r.workers)
 	b.work, b.savedOn = newPipeline(ctx, b.r.workers), time.Now()
-	err := b.applyChanges(ctx, baseSnapshotID)
+	err := b.applyChanges(ctx, baseSnapshotID, b.snapshot.Size)
+	if err == nil {
+		err = b.repair(ctx)
+	}
 	b.work.stop()
 	var root ref
 	if err == nil {
@@ -52,7 +56,8 @@ func (b *builder) build(ctx context.Context, baseSnapshotID string) (ref, error)
 	return root, err
 }
 
-func (b *builder) applyChanges(ctx context.Context, since string) error {
+// applyChanges stores the changes from the chunk b.next to the offset end.
+func (b *builder) applyChanges(ctx context.Context, since string, end int64) error {
 	if err := b.report(b.next * chunkSize); err != nil {
 		return err
 	}
@@ -63,7 +68,7 @@ func (b *builder) applyChanges(ctx context.Context, since string) error {
 			since = ""
 		}
 	}
-	p := planner{size: b.snapshot.Size, relative: since != "", next: b.next, do: func(s step) error { return b.apply(ctx, s) }}
+	p := planner{size: end, relative: since != "", next: b.next, do: func(s step) error { return b.apply(ctx, s) }}
 	if b.patching = p.relative && b.backup.mayPatch(); b.patching {
 		p.touch = b.touch
 	}
@@ -149,7 +154,7 @@ func (b *builder) upload(ctx context.Context, c *chunkUpload) (err error) {
 		c.entry = entry{}
 		return nil
 	}
-	if hash := b.r.codec.digest(content); hash != c.entry.hash {
+	if hash := b.r.codec.digest(content); hash != c.entry.hash || b.isDamaged(uint32(c.chunk/shardChunks), c.entry.ref) {
 		c.entry = entry{ref{b.backup.id.owner, hash}, uint32(len(content))}
 		c.uploaded, err = b.writeData(ctx, place(c.chunk/shardChunks), c.entry.ref, content)
 	}
@@ -235,7 +240,10 @@ func (b *builder) openShard(ctx context.Context, shard uint32) (err error) {
 	}
 	x := shardIndex{chunks: table{}}
 	if e, ok := b.root[shard]; ok {
-		if x, err = b.r.readShard(ctx, b.backup.id.group, shard, e.ref, b.snapshot.Size); err != nil {
+		if x, err = b.r.readShard(ctx, b.backup.id.group, shard, e.ref, b.snapshot.Size); isDamage(err) {
+			x, err = b.openRebuilt(ctx, shard)
+		}
+		if err != nil {
 			return err
 		}
 	}

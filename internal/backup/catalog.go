@@ -31,24 +31,27 @@ type Catalog struct {
 type brief struct {
 	id             string
 	state          State
+	chain          backupID
+	suspect        bool
 	volume, member unique.Handle[Snapshot]
 	takenAt        time.Time
 	position       succession.Position
 }
 
-func briefOf(b Backup) *brief {
+func briefOf(k known) *brief {
+	b := k.public()
 	volume := Snapshot{
 		ClusterID: b.ClusterID, VolumeID: b.VolumeID, Schedule: b.Schedule, ClaimNamespace: b.ClaimNamespace, ClaimName: b.ClaimName,
 		Origin: b.Origin, Place: succession.Place{Follows: b.Follows, FormerClaim: b.FormerClaim},
 	}
 	member := Snapshot{GroupID: b.GroupID, GroupSize: b.GroupSize, GroupOmitted: b.GroupOmitted}
-	return &brief{b.ID, b.State, unique.Make(volume), unique.Make(member), b.TakenAt, b.Position}
+	return &brief{b.ID, b.State, k.chain(), b.Suspect, unique.Make(volume), unique.Make(member), b.TakenAt, b.Position}
 }
 
 func (b *brief) backup() Backup {
 	s, member := b.volume.Value(), b.member.Value()
 	s.TakenAt, s.Position, s.GroupID, s.GroupSize, s.GroupOmitted = b.takenAt, b.position, member.GroupID, member.GroupSize, member.GroupOmitted
-	return Backup{ID: b.id, State: b.state, Snapshot: s}
+	return Backup{ID: b.id, State: b.state, Snapshot: s, Suspect: b.suspect}
 }
 
 // catalogBatch bounds the whole records that Refresh holds at once.
@@ -68,7 +71,8 @@ func (c *Catalog) Refresh(ctx context.Context, r *Repository, progress func()) e
 	next := Catalog{VolumeID: c.VolumeID, repository: r.ID(), briefs: map[string]*brief{}}
 	unread := slices.DeleteFunc(listed.started(), func(id backupID) bool {
 		b := c.briefs[id.String()]
-		if b == nil || b.state != Finished || c.repository != next.repository || !listed.has(id, manifestRecord) {
+		if b == nil || b.state != Finished || c.repository != next.repository || !listed.has(id, manifestRecord) ||
+			b.suspect != listed.has(b.chain, suspectRecord) {
 			return false
 		}
 		next.briefs[b.id] = b
@@ -83,7 +87,7 @@ func (c *Catalog) Refresh(ctx context.Context, r *Repository, progress func()) e
 			if b := k.public(); b.State == Unreadable {
 				next.unreadable = append(next.unreadable, b)
 			} else {
-				next.briefs[b.ID] = briefOf(b)
+				next.briefs[b.ID] = briefOf(k)
 			}
 		}
 		if progress != nil {
@@ -135,6 +139,13 @@ func (c *Catalog) History(claim string) []succession.Backup {
 		}
 	}
 	return History(c.list(slices.Collect(maps.Keys(needed))), claim)
+}
+
+// Clone returns a catalog that shares no mutable state with c.
+func (c *Catalog) Clone() *Catalog {
+	clone := &Catalog{VolumeID: c.VolumeID, repository: c.repository, briefs: maps.Clone(c.briefs), unreadable: c.unreadable}
+	clone.index()
+	return clone
 }
 
 // Forget drops a backup that the caller has deleted.

@@ -14,8 +14,10 @@ import (
 )
 
 const (
-	magic     = "GBK1"
-	codecJobs = 4 // compressions or decompressions at once; each holds a few MiB
+	magic = "GBK1"
+	// leastStored is less than the size of any envelope.
+	leastStored = len(magic) + sha256.Size
+	codecJobs   = 4 // compressions or decompressions at once; each holds a few MiB
 )
 
 type digest [sha256.Size]byte

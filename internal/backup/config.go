@@ -105,7 +105,7 @@ func parseConfig(data []byte) (config, error) {
 		return config{}, damaged(configKey, "has an invalid field")
 	}
 	if e := c.Encryption; e != nil && (e.Cost < 1 || e.Cost > maxCost || len(e.Salt) != saltSize || !bytes.Equal(e.Checksum, e.sum())) {
-		return config{}, damaged(configKey, "has invalid encryption parameters; replace it with its copy in config-copies/")
+		return config{}, damaged(configKey, "has invalid encryption parameters")
 	}
 	return c, nil
 }
@@ -117,8 +117,8 @@ func (c config) write(ctx context.Context, s store, put func(context.Context, st
 		return err
 	}
 	data = append(data, '\n')
-	if e := c.Encryption; e != nil { // without the salt, the key would decrypt nothing
-		if err := s.put(ctx, fmt.Sprintf("config-copies/%x.json", e.Salt[:8]), data); err != nil {
+	if c.Encryption != nil { // without the salt, the key would decrypt nothing
+		if err := s.put(ctx, c.copyKey(data), data); err != nil {
 			return err
 		}
 	}

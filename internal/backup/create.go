@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -21,7 +22,10 @@ type CreateOptions struct {
 	// AllowIncomplete stores zeros for the source's lost blocks. If there are any, Create returns
 	// an Incomplete backup together with an *IncompleteError.
 	AllowIncomplete bool
-	Progress        ProgressFunc
+	// ScrubInterval is the time in which successive backups read back all their data, and compare it
+	// with their snapshots. With 0, a backup reads nothing back.
+	ScrubInterval time.Duration
+	Progress      ProgressFunc
 }
 
 // errAgain means that the repository changed, and that a new attempt will choose differently.
@@ -29,14 +33,33 @@ var errAgain = errors.New("start again")
 
 // Create backs up a snapshot, building on the newest suitable backup of its volume. If a backup of
 // the same snapshot and schedule is unfinished, Create resumes it. If one is finished, Create
-// returns it, unless options.Full is set.
+// returns it, unless options.Full is set. If the scrub of the finished backup finds damage, Create
+// makes another backup of the snapshot.
 func (r *Repository) Create(ctx context.Context, snapshot Snapshot, source Source, options CreateOptions) (Backup, error) {
 	if err := snapshot.validate(); err != nil {
 		return Backup{}, err
 	}
 	c := creation{r: r, snapshot: snapshot, source: source, options: options}
+	var last Progress
+	c.options.Progress = func(p Progress) error {
+		last = p
+		return options.Progress.Report(p)
+	}
+	scrubbed := func(p Progress) error {
+		sum := last
+		sum.Data += p.Data
+		return options.Progress.Report(sum)
+	}
 	for range maxAttempts {
 		k, err := c.attempt(ctx)
+		if err == nil && k.salvage == nil && options.ScrubInterval > 0 {
+			switch err = r.scrub(ctx, k, source, options.ScrubInterval, scrubbed); {
+			case isDamage(err):
+				err = errAgain
+			case errors.Is(err, errDiffers): // the source has omitted a change, so no base can be trusted
+				c.options.Full, err = true, cmp.Or(r.markSuspect(ctx, k, anyObject), errAgain)
+			}
+		}
 		if err == nil {
 			return k.public(), k.missing().Err()
 		}
@@ -64,7 +87,7 @@ func (c creation) attempt(ctx context.Context) (known, error) {
 	c.snapshot.Follows, c.catalog = c.snapshot.follows(all), slices.Clone(all)
 	slices.Reverse(all)
 	all = slices.DeleteFunc(all, func(k known) bool {
-		return k.suspect || k.VolumeID != c.snapshot.VolumeID || k.Size > c.snapshot.Size
+		return k.VolumeID != c.snapshot.VolumeID || k.Size > c.snapshot.Size
 	})
 	for _, k := range all {
 		if k.state == Finished && c.same(k) && !c.options.Full {
@@ -77,7 +100,7 @@ func (c creation) attempt(ctx context.Context) (known, error) {
 		}
 		// Without a checkpoint, nothing shows that its base was protected in time.
 		if saved, err := c.r.readCheckpoint(ctx, k); err == nil {
-			return c.resume(ctx, k, saved)
+			return c.run(ctx, k, saved)
 		} else if !isDamage(err) {
 			return known{}, err
 		}
@@ -93,41 +116,30 @@ func (c creation) attempt(ctx context.Context) (known, error) {
 	return c.run(ctx, k, saved)
 }
 
+// same reports whether Create may resume or return a backup.
 func (c creation) same(k known) bool {
-	return k.SnapshotID == c.snapshot.SnapshotID && k.Schedule == c.snapshot.Schedule && k.Size == c.snapshot.Size &&
+	return !k.suspect && k.SnapshotID == c.snapshot.SnapshotID && k.Schedule == c.snapshot.Schedule && k.Size == c.snapshot.Size &&
 		c.snapshot.groupRecordedIn(k)
 }
 
 // reuse checks that a finished backup of the snapshot is still complete.
 func (c creation) reuse(ctx context.Context, k known) error {
-	now, err := c.r.loadChecked(ctx, k.id)
+	now, err := c.r.load(ctx, k.id)
 	if err == nil && now.state != Finished {
 		return errAgain
 	}
 	if err == nil {
-		_, err = c.presentRoot(ctx, k)
+		err = c.r.check(ctx, k, slices.Clone, c.options.Progress)
 	}
 	if err == nil {
 		err = c.r.checkAlive(ctx, k.id)
 	}
-	if err != nil {
-		return c.abandon(ctx, k, err)
+	if errors.Is(err, block.ErrCorrupt) || errors.Is(err, block.ErrNotFound) {
+		return errAgain
+	} else if err != nil {
+		return err
 	}
 	return c.options.Progress.Report(Progress{ID: k.ID, Offset: k.Size, Size: k.Size})
-}
-
-// presentRoot returns the index of a finished backup, if all its objects exist.
-func (c creation) presentRoot(ctx context.Context, k known) (table, error) {
-	root, err := c.r.readRoot(ctx, k.id.group, *k.Root, k.Size)
-	if err != nil {
-		return nil, err
-	}
-	return root, c.r.checkPresent(ctx, k.id.group, root, k.Size, c.checking)
-}
-
-// checking reports that the backup is alive before its first chunk, which can take many minutes.
-func (c creation) checking() error {
-	return c.options.Progress.Report(Progress{Size: c.snapshot.Size})
 }
 
 // abandon returns errAgain if the cause means that the backup k was deleted or is damaged, so that
@@ -136,7 +148,7 @@ func (c creation) abandon(ctx context.Context, k known, cause error) error {
 	if isDamage(cause) {
 		now, err := c.r.load(ctx, k.id)
 		if err == nil && now.state == k.state {
-			err = c.r.markSuspect(ctx, k)
+			err = c.r.markSuspect(ctx, k, anyObject)
 		}
 		cause = err
 	}
@@ -154,6 +166,13 @@ func (c creation) chooseBase(ctx context.Context, newestFirst []known) (*known, 
 		if k.state != Finished || c.options.Full {
 			continue
 		}
+		if k.suspect {
+			if recorded, err := c.r.recordedDamage(ctx, k); err != nil {
+				return nil, err
+			} else if recorded[anyObject] {
+				continue
+			}
+		}
 		if ok, err := c.source.Comparable(ctx, k.SnapshotID); ok || err != nil {
 			return &k, err
 		}
@@ -169,20 +188,20 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 		Format: c.r.format, ID: id.String(), Snapshot: c.snapshot, StartedAt: c.r.now().UTC(), Chain: id.String(),
 	}}
 	if base != nil {
-		k.Chain, k.Base, k.BaseSnapshotID, k.Root = base.Chain, base.ID, base.SnapshotID, base.Root
+		k.Base, k.BaseSnapshotID, k.Root = base.ID, base.SnapshotID, base.Root
 		k.Format = max(k.Format, base.Format) // an older configuration may have been restored
 		if k.mayPatch() {
 			k.BaseRoot = base.Root
 		}
 	}
 	saved := checkpoint{root: table{}}
-	err := c.r.writeRecord(ctx, id, startRecord, k.record)
+	_, err := c.r.writeRecord(ctx, id, startRecord, k.record)
 	if err == nil {
 		err = c.r.replaceMarkers(ctx, id.group)
 	}
 	if err == nil && base != nil {
 		if err = c.r.checkAlive(ctx, base.id); err == nil {
-			saved.root, err = c.presentRoot(ctx, *base)
+			saved.root, err = c.r.readRoot(ctx, id.group, *base.Root, base.Size)
 		}
 		if err != nil {
 			err = c.abandon(ctx, *base, err)
@@ -199,30 +218,20 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 	return k, saved, err
 }
 
-func (c creation) resume(ctx context.Context, k known, saved checkpoint) (known, error) {
-	err := c.r.checkPresent(ctx, k.id.group, saved.root, k.Size, c.checking)
-	if err == nil {
-		err = c.r.checkShardPresent(ctx, k.id.group, saved.shard, saved.open)
-	}
-	if err != nil {
-		return known{}, c.abandon(ctx, k, err)
-	}
-	return c.run(ctx, k, saved)
-}
-
 // run uploads the rest of an unfinished backup, and finishes it.
 func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, error) {
 	if err := c.r.link(ctx, c.r.linksOf(k)); err != nil {
 		return known{}, err
 	}
-	if err := c.r.summarize(ctx, k.id.group, c.catalog); err != nil {
+	inherited, err := c.inherit(ctx, k)
+	if err != nil {
 		return known{}, err
 	}
-	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: saved.read}
+	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: saved.read, damaged: inherited}
 	root, err := b.build(ctx, k.BaseSnapshotID)
 	var missing Ranges
 	if c.options.AllowIncomplete && LostIn(err) != nil {
-		b, root, missing, err = c.buildAround(ctx, k)
+		b, root, missing, err = c.buildAround(ctx, k, inherited)
 	}
 	if isDamage(err) {
 		// Another process may have finished this backup, after which its base was collected. Only a
@@ -235,6 +244,9 @@ func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, er
 	if err == nil {
 		err = c.r.checkConfig(ctx)
 	}
+	if err == nil {
+		_ = c.r.renewCopy(ctx) // otherwise the next backup does
+	}
 	if err != nil {
 		return known{}, err
 	}
@@ -246,11 +258,61 @@ func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, er
 	if k, err = c.publish(ctx, k); err != nil {
 		return known{}, err
 	}
+	_ = c.r.summarize(ctx, k.id.group, append(c.catalog, k)) // otherwise the next backup does
 	if err := c.r.checkAlive(ctx, k.id); err != nil {
 		return known{}, err
 	}
 	_ = c.r.store.remove(ctx, k.id.record(checkpointRecord)) // otherwise it goes with the backup
+	if err := c.checkInherited(ctx, k, b.damaged); err != nil {
+		return known{}, err
+	}
 	return k, b.report(k.Size)
+}
+
+// baseOf returns the base of a backup, unless the backup has none or the base was deleted.
+func (c creation) baseOf(k known) (known, bool) {
+	i := slices.IndexFunc(c.catalog, func(base known) bool { return base.state == Finished && base.ID == k.Base })
+	if i < 0 {
+		return known{}, false
+	}
+	return c.catalog[i], true
+}
+
+// inherit gives a backup the scrub record of its base, and returns the base's recorded damage.
+func (c creation) inherit(ctx context.Context, k known) (damageSet, error) {
+	base, ok := c.baseOf(k)
+	if !ok {
+		return damageSet{}, nil
+	}
+	state, err := c.r.readScrub(ctx, base)
+	if err == nil {
+		err = c.r.writeScrub(ctx, k, state)
+	}
+	if err != nil || !base.suspect {
+		return damageSet{}, err
+	}
+	return c.r.recordedDamage(ctx, base)
+}
+
+// checkInherited passes the damage that was recorded for the base during the build on to the finished
+// backup. The process that recorded it may not have seen the manifest.
+func (c creation) checkInherited(ctx context.Context, k known, repaired damageSet) error {
+	base, ok := c.baseOf(k)
+	if !ok {
+		return nil
+	}
+	recorded, err := c.r.recordedDamage(ctx, base)
+	if maps.DeleteFunc(recorded, func(key string, _ bool) bool { return repaired[key] }); len(recorded) == 0 {
+		return err
+	}
+	used := []string{anyObject}
+	if !recorded[anyObject] {
+		used, err = c.r.damageIn(ctx, k, recorded)
+	}
+	if err != nil || len(used) == 0 {
+		return err
+	}
+	return cmp.Or(c.r.markSuspect(ctx, k, used...), errAgain)
 }
 
 // publish writes the manifest, unless another process has finished the backup. With patches, the two
@@ -266,5 +328,7 @@ func (c creation) publish(ctx context.Context, k known) (known, error) {
 			return k, err
 		}
 	}
-	return k, c.r.writeRecord(ctx, k.id, manifestRecord, k.record)
+	manifest, err := c.r.writeRecord(ctx, k.id, manifestRecord, k.record)
+	k.copy = summarized{ID: k.ID, Manifest: manifest}
+	return k, err
 }

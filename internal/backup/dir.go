@@ -12,7 +12,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"syscall"
 
 	"github.com/gabion-storage/gabion/internal/atomicfile"
@@ -23,27 +22,27 @@ import (
 // changes files only through an os.Root, since a user who may write to the repository can leave
 // links in it for root to follow.
 type dirStore struct {
-	root       string
-	gate       gate
-	identity   fs.FileInfo // of root when it was opened; an unmount changes it
-	access     access
-	configured atomic.Bool // the configuration has been seen
+	root   string
+	gate   gate
+	access access
+	id     string // of the repository; empty until that is open
 }
 
-// attached fails if the file system went away, so that its objects do not count as missing. A share
-// in trouble may keep its root and show nothing in it.
+// attached fails unless the directory still shows the repository's configuration. Otherwise the
+// objects of an unmounted share would count as missing, and new ones would go to its mount point.
 func (d *dirStore) attached() error {
-	expected := d.configured.Load()
-	_, err := os.Stat(d.path(configKey))
-	if err == nil {
-		d.configured.Store(true)
+	if d.id == "" {
+		return nil
 	}
-	emptied := expected && errors.Is(err, fs.ErrNotExist)
-	if now, err := os.Stat(d.root); emptied || err != nil || !os.SameFile(now, d.identity) {
+	data, err := os.ReadFile(d.path(configKey))
+	if c, invalid := parseConfig(data); err != nil || invalid != nil || c.identify(data) != d.id {
 		return fmt.Errorf("%w: %s was unmounted or replaced; mount it and try again", block.ErrUnavailable, d.root)
 	}
 	return nil
 }
+
+// isReadable reports whether a file is one that some user can read.
+func isReadable(info fs.FileInfo) bool { return info.Mode().IsRegular() && info.Mode()&0o444 != 0 }
 
 // unlessAbsent translates an error, and drops one that means that a file really does not exist.
 func (d *dirStore) unlessAbsent(err error) error {
@@ -58,7 +57,11 @@ func (d *dirStore) path(key string) string { return filepath.Join(d.root, key) }
 func (d *dirStore) get(ctx context.Context, key string, limit int) ([]byte, error) {
 	var data []byte
 	err := d.gate.run(ctx, func(context.Context) (err error) {
-		data, err = d.read(key, limit)
+		if data, err = d.read(key, limit); err != nil && !isDamage(err) {
+			if info, statErr := os.Lstat(d.path(key)); statErr == nil && !isReadable(info) {
+				return damaged(key, "is not a readable file")
+			}
+		}
 		return err
 	})
 	if err != nil {
@@ -117,7 +120,8 @@ func (d *dirStore) walk(ctx context.Context, prefix string, yield func(object, e
 		for _, info := range infos {
 			more := true
 			if !info.IsDir() {
-				more = yield(object{key: prefix + info.Name(), size: info.Size(), version: fmt.Sprint(info.ModTime().UnixNano(), "-", info.Size())}, nil)
+				version := fmt.Sprint(info.ModTime().UnixNano(), "-", info.Size())
+				more = yield(object{key: prefix + info.Name(), size: info.Size(), version: version, doubtful: !isReadable(info)}, nil)
 			} else if !strings.Contains(info.Name(), temporaryMark) {
 				more, err = d.walk(ctx, prefix+info.Name()+"/", yield)
 			}

@@ -4,51 +4,46 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
-	"syscall"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// openDir opens a directory. With create it makes a missing one, unless the place looks like the
-// mount point of a file system that is not mounted; force overrides that check.
-func openDir(ctx context.Context, root string, create, force bool) (*dirStore, error) {
+// openDir opens a directory. With create it makes a missing one, and with parents also its missing
+// parents.
+func openDir(ctx context.Context, root string, create, parents bool) (*dirStore, error) {
 	root, err := filepath.Abs(root)
 	if err != nil {
 		return nil, fileError(err)
 	}
 	d := &dirStore{root: root, gate: gateOf(root)}
-	if err := d.gate.run(ctx, func(context.Context) error { return d.open(create, force) }); err != nil {
+	if err := d.gate.run(ctx, func(context.Context) error { return d.open(create, parents) }); err != nil {
 		return nil, err
 	}
 	return d, nil
 }
 
-func (d *dirStore) open(create, force bool) (err error) {
-	if create && !force {
-		if err := refuseBareMountPoint(d.root); err != nil {
-			return err
-		}
-	}
+func (d *dirStore) open(create, parents bool) error {
+	find, parent := os.Stat, filepath.Dir(d.root)
 	if create {
-		if _, err := makeRoot(d.root); err != nil {
-			return fileError(err)
+		if _, err := os.Stat(parent); errors.Is(err, fs.ErrNotExist) && !parents {
+			return fmt.Errorf(`%w: %s does not exist; mount its file system, or create it with --init ("init: true" in a targets file)`, block.ErrPrecondition, parent)
 		}
+		find = makeRoot
 	}
-	d.identity, err = os.Stat(d.root)
+	info, err := find(d.root)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return fmt.Errorf("%w: the directory does not exist; check the path, and that its file system is mounted", block.ErrNotFound)
 	case err != nil:
 		return fileError(err)
-	case !d.identity.IsDir():
+	case !info.IsDir():
 		return fmt.Errorf("%w: it is not a directory", block.ErrInvalid)
 	}
-	d.access = accessOf(d.identity)
-	return d.attached()
+	d.access = accessOf(info)
+	return nil
 }
 
 // makeRoot makes a directory and its parents, unless they exist. A new one is for the users of its
@@ -77,33 +72,4 @@ func makeRoot(dir string) (fs.FileInfo, error) {
 		return nil, err
 	}
 	return os.Stat(dir)
-}
-
-// refuseBareMountPoint examines root or, if that does not exist, its parent. An empty directory
-// with nothing mounted on it is what remains of a share that failed to mount.
-func refuseBareMountPoint(root string) error {
-	const remedy = `mount the backups' file system, or start a new repository there with --init ("init: true" in a targets file)`
-	dir := root
-	f, err := os.Open(dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		dir = filepath.Dir(root)
-		f, err = os.Open(dir)
-	}
-	if errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("%w: %s does not exist; %s", block.ErrPrecondition, dir, remedy)
-	} else if err != nil {
-		return fileError(err)
-	}
-	defer f.Close()
-	if _, err := f.Readdirnames(1); !errors.Is(err, io.EOF) {
-		return fileError(err)
-	}
-	var self, parent syscall.Stat_t
-	if err := errors.Join(syscall.Stat(dir, &self), syscall.Stat(dir+"/..", &parent)); err != nil {
-		return fileError(err)
-	}
-	if self.Dev == parent.Dev {
-		return fmt.Errorf("%w: %s is empty and nothing is mounted on it; %s", block.ErrPrecondition, dir, remedy)
-	}
-	return nil
 }

@@ -60,23 +60,6 @@ func (d *dirStore) write(ctx context.Context, key string, data []byte, publish p
 	})
 }
 
-// openRoot opens the repository for one change; a lasting descriptor would prevent an unmount. A
-// directory that has taken the repository's place counts as missing.
-func (d *dirStore) openRoot() (*os.Root, error) {
-	root, err := os.OpenRoot(d.root)
-	if err != nil {
-		return nil, err
-	}
-	info, err := root.Stat(".")
-	if err == nil && !os.SameFile(info, d.identity) {
-		err = &fs.PathError{Op: "open", Path: d.root, Err: fs.ErrNotExist}
-	}
-	if err != nil {
-		return nil, errors.Join(err, root.Close())
-	}
-	return root, nil
-}
-
 // changeError is fileError for an os.Root, whose errors have only relative names.
 func (d *dirStore) changeError(key string, err error) error {
 	// Package os does not export this error.
@@ -123,7 +106,7 @@ func (d *dirStore) writeFile(ctx context.Context, dir *os.Root, name string, dat
 }
 
 func (d *dirStore) writeOnce(ctx context.Context, key string, data []byte, publish publisher) error {
-	root, err := d.openRoot()
+	root, err := os.OpenRoot(d.root) // for one change: a lasting descriptor would prevent an unmount
 	if err != nil {
 		return err
 	}
@@ -154,7 +137,7 @@ func (d *dirStore) unlink(key string) error {
 	if err := d.attached(); err != nil {
 		return err
 	}
-	root, err := d.openRoot()
+	root, err := os.OpenRoot(d.root)
 	if err != nil {
 		return cmp.Or(d.attached(), fileError(err))
 	}

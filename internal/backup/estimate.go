@@ -57,15 +57,6 @@ func (r *Repository) Estimate(ctx context.Context, id string, m Mirror, o Update
 	return r.update(ctx, id, m, o, e)
 }
 
-// CheckPresent returns ErrCorrupt unless a backup's index is intact, and all its objects exist.
-func (r *Repository) CheckPresent(ctx context.Context, id string, progress ProgressFunc) error {
-	u, root, err := r.newUpdate(ctx, id, progress)
-	if err != nil {
-		return err
-	}
-	return u.check(r.checkPresent(ctx, u.id.group, root, u.Size, func() error { return u.report(0) }), Range{0, u.Size})
-}
-
 // samplePatches verifies some patches, and adds the space that their blocks take in a mirror.
 // Patches are sampled by themselves, because a single chunk may need all patches of its segment.
 func (u *update) samplePatches(shard uint32, patches []patch) error {

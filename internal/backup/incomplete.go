@@ -3,10 +3,7 @@ package backup
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"math"
-
-	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // maxSalvage bounds an incomplete record, which has up to maxRanges ranges.
@@ -61,14 +58,14 @@ func (k known) missing() Ranges {
 // buildAround continues from the checkpoint of a build that met a lost block, and stores zeros for
 // all such blocks. It writes no checkpoint, because a process that resumed from one would finish a
 // backup that it takes for whole.
-func (c creation) buildAround(ctx context.Context, k known) (*builder, ref, Ranges, error) {
+func (c creation) buildAround(ctx context.Context, k known, inherited damageSet) (*builder, ref, Ranges, error) {
 	saved, err := c.r.readCheckpoint(ctx, k)
 	if err != nil {
 		return nil, ref{}, nil, err
 	}
 	source := &lossySource{Source: c.source}
 	c.source = source
-	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: math.MaxInt64}
+	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: math.MaxInt64, damaged: inherited}
 	root, err := b.build(ctx, k.BaseSnapshotID)
 	return b, root, source.Lost, err
 }
@@ -87,11 +84,7 @@ func (s *lossySource) ReadAt(ctx context.Context, p []byte, offset int64) error 
 // tells a collection that the backup needs its base's objects.
 func (c creation) finishIncomplete(ctx context.Context, k known, missing Ranges) (known, error) {
 	k.salvage = &salvage{k.record, missing}
-	data, err := json.Marshal(k.salvage)
-	if err != nil {
-		return known{}, fmt.Errorf("%w: the description of backup %s: %v", block.ErrInvalid, k.id, err)
-	}
-	if _, err := c.r.write(ctx, k.id.record(incompleteRecord), data); err != nil {
+	if _, err := c.r.writeRecord(ctx, k.id, incompleteRecord, k.salvage); err != nil {
 		return known{}, err
 	}
 	return k, c.r.checkAlive(ctx, k.id)

@@ -25,6 +25,7 @@ const (
 	manifestRecord   = "manifest"
 	incompleteRecord = "incomplete"
 	suspectRecord    = "suspect"
+	scrubRecord      = "scrub"
 )
 
 // group names the backups of one volume. Only backups of one group share objects. Volumes whose
@@ -101,7 +102,7 @@ func (g group) dir(p place) string {
 func (g group) key(p place, r ref) string { return fmt.Sprintf("%s%x-%x", g.dir(p), r.owner, r.hash) }
 
 var (
-	recordPattern = regexp.MustCompile(`^backups/([0-9a-f]{8})/([0-9a-f]{16})\.(start|checkpoint|manifest|incomplete|suspect)(~[0-9]+)?$`)
+	recordPattern = regexp.MustCompile(`^backups/([0-9a-f]{8})/([0-9a-f]{16})\.(start|checkpoint|manifest|incomplete|suspect|scrub)(~[0-9]+)?$`)
 	dataPattern   = regexp.MustCompile(`^data/([0-9a-f]{8})/(root|[0-9a-f]{5})/([0-9a-f]{16})-[0-9a-f]{64}(~[0-9]+)?$`)
 )
 

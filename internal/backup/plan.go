@@ -35,9 +35,11 @@ func (p *planner) run(changes iter.Seq2[Change, error]) error {
 		if change.Offset < end || change.Length < 0 {
 			return fmt.Errorf("%w: the changed range of %d bytes at offset %d is out of order", block.ErrInvalid, change.Length, change.Offset)
 		}
-		start := min(change.Offset, p.size)
-		end = start + min(change.Length, p.size-start)
-		if start == end {
+		start := change.Offset
+		if start >= p.size {
+			break
+		}
+		if end = start + min(change.Length, p.size-start); start == end {
 			continue
 		}
 		if p.touch != nil {

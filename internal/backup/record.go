@@ -23,7 +23,7 @@ type record struct {
 	ID     string `json:"id"`
 	Snapshot
 	StartedAt      time.Time `json:"started_at"`
-	Chain          string    `json:"chain"` // the id of the full backup that its bases lead back to
+	Chain          string    `json:"chain"` // the id in the name of its suspect record
 	Base           string    `json:"base,omitempty"`
 	BaseSnapshotID string    `json:"base_snapshot_id,omitempty"`
 	// Root is the index that the record keeps alive: the backup's own in a manifest, and the base's
@@ -87,13 +87,14 @@ func (r *Repository) readRecord(ctx context.Context, id backupID, kind string) (
 	return parseRecord(id, kind, data)
 }
 
-func (r *Repository) writeRecord(ctx context.Context, id backupID, kind string, rec record) error {
+// writeRecord returns the record's content.
+func (r *Repository) writeRecord(ctx context.Context, id backupID, kind string, rec any) ([]byte, error) {
 	data, err := json.Marshal(rec)
 	if err != nil {
-		return fmt.Errorf("%w: the description of backup %s: %v", block.ErrInvalid, id, err)
+		return nil, fmt.Errorf("%w: the description of backup %s: %v", block.ErrInvalid, id, err)
 	}
 	_, err = r.write(ctx, id.record(kind), data)
-	return err
+	return data, err
 }
 
 // known is what the records say about a backup that was not deleted.
@@ -145,6 +146,9 @@ func notFound(id backupID) error {
 func (r *Repository) describe(ctx context.Context, id backupID) (known, error) {
 	k := known{id: id, state: Finished}
 	manifest, _, err := r.read(ctx, id.record(manifestRecord), maxRecord)
+	if isDamage(err) {
+		manifest, err = r.restoreManifest(ctx, id, err)
+	}
 	if err == nil {
 		k.copy = summarized{ID: id.String(), Manifest: manifest}
 		k.record, err = parseRecord(id, manifestRecord, manifest)
@@ -326,10 +330,4 @@ func (r *Repository) Get(ctx context.Context, id string) (Backup, error) {
 		return Backup{}, err
 	}
 	return k.public(), nil
-}
-
-// markSuspect keeps new backups from building on k, or on any backup that may share its chunks.
-func (r *Repository) markSuspect(ctx context.Context, k known) error {
-	_, err := r.write(ctx, k.chain().record(suspectRecord), nil)
-	return err
 }

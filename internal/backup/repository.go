@@ -19,12 +19,13 @@ const (
 // Repository is a directory or an S3 prefix with backups. It is safe for concurrent use, also by
 // several processes on several machines, and needs no closing.
 type Repository struct {
-	store  store
-	codec  *codec
-	config []byte // as it was when the repository was opened
-	id     string
-	format int
-	linked bool // every backup has its links
+	store    store
+	codec    *codec
+	config   []byte // as it was when the repository was opened
+	fromCopy bool   // the stored configuration is damaged, and could not be replaced
+	id       string
+	format   int
+	linked   bool // every backup has its links
 
 	upkeep          upkeep
 	now             func() time.Time // for information, never for safety
@@ -36,15 +37,21 @@ type Repository struct {
 
 // Open opens an existing repository. It returns ErrNotFound if the target holds none, and
 // ErrPermission if the key is wrong, missing, or given for a repository without encryption.
-func Open(ctx context.Context, t Target) (*Repository, error) { return openTarget(ctx, t, false) }
+func Open(ctx context.Context, t Target) (*Repository, error) { return openTarget(ctx, t, false, "") }
+
+// OpenKnown is Open for a caller that knows the repository's id. It thus also repairs a configuration
+// whose damage has changed only the id. The result may still be another repository.
+func OpenKnown(ctx context.Context, t Target, id string) (*Repository, error) {
+	return openTarget(ctx, t, false, id)
+}
 
 // OpenOrCreate is Open, but starts a repository if the target holds none. The new repository is
 // encrypted if the target has a key file. A bucket must exist already.
 func OpenOrCreate(ctx context.Context, t Target) (*Repository, error) {
-	return openTarget(ctx, t, true)
+	return openTarget(ctx, t, true, "")
 }
 
-func openTarget(ctx context.Context, t Target, create bool) (*Repository, error) {
+func openTarget(ctx context.Context, t Target, create bool, id string) (*Repository, error) {
 	if err := t.Validate(); err != nil {
 		return nil, err
 	}
@@ -53,7 +60,7 @@ func openTarget(ctx context.Context, t Target, create bool) (*Repository, error)
 		return nil, err
 	}
 	var s store
-	if t.isDir() {
+	if t.IsDir() {
 		s, err = openDir(ctx, t.URL, create, t.Init)
 	} else {
 		s, err = openS3(t)
@@ -63,13 +70,15 @@ func openTarget(ctx context.Context, t Target, create bool) (*Repository, error)
 	}
 	var r *Repository
 	if err == nil {
-		r, err = open(ctx, s, secret)
+		r, err = open(ctx, s, secret, id)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("backup target %s: %w", t, err)
 	}
-	if !t.isDir() {
+	if dir, ok := s.(*dirStore); !ok {
 		r.checkpointPause = s3CheckpointPause
+	} else if !r.fromCopy {
+		dir.id = r.id
 	}
 	return r, nil
 }
@@ -98,18 +107,35 @@ func holdsBackups(ctx context.Context, s store) (bool, error) {
 	return false, nil
 }
 
-func open(ctx context.Context, s store, secret []byte) (*Repository, error) {
+// open replaces a damaged configuration by its spare copy. id may be empty.
+func open(ctx context.Context, s store, secret []byte, id string) (r *Repository, _ error) {
 	data, err := getSmall(ctx, s, configKey)
+	if err == nil {
+		r, err = openWith(s, data, secret)
+	}
+	if isDamage(err) || err == nil && id != "" && id != r.id {
+		if spare, err := openCopy(ctx, s, secret, data, id); err != nil {
+			return nil, err
+		} else if spare != nil {
+			spare.fromCopy = s.put(ctx, configKey, spare.config) != nil // the credentials may be read-only
+			return spare, nil
+		}
+	}
+	if !isDamage(err) {
+		return r, err
+	}
 	if isMissing(err) {
 		if found, err := holdsBackups(ctx, s); err != nil {
 			return nil, err
-		} else if found {
-			return nil, damaged(configKey, `is missing, but there are backups; restore it from config-copies/ or, without encryption, write {"format":1} to it; then upgrade it if it had format 2`)
+		} else if !found {
+			return nil, fmt.Errorf("%w: it holds no backup repository; check the location, and that a directory's file system is mounted", block.ErrNotFound)
 		}
-		return nil, fmt.Errorf("%w: it holds no backup repository; check the location, and that a directory's file system is mounted", block.ErrNotFound)
-	} else if err != nil {
-		return nil, err
 	}
+	return nil, fmt.Errorf(`%w, and %s has no copy that fits the key and the backups; without encryption, write {"format":1} to the object, and upgrade the repository if it had format 2`, err, copyRoot)
+}
+
+// openWith opens a repository that has this configuration.
+func openWith(s store, data, secret []byte) (*Repository, error) {
 	c, err := parseConfig(data)
 	if err != nil {
 		return nil, err
@@ -135,6 +161,9 @@ func (r *Repository) checkConfig(ctx context.Context) error {
 	data, err := getSmall(ctx, r.store, configKey)
 	if err != nil && !isDamage(err) {
 		return err
+	}
+	if r.fromCopy {
+		data = r.config
 	}
 	if c, err := parseConfig(data); err != nil || c.identify(data) != r.id || c.Format != r.format {
 		return fmt.Errorf("%w: object %s changed after the repository was opened; try again", block.ErrPrecondition, configKey)

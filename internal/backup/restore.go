@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -41,10 +40,8 @@ func (r *Repository) Restore(ctx context.Context, id string, sink Sink, options 
 	s.use = func(ctx context.Context, chunk []byte, offset int64) error {
 		return WriteSparse(ctx, sink, chunk, offset)
 	}
-	var mark sync.Once
+	defer func() { _ = s.record(ctx) }() // the credentials may be read-only, which Verify reports
 	s.damage = func(d Damage, lost Ranges) error {
-		// Credentials that only restore cannot write the mark, and Verify reports that.
-		mark.Do(func() { _ = r.markSuspect(ctx, k) })
 		if options.AllowIncomplete {
 			s.gaps.Add(lost...)
 			return nil
@@ -114,7 +111,7 @@ func (d Damage) extent() string {
 }
 
 // Verify reads and checks every object of a finished backup. If some are damaged, it returns the
-// report together with ErrCorrupt, and marks the backup as Suspect. An Incomplete backup fails too.
+// report together with ErrCorrupt, and records the damage. An Incomplete backup fails too.
 func (r *Repository) Verify(ctx context.Context, id string, progress ProgressFunc) (Report, error) {
 	report := Report{Damage: []Damage{}}
 	add := func(d Damage, _ Ranges) error {
@@ -142,11 +139,12 @@ func (r *Repository) Verify(ctx context.Context, id string, progress ProgressFun
 		return report, err
 	}
 	if report.Missing = k.missing(); report.Damaged == 0 {
+		_ = r.writeScrub(ctx, k, Scrub{Offset: k.Size}) // the credentials may be read-only
 		return report, k.public().CheckWhole()
 	}
-	remedy := "the volume's next backup will upload everything again"
-	if r.markSuspect(ctx, k) != nil {
-		remedy = "the backup could not be marked as suspect, so make the volume's next backup a full one"
+	remedy := "the volume's next backup will upload that data again"
+	if s.record(ctx) != nil {
+		remedy = "the damage could not be recorded, so make the volume's next backup a full one"
 	}
 	first := report.Damage[0]
 	return report, fmt.Errorf("%w: backup %s: object %s %s (damaged objects: %d); %s", block.ErrCorrupt, id, first.Object, first.Problem, report.Damaged, remedy)
@@ -157,7 +155,7 @@ func (r *Repository) loadFinished(ctx context.Context, text string) (known, erro
 	if err != nil {
 		return known{}, err
 	}
-	k, err := r.loadChecked(ctx, id)
+	k, err := r.load(ctx, id)
 	switch k = k.salvaged(); {
 	case err != nil:
 		return known{}, err

@@ -118,9 +118,12 @@ func (s *s3Store) do(ctx context.Context, verb, key string, request func(context
 func (s *s3Store) get(ctx context.Context, key string, limit int) (data []byte, err error) {
 	err = s.do(ctx, "reading", key, func(ctx context.Context) error {
 		body, info, _, err := s.client.GetObject(ctx, s.bucket, s.prefix+key, minio.GetObjectOptions{})
-		if minio.ToErrorResponse(err).Code == minio.NoSuchKey {
+		switch code := minio.ToErrorResponse(err).Code; {
+		case code == minio.NoSuchKey:
 			return missing(key)
-		} else if err != nil {
+		case code == "InvalidObjectState":
+			return damaged(key, "is in an archive tier")
+		case err != nil:
 			return err
 		}
 		defer body.Close()
@@ -208,7 +211,8 @@ func (s *s3Store) page(ctx context.Context, prefix, after string) (page []object
 			if info.Err != nil {
 				return info.Err
 			}
-			page = append(page, object{key: strings.TrimPrefix(info.Key, s.prefix), size: info.Size, version: info.ETag})
+			archived := info.StorageClass == "GLACIER" || info.StorageClass == "DEEP_ARCHIVE"
+			page = append(page, object{key: strings.TrimPrefix(info.Key, s.prefix), size: info.Size, version: info.ETag, doubtful: archived})
 			if len(page) == listPage {
 				break
 			}

@@ -1,33 +1,39 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"syscall"
+
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // scan reads and verifies the objects of a finished backup, for Restore and Verify.
 type scan struct {
 	known
-	r      *Repository
-	from   int64
-	notify ProgressFunc
+	r        *Repository
+	from, to int64 // to is 0 for the end
+	notify   ProgressFunc
 	// use receives each chunk, concurrently. It may be nil.
 	use func(ctx context.Context, chunk []byte, offset int64) error
 	// damage receives each damaged object in order, with the ranges that depend on it. The scan
-	// continues unless it returns an error.
+	// continues unless it returns an error. It may be nil.
 	damage func(Damage, Ranges) error
 	// badSectors makes an object on a bad sector count as damaged. A plain restore leaves that out:
 	// it cannot continue anyway, and a later attempt may succeed.
 	badSectors bool
 
 	gaps     Ranges // that a restore does not write
+	found    damageSet
 	objects  int64
 	progress Progress
 }
 
 func (s *scan) run(ctx context.Context) error {
+	s.to = cmp.Or(s.to, s.Size)
 	if err := s.report(s.from); err != nil {
 		return err
 	}
@@ -38,7 +44,7 @@ func (s *scan) run(ctx context.Context) error {
 	work := newPipeline(ctx, s.r.workers)
 	defer work.stop()
 	for _, shard := range root.slots() {
-		if Range(shardAt(s.Size, shard)).end() > s.from {
+		if s.covers(Range(shardAt(s.Size, shard))) {
 			if err := s.addShard(ctx, work, shard, root[shard].ref); err != nil {
 				return err
 			}
@@ -47,8 +53,10 @@ func (s *scan) run(ctx context.Context) error {
 	if err := work.drain(); err != nil {
 		return err
 	}
-	return s.report(s.Size)
+	return s.report(s.to)
 }
+
+func (s *scan) covers(r Range) bool { return r.end() > s.from && r.Offset < s.to }
 
 func (s *scan) addShard(ctx context.Context, work *pipeline, shard uint32, at ref) error {
 	within := shardAt(s.Size, shard)
@@ -58,7 +66,7 @@ func (s *scan) addShard(ctx context.Context, work *pipeline, shard uint32, at re
 		offset := within.Offset + int64(slot)*chunkSize
 		return Range{offset, min(chunkSize, s.Size-offset)}
 	}
-	ahead := func(block uint32) bool { return chunkAt(block/chunkBlocks).end() > s.from }
+	ahead := func(block uint32) bool { return s.covers(chunkAt(block / chunkBlocks)) }
 	slots := x.chunks.slots()
 	for segment := uint32(0); segment < shardSegments && err == nil; segment++ {
 		var o *overlay
@@ -160,11 +168,30 @@ func (s *scan) check(err error, ranges ...Range) error {
 	if !ok {
 		return err
 	}
+	if s.found == nil {
+		s.found = damageSet{}
+	}
+	if s.found.add(d.key); s.damage == nil {
+		return nil
+	}
 	var all Range
 	if len(ranges) > 0 {
 		all = span(ranges[0], ranges[len(ranges)-1])
 	}
 	return s.damage(Damage{Object: d.key, Offset: all.Offset, Length: all.Length, Problem: d.problem, Lost: Ranges(ranges).bytes()}, ranges)
+}
+
+// record records the damage that the scan has found.
+func (s *scan) record(ctx context.Context) error { return s.r.recordFor(ctx, s.known, s.found) }
+
+// verdict records the damage that the scan has found, and returns it as an error. The damage counts
+// even if the target is full or read-only.
+func (s *scan) verdict(ctx context.Context) error {
+	err := s.record(ctx)
+	if len(s.found) == 0 || err != nil && !errors.Is(err, block.ErrNoSpace) && !errors.Is(err, block.ErrPermission) {
+		return err
+	}
+	return fmt.Errorf("backup %s: %w", s.id, damaged(slices.Max(s.found.keys()), "is missing or damaged"))
 }
 
 func (s *scan) report(offset int64) error {

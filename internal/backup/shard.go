@@ -37,6 +37,14 @@ func (x shardIndex) refs() iter.Seq[ref] {
 	}
 }
 
+// keys returns the keys of the objects that the index of a group's shard refers to.
+func (x shardIndex) keys(g group, shard uint32) (keys []string) {
+	for at := range x.refs() {
+		keys = append(keys, g.key(place(shard), at))
+	}
+	return keys
+}
+
 // patchesOf returns the patches of a segment with only the blocks that keep accepts, and without
 // those that are then empty.
 func (x shardIndex) patchesOf(segment uint32, keep func(block uint32) bool) (list []patch) {

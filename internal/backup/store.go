@@ -31,6 +31,8 @@ type object struct {
 	size int64
 	// version changes when the object is replaced by other content. It is empty if the store has none.
 	version string
+	// doubtful means that the listing shows a reason why a read may fail, such as an archive tier.
+	doubtful bool
 }
 
 // damageError reports an object that is missing or does not hold what was written.

@@ -1,13 +1,14 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"slices"
 )
 
-// A summary holds copies of a group's manifests, so that one read replaces many. It decides
-// nothing: a copy counts only while the listing shows its manifest unchanged.
+// A summary holds copies of a group's manifests, so that one read replaces many. A copy counts only
+// while the listing shows its manifest unchanged, or if the manifest is damaged.
 
 const (
 	maxSummary = 8 << 20
@@ -55,8 +56,8 @@ func (r *Repository) describeFromSummaries(ctx context.Context, listed recordSet
 		}
 		ofGroup, described := ids[first:end], all[first:end]
 		err := work.add(func(ctx context.Context) error {
-			data, _, err := r.read(ctx, ofGroup[0].group.summary(), maxSummary)
-			if err != nil && !isDamage(err) && !isBadSector(err) {
+			data, err := r.readSummary(ctx, ofGroup[0].group)
+			if err != nil {
 				return err
 			}
 			found := parseSummary(data, listed)
@@ -80,7 +81,7 @@ func (r *Repository) summarize(ctx context.Context, g group, oldestFirst []known
 	var entries []summarized
 	size, outdated := 0, false
 	for _, k := range slices.Backward(oldestFirst) {
-		if k.copy.Version == "" {
+		if k.copy.Manifest == nil {
 			continue
 		}
 		if size += len(k.copy.Manifest) + len(k.copy.Version) + 100; size > maxSummary {
@@ -98,12 +99,34 @@ func (r *Repository) summarize(ctx context.Context, g group, oldestFirst []known
 	return err
 }
 
-// loadChecked is load. If the manifest is damaged, it also removes the summary, whose copy would keep
-// the backup finished in listings.
-func (r *Repository) loadChecked(ctx context.Context, id backupID) (known, error) {
-	k, err := r.load(ctx, id)
-	if err == nil && isDamage(k.problem) && r.hasSummaries() {
-		_ = r.store.remove(ctx, id.group.summary()) // the credentials may be read-only
+// restoreManifest replaces a missing or damaged manifest by its copy in the summary, and returns the
+// copy. Without a copy, it returns the damage.
+func (r *Repository) restoreManifest(ctx context.Context, id backupID, damage error) ([]byte, error) {
+	if !r.hasSummaries() {
+		return nil, damage
 	}
-	return k, err
+	data, err := r.readSummary(ctx, id.group)
+	if err != nil {
+		return nil, err
+	}
+	var entries []summarized
+	_ = json.Unmarshal(data, &entries) // a damaged summary has no entries
+	i := slices.IndexFunc(entries, func(e summarized) bool { return e.ID == id.String() })
+	if i < 0 {
+		return nil, damage
+	}
+	if alive, err := exists(ctx, r.store, id.record(startRecord)); !alive {
+		return nil, cmp.Or(err, damage)
+	}
+	_, _ = r.write(ctx, id.record(manifestRecord), entries[i].Manifest) // the credentials may be read-only
+	return entries[i].Manifest, nil
+}
+
+// readSummary returns nil if the summary is missing or damaged.
+func (r *Repository) readSummary(ctx context.Context, g group) ([]byte, error) {
+	data, _, err := r.read(ctx, g.summary(), maxSummary)
+	if isDamage(err) || isBadSector(err) {
+		return nil, nil
+	}
+	return data, err
 }

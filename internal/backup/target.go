@@ -33,7 +33,7 @@ type Target struct {
 	CredentialsFile string `json:"credentials-file,omitempty" yaml:"credentials-file"`
 	// KeyFile holds the key or passphrase of an encrypted repository.
 	KeyFile string `json:"key-file,omitempty" yaml:"key-file"`
-	// Init lets OpenOrCreate start a repository in a place that looks like a bare mount point.
+	// Init lets OpenOrCreate make the missing parents of a directory.
 	Init bool `json:"init,omitempty" yaml:"init"`
 }
 
@@ -52,13 +52,14 @@ var (
 
 // String returns the URL, unless it is invalid: then it might hold a password.
 func (t Target) String() string {
-	if _, _, err := parseS3URL(t.URL); err != nil && !t.isDir() {
+	if _, _, err := parseS3URL(t.URL); err != nil && !t.IsDir() {
 		return "(invalid URL)"
 	}
 	return t.URL
 }
 
-func (t Target) isDir() bool {
+// IsDir reports whether the target is a directory.
+func (t Target) IsDir() bool {
 	return !strings.Contains(t.URL, "://") && !strings.HasPrefix(strings.ToLower(t.URL), "s3:")
 }
 
@@ -67,9 +68,9 @@ func (t Target) Validate() error {
 	switch {
 	case strings.TrimSpace(t.URL) == "":
 		return fmt.Errorf("%w: the backup target is empty; give a directory or s3://BUCKET/PREFIX", block.ErrInvalid)
-	case t.isDir() && t.Endpoint+t.Region+t.Addressing+t.CAFile+t.CredentialsFile != "":
+	case t.IsDir() && t.Endpoint+t.Region+t.Addressing+t.CAFile+t.CredentialsFile != "":
 		return fmt.Errorf("%w: backup target %s is a directory, which takes no endpoint, region, addressing, CA file or credentials; a bucket is written s3://BUCKET/PREFIX", block.ErrInvalid, t)
-	case t.isDir():
+	case t.IsDir():
 		return nil
 	case !regionPattern.MatchString(t.Region):
 		return fmt.Errorf("%w: the S3 region must be a name such as eu-west-1", block.ErrInvalid)

@@ -62,8 +62,8 @@ func (r *Repository) newUpdate(ctx context.Context, id string, progress Progress
 	}
 	u := &update{scan: scan{r: r, known: k, notify: progress}, size: k.Size}
 	u.damage = func(d Damage, _ Ranges) error {
-		_ = r.markSuspect(ctx, k) // the credentials may be read-only
-		return fmt.Errorf("%w: backup %s: object %s %s (%s); make a new backup of the volume with --full",
+		_ = u.record(ctx) // the credentials may be read-only
+		return fmt.Errorf("%w: backup %s: object %s %s (%s); back the volume up again",
 			block.ErrCorrupt, id, d.Object, d.Problem, d.extent())
 	}
 	root, err = u.readRoot(ctx)
