@@ -62,6 +62,7 @@ var kinds = map[string]kind{
 	metapb.Metadata_ReadmitNode_FullMethodName:        keyed,
 	metapb.Metadata_SetMaintenance_FullMethodName:     keyed,
 	metapb.Metadata_SetBackupPolicy_FullMethodName:    keyed,
+	metapb.Metadata_RecordRepository_FullMethodName:   keyed,
 	metapb.Metadata_DeleteBackupPolicy_FullMethodName: keyed,
 	metapb.Metadata_ListBackupPolicies_FullMethodName: reads,
 	metapb.Metadata_ReportDisks_FullMethodName:        keyed,

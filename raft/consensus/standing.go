@@ -55,13 +55,13 @@ func (n *Node) Standing(name string) Standing {
 }
 
 // soundVoters counts the other voters that could lead, and returns the one that is best suited.
-func (n *Node) soundVoters() (best hraft.Server, count int) {
+func (n *Node) soundVoters(among func(node string) bool) (best hraft.Server, count int) {
 	var newest uint64
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
 		name := string(s.ID)
 		p, answered := n.surveys.get(name)
 		lately := time.Since(n.LastAnswer(name)) < n.config.Timing.Election
-		if s.Suffrage == hraft.Voter && name != n.config.Node && answered && lately && n.Standing(name).Sound() {
+		if s.Suffrage == hraft.Voter && name != n.config.Node && answered && lately && n.Standing(name).Sound() && among(name) {
 			if count++; p.LastIndex >= newest {
 				best, newest = s, p.LastIndex
 			}
@@ -74,8 +74,15 @@ func (n *Node) soundVoters() (best hraft.Server, count int) {
 // loop already hangs in a write, the transport has the followers elect another leader instead.
 func (n *Node) abdicateIfUnsound(ctx context.Context) {
 	if problem := n.storageProblem(time.Now()); problem != "" && !n.hangs() {
-		n.abdicate(ctx, problem, 1)
+		n.abdicate(ctx, problem, 1, anyNode)
 	}
+}
+
+func anyNode(string) bool { return true }
+
+// PassLead transfers leadership to a sound voter that lacks a problem of this node, if there is one.
+func (n *Node) PassLead(ctx context.Context, problem string, to func(node string) bool) {
+	n.abdicate(ctx, problem, 1, to)
 }
 
 // abstention is how many election timeouts a former leader leaves to the other voters.
@@ -86,7 +93,7 @@ const abstention = 10
 // meanwhile: if the successor's first attempt failed, the former leader would often win again.
 func (n *Node) Abdicate(ctx context.Context, problem string) {
 	voters, _ := n.Members()
-	if n.abdicate(ctx, problem, quorum(len(voters))); n.raft.State() == hraft.Leader {
+	if n.abdicate(ctx, problem, quorum(len(voters)), anyNode); n.raft.State() == hraft.Leader {
 		return
 	}
 	period := abstention * n.config.Timing.Election
@@ -97,8 +104,8 @@ func (n *Node) Abdicate(ctx context.Context, problem string) {
 	}
 }
 
-func (n *Node) abdicate(ctx context.Context, problem string, needed int) {
-	to, sound := n.soundVoters()
+func (n *Node) abdicate(ctx context.Context, problem string, needed int, among func(node string) bool) {
+	to, sound := n.soundVoters(among)
 	if sound < needed || n.enter(ctx) != nil {
 		return
 	}

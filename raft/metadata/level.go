@@ -9,9 +9,9 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// Level is the highest feature level that this binary can apply. It is released, and so closed: a
-// new command, field or enum value needs the next level. Proposers use View.Level.
-const Level = 12
+// Level is the highest feature level that this binary can apply. Once it is released, a new command,
+// field or enum value needs the next level. Proposers use View.Level.
+const Level = 13
 
 // OldestLevel is the lowest level of a server that this binary runs beside: that of the last release.
 // No command is proposed at a lower level, even if a stopped node last announced one.
@@ -67,9 +67,12 @@ type feature struct {
 	usedBy      func(*metapb.Command) bool
 }
 
-// features is empty while Level equals OldestLevel. No log depends on it, because every release
-// dry-runs a command before it logs it.
-var features []feature
+// features lists those of Level. No log depends on it, because every release dry-runs a command
+// before it logs it.
+var features = []feature{
+	{RepositoryLevel, "known backup repositories", func(c *metapb.Command) bool { return c.GetRecordRepository() != nil }},
+	{RepositoryLevel, "the replacement of lost backups", func(c *metapb.Command) bool { return c.GetSchedule().GetReplace() != nil }},
+}
 
 // checkLevel refuses a command that uses a feature above its level.
 func checkLevel(c *metapb.Command, features []feature) error {

@@ -17,6 +17,7 @@ const (
 	BackupFinished   = "BackupFinished"
 	BackupFailed     = "BackupFailed"
 	BackupMissed     = "BackupMissed"
+	BackupLost       = "BackupLost"
 	SnapshotFailed   = "SnapshotFailed"
 	SnapshotMissed   = "SnapshotMissed"
 	SnapshotOrphaned = "SnapshotOrphaned"
@@ -74,6 +75,8 @@ func (d *draft) applySchedule(c *metapb.ScheduleCommand) (*metapb.Volume, error)
 		err = d.failJob(v, c.Kind, state, step.Fail)
 	case *metapb.ScheduleCommand_Miss_:
 		d.missJob(v, c.Kind, state)
+	case *metapb.ScheduleCommand_Replace_:
+		d.replaceBackup(v, state, step.Replace)
 	}
 	if err != nil || proto.Equal(state, v.Schedules.Of(c.Kind)) {
 		return v.Volume, err
@@ -218,6 +221,15 @@ func (d *draft) missJob(v *volume, kind metapb.ScheduleKind, state *metapb.Sched
 	state.Missed = true
 	d.emitVolume(eventOf(kind, SnapshotMissed, BackupMissed), v, "", "volume %q missed its scheduled %s of %s",
 		v.Name, kind.Text(), time.Unix(0, state.Timing.DueAt).UTC().Format(time.RFC3339))
+}
+
+// replaceBackup also ends the pause after a failure, whose cause may have been the lost repository.
+func (d *draft) replaceBackup(v *volume, state *metapb.ScheduleState, c *metapb.ScheduleCommand_Replace) {
+	if id := state.Last.GetBackupId(); id == "" || id != c.GetLastBackupId() || state.Last.Replace {
+		return
+	}
+	state.Last.Replace, state.Failure = true, nil
+	d.emitVolume(BackupLost, v, "", "backup %.40s of volume %q is missing or damaged in target %q, so the volume is backed up again", c.LostBackupId, v.Name, state.Target)
 }
 
 func eventOf(kind metapb.ScheduleKind, ofSnapshot, ofBackup string) string {

@@ -211,6 +211,8 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return result(d.setBackupPolicy(k.SetBackupPolicy))
 	case *metapb.Command_DeleteBackupPolicy:
 		return nil, d.deleteBackupPolicy(k.DeleteBackupPolicy.GetNamespace())
+	case *metapb.Command_RecordRepository:
+		return nil, d.recordRepository(k.RecordRepository)
 	case *metapb.Command_Schedule:
 		return result(d.applySchedule(k.Schedule))
 	}

@@ -81,11 +81,71 @@ func (VolumeHealth_State) EnumDescriptor() ([]byte, []int) {
 	return file_health_proto_rawDescGZIP(), []int{1, 0}
 }
 
+type Restorability_State int32
+
+const (
+	Restorability_STATE_UNSPECIFIED Restorability_State = 0
+	Restorability_RESTORABLE        Restorability_State = 1 // the target has lately shown all objects of the backup
+	Restorability_CHECKING          Restorability_State = 2 // a new leader has yet to look into the target
+	Restorability_UNKNOWN           Restorability_State = 3 // the servers cannot check the target
+	Restorability_LOST              Restorability_State = 4 // all of its backups are missing or damaged
+	Restorability_AWAITS_FIRST      Restorability_State = 5 // its schedule has yet to make a backup
+	Restorability_NO_BACKUP         Restorability_State = 6 // it has neither a backup nor a schedule
+)
+
+// Enum value maps for Restorability_State.
+var (
+	Restorability_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "RESTORABLE",
+		2: "CHECKING",
+		3: "UNKNOWN",
+		4: "LOST",
+		5: "AWAITS_FIRST",
+		6: "NO_BACKUP",
+	}
+	Restorability_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"RESTORABLE":        1,
+		"CHECKING":          2,
+		"UNKNOWN":           3,
+		"LOST":              4,
+		"AWAITS_FIRST":      5,
+		"NO_BACKUP":         6,
+	}
+)
+
+func (x Restorability_State) Enum() *Restorability_State {
+	p := new(Restorability_State)
+	*p = x
+	return p
+}
+
+func (x Restorability_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Restorability_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_health_proto_enumTypes[1].Descriptor()
+}
+
+func (Restorability_State) Type() protoreflect.EnumType {
+	return &file_health_proto_enumTypes[1]
+}
+
+func (x Restorability_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Restorability_State.Descriptor instead.
+func (Restorability_State) EnumDescriptor() ([]byte, []int) {
+	return file_health_proto_rawDescGZIP(), []int{2, 0}
+}
+
 type BackupFinding_Kind int32
 
 const (
 	BackupFinding_KIND_UNSPECIFIED BackupFinding_Kind = 0
-	BackupFinding_NO_BACKUP        BackupFinding_Kind = 1 // it has neither a backup nor a schedule
 	BackupFinding_DROPPED_OUT      BackupFinding_Kind = 2 // a schedule made its last backup, and it has none any more
 	BackupFinding_REFUSED          BackupFinding_Kind = 3 // a restore of its claim by name would be refused
 	BackupFinding_OTHER_VOLUME     BackupFinding_Kind = 4 // such a restore would give the data of another volume
@@ -96,7 +156,6 @@ const (
 var (
 	BackupFinding_Kind_name = map[int32]string{
 		0: "KIND_UNSPECIFIED",
-		1: "NO_BACKUP",
 		2: "DROPPED_OUT",
 		3: "REFUSED",
 		4: "OTHER_VOLUME",
@@ -104,7 +163,6 @@ var (
 	}
 	BackupFinding_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED": 0,
-		"NO_BACKUP":        1,
 		"DROPPED_OUT":      2,
 		"REFUSED":          3,
 		"OTHER_VOLUME":     4,
@@ -123,11 +181,11 @@ func (x BackupFinding_Kind) String() string {
 }
 
 func (BackupFinding_Kind) Descriptor() protoreflect.EnumDescriptor {
-	return file_health_proto_enumTypes[1].Descriptor()
+	return file_health_proto_enumTypes[2].Descriptor()
 }
 
 func (BackupFinding_Kind) Type() protoreflect.EnumType {
-	return &file_health_proto_enumTypes[1]
+	return &file_health_proto_enumTypes[2]
 }
 
 func (x BackupFinding_Kind) Number() protoreflect.EnumNumber {
@@ -136,7 +194,7 @@ func (x BackupFinding_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BackupFinding_Kind.Descriptor instead.
 func (BackupFinding_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_health_proto_rawDescGZIP(), []int{2, 0}
+	return file_health_proto_rawDescGZIP(), []int{6, 0}
 }
 
 // One root cause, which may explain the conditions of many objects.
@@ -282,9 +340,10 @@ type VolumeHealth struct {
 	Primary  string                 `protobuf:"bytes,3,opt,name=primary,proto3" json:"primary,omitempty"` // node; empty: none
 	// The reachable in-sync replicas of its least protected extent group. If it has no data yet, the
 	// number that the reachable disks could give it.
-	Replicas      uint32   `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	DiskIds       []string `protobuf:"bytes,5,rep,name=disk_ids,json=diskIds,proto3" json:"disk_ids,omitempty"` // the disks that hold its replicas
-	Slow          bool     `protobuf:"varint,6,opt,name=slow,proto3" json:"slow,omitempty"`                     // a request waits long, whatever the state
+	Replicas      uint32         `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	DiskIds       []string       `protobuf:"bytes,5,rep,name=disk_ids,json=diskIds,proto3" json:"disk_ids,omitempty"` // the disks that hold its replicas
+	Slow          bool           `protobuf:"varint,6,opt,name=slow,proto3" json:"slow,omitempty"`                     // a request waits long, whatever the state
+	Restorability *Restorability `protobuf:"bytes,7,opt,name=restorability,proto3" json:"restorability,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -361,12 +420,402 @@ func (x *VolumeHealth) GetSlow() bool {
 	return false
 }
 
+func (x *VolumeHealth) GetRestorability() *Restorability {
+	if x != nil {
+		return x.Restorability
+	}
+	return nil
+}
+
+// Whether a volume can be restored from a target of the servers. It is absent for a volume that
+// neither has nor should have a backup.
+type Restorability struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	State  Restorability_State    `protobuf:"varint,1,opt,name=state,proto3,enum=gabion.v1.Restorability_State" json:"state,omitempty"`
+	Wanted bool                   `protobuf:"varint,2,opt,name=wanted,proto3" json:"wanted,omitempty"` // the volume should have backups, so it counts in the status
+	Target string                 `protobuf:"bytes,3,opt,name=target,proto3" json:"target,omitempty"`
+	// These describe the newest good backup, if there is one.
+	BackupId      string `protobuf:"bytes,4,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
+	TakenAt       int64  `protobuf:"varint,5,opt,name=taken_at,json=takenAt,proto3" json:"taken_at,omitempty"`
+	SeenAt        int64  `protobuf:"varint,6,opt,name=seen_at,json=seenAt,proto3" json:"seen_at,omitempty"`             // when the target last showed it
+	VerifiedAt    int64  `protobuf:"varint,7,opt,name=verified_at,json=verifiedAt,proto3" json:"verified_at,omitempty"` // when a scrub last finished reading it, or the backups that it builds on
+	Problem       string `protobuf:"bytes,8,opt,name=problem,proto3" json:"problem,omitempty"`                          // a sentence; a volume that is RESTORABLE from an older backup has one too
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Restorability) Reset() {
+	*x = Restorability{}
+	mi := &file_health_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Restorability) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Restorability) ProtoMessage() {}
+
+func (x *Restorability) ProtoReflect() protoreflect.Message {
+	mi := &file_health_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Restorability.ProtoReflect.Descriptor instead.
+func (*Restorability) Descriptor() ([]byte, []int) {
+	return file_health_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Restorability) GetState() Restorability_State {
+	if x != nil {
+		return x.State
+	}
+	return Restorability_STATE_UNSPECIFIED
+}
+
+func (x *Restorability) GetWanted() bool {
+	if x != nil {
+		return x.Wanted
+	}
+	return false
+}
+
+func (x *Restorability) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *Restorability) GetBackupId() string {
+	if x != nil {
+		return x.BackupId
+	}
+	return ""
+}
+
+func (x *Restorability) GetTakenAt() int64 {
+	if x != nil {
+		return x.TakenAt
+	}
+	return 0
+}
+
+func (x *Restorability) GetSeenAt() int64 {
+	if x != nil {
+		return x.SeenAt
+	}
+	return 0
+}
+
+func (x *Restorability) GetVerifiedAt() int64 {
+	if x != nil {
+		return x.VerifiedAt
+	}
+	return 0
+}
+
+func (x *Restorability) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+// Counts the volumes that should have backups.
+type BackupSummary struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Volumes       int64                  `protobuf:"varint,1,opt,name=volumes,proto3" json:"volumes,omitempty"`
+	Restorable    int64                  `protobuf:"varint,2,opt,name=restorable,proto3" json:"restorable,omitempty"`
+	Checking      int64                  `protobuf:"varint,3,opt,name=checking,proto3" json:"checking,omitempty"`
+	AwaitingFirst int64                  `protobuf:"varint,4,opt,name=awaiting_first,json=awaitingFirst,proto3" json:"awaiting_first,omitempty"`
+	OldestTakenAt int64                  `protobuf:"varint,5,opt,name=oldest_taken_at,json=oldestTakenAt,proto3" json:"oldest_taken_at,omitempty"` // among the newest backups of the restorable volumes
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupSummary) Reset() {
+	*x = BackupSummary{}
+	mi := &file_health_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupSummary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupSummary) ProtoMessage() {}
+
+func (x *BackupSummary) ProtoReflect() protoreflect.Message {
+	mi := &file_health_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupSummary.ProtoReflect.Descriptor instead.
+func (*BackupSummary) Descriptor() ([]byte, []int) {
+	return file_health_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *BackupSummary) GetVolumes() int64 {
+	if x != nil {
+		return x.Volumes
+	}
+	return 0
+}
+
+func (x *BackupSummary) GetRestorable() int64 {
+	if x != nil {
+		return x.Restorable
+	}
+	return 0
+}
+
+func (x *BackupSummary) GetChecking() int64 {
+	if x != nil {
+		return x.Checking
+	}
+	return 0
+}
+
+func (x *BackupSummary) GetAwaitingFirst() int64 {
+	if x != nil {
+		return x.AwaitingFirst
+	}
+	return 0
+}
+
+func (x *BackupSummary) GetOldestTakenAt() int64 {
+	if x != nil {
+		return x.OldestTakenAt
+	}
+	return 0
+}
+
+// What the leader has found in one target. It never leaves the leader.
+type TargetSurvey struct {
+	state         protoimpl.MessageState     `protogen:"open.v1"`
+	Target        string                     `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
+	WatchedSince  int64                      `protobuf:"varint,2,opt,name=watched_since,json=watchedSince,proto3" json:"watched_since,omitempty"`
+	SurveyedAt    int64                      `protobuf:"varint,3,opt,name=surveyed_at,json=surveyedAt,proto3" json:"surveyed_at,omitempty"` // when the last survey began; 0 until one has ended
+	Error         string                     `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`                              // of that survey; the other fields are then from an earlier one
+	ScrubInterval int64                      `protobuf:"varint,5,opt,name=scrub_interval,json=scrubInterval,proto3" json:"scrub_interval,omitempty"`
+	Volumes       map[string]*BackupEvidence `protobuf:"bytes,6,rep,name=volumes,proto3" json:"volumes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by id
+	Findings      []*BackupFinding           `protobuf:"bytes,7,rep,name=findings,proto3" json:"findings,omitempty"`
+	// By node: why it cannot open the known repository, or "" if it can.
+	Servers       map[string]string `protobuf:"bytes,8,rep,name=servers,proto3" json:"servers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TargetSurvey) Reset() {
+	*x = TargetSurvey{}
+	mi := &file_health_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TargetSurvey) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TargetSurvey) ProtoMessage() {}
+
+func (x *TargetSurvey) ProtoReflect() protoreflect.Message {
+	mi := &file_health_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TargetSurvey.ProtoReflect.Descriptor instead.
+func (*TargetSurvey) Descriptor() ([]byte, []int) {
+	return file_health_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *TargetSurvey) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *TargetSurvey) GetWatchedSince() int64 {
+	if x != nil {
+		return x.WatchedSince
+	}
+	return 0
+}
+
+func (x *TargetSurvey) GetSurveyedAt() int64 {
+	if x != nil {
+		return x.SurveyedAt
+	}
+	return 0
+}
+
+func (x *TargetSurvey) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *TargetSurvey) GetScrubInterval() int64 {
+	if x != nil {
+		return x.ScrubInterval
+	}
+	return 0
+}
+
+func (x *TargetSurvey) GetVolumes() map[string]*BackupEvidence {
+	if x != nil {
+		return x.Volumes
+	}
+	return nil
+}
+
+func (x *TargetSurvey) GetFindings() []*BackupFinding {
+	if x != nil {
+		return x.Findings
+	}
+	return nil
+}
+
+func (x *TargetSurvey) GetServers() map[string]string {
+	if x != nil {
+		return x.Servers
+	}
+	return nil
+}
+
+// What a target has shown of one volume's backups.
+type BackupEvidence struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	BackupId      string                 `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"` // the newest good one, if any
+	TakenAt       int64                  `protobuf:"varint,2,opt,name=taken_at,json=takenAt,proto3" json:"taken_at,omitempty"`
+	SeenAt        int64                  `protobuf:"varint,3,opt,name=seen_at,json=seenAt,proto3" json:"seen_at,omitempty"`
+	ScrubBeganAt  int64                  `protobuf:"varint,4,opt,name=scrub_began_at,json=scrubBeganAt,proto3" json:"scrub_began_at,omitempty"`
+	Verified      bool                   `protobuf:"varint,5,opt,name=verified,proto3" json:"verified,omitempty"`                              // a round of the scrub ended at scrub_began_at
+	LostBackupId  string                 `protobuf:"bytes,6,opt,name=lost_backup_id,json=lostBackupId,proto3" json:"lost_backup_id,omitempty"` // a newer backup that is missing or damaged
+	LastBackupId  string                 `protobuf:"bytes,7,opt,name=last_backup_id,json=lastBackupId,proto3" json:"last_backup_id,omitempty"` // of the volume's last scheduled job, when the survey began
+	Error         string                 `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`                                     // why the backup could not be checked
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupEvidence) Reset() {
+	*x = BackupEvidence{}
+	mi := &file_health_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupEvidence) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupEvidence) ProtoMessage() {}
+
+func (x *BackupEvidence) ProtoReflect() protoreflect.Message {
+	mi := &file_health_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupEvidence.ProtoReflect.Descriptor instead.
+func (*BackupEvidence) Descriptor() ([]byte, []int) {
+	return file_health_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *BackupEvidence) GetBackupId() string {
+	if x != nil {
+		return x.BackupId
+	}
+	return ""
+}
+
+func (x *BackupEvidence) GetTakenAt() int64 {
+	if x != nil {
+		return x.TakenAt
+	}
+	return 0
+}
+
+func (x *BackupEvidence) GetSeenAt() int64 {
+	if x != nil {
+		return x.SeenAt
+	}
+	return 0
+}
+
+func (x *BackupEvidence) GetScrubBeganAt() int64 {
+	if x != nil {
+		return x.ScrubBeganAt
+	}
+	return 0
+}
+
+func (x *BackupEvidence) GetVerified() bool {
+	if x != nil {
+		return x.Verified
+	}
+	return false
+}
+
+func (x *BackupEvidence) GetLostBackupId() string {
+	if x != nil {
+		return x.LostBackupId
+	}
+	return ""
+}
+
+func (x *BackupEvidence) GetLastBackupId() string {
+	if x != nil {
+		return x.LastBackupId
+	}
+	return ""
+}
+
+func (x *BackupEvidence) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 // What the leader has found in the backup targets that would hinder a restore of a volume.
 type BackupFinding struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
 	Kind          BackupFinding_Kind     `protobuf:"varint,2,opt,name=kind,proto3,enum=gabion.v1.BackupFinding_Kind" json:"kind,omitempty"`
-	Target        string                 `protobuf:"bytes,3,opt,name=target,proto3" json:"target,omitempty"`                     // empty for NO_BACKUP
+	Target        string                 `protobuf:"bytes,3,opt,name=target,proto3" json:"target,omitempty"`
 	BackupId      string                 `protobuf:"bytes,4,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"` // the last, chosen or misdated backup
 	TakenAt       int64                  `protobuf:"varint,5,opt,name=taken_at,json=takenAt,proto3" json:"taken_at,omitempty"`   // of that backup
 	Refusal       string                 `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"`
@@ -376,7 +825,7 @@ type BackupFinding struct {
 
 func (x *BackupFinding) Reset() {
 	*x = BackupFinding{}
-	mi := &file_health_proto_msgTypes[2]
+	mi := &file_health_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -388,7 +837,7 @@ func (x *BackupFinding) String() string {
 func (*BackupFinding) ProtoMessage() {}
 
 func (x *BackupFinding) ProtoReflect() protoreflect.Message {
-	mi := &file_health_proto_msgTypes[2]
+	mi := &file_health_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -401,7 +850,7 @@ func (x *BackupFinding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupFinding.ProtoReflect.Descriptor instead.
 func (*BackupFinding) Descriptor() ([]byte, []int) {
-	return file_health_proto_rawDescGZIP(), []int{2}
+	return file_health_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *BackupFinding) GetVolumeId() string {
@@ -468,31 +917,83 @@ const file_health_proto_rawDesc = "" +
 	"\vClaimsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x0f\n" +
-	"\r_seconds_left\"\xa9\x02\n" +
+	"\r_seconds_left\"\xe9\x02\n" +
 	"\fVolumeHealth\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x123\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x1d.gabion.v1.VolumeHealth.StateR\x05state\x12\x18\n" +
 	"\aprimary\x18\x03 \x01(\tR\aprimary\x12\x1a\n" +
 	"\breplicas\x18\x04 \x01(\rR\breplicas\x12\x19\n" +
 	"\bdisk_ids\x18\x05 \x03(\tR\adiskIds\x12\x12\n" +
-	"\x04slow\x18\x06 \x01(\bR\x04slow\"b\n" +
+	"\x04slow\x18\x06 \x01(\bR\x04slow\x12>\n" +
+	"\rrestorability\x18\a \x01(\v2\x18.gabion.v1.RestorabilityR\rrestorability\"b\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aHEALTHY\x10\x01\x12\r\n" +
 	"\tRESYNCING\x10\x02\x12\f\n" +
 	"\bDEGRADED\x10\x03\x12\v\n" +
 	"\aDAMAGED\x10\x04\x12\v\n" +
-	"\aBLOCKED\x10\x05\"\xb4\x02\n" +
+	"\aBLOCKED\x10\x05\"\xf7\x02\n" +
+	"\rRestorability\x124\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x1e.gabion.v1.Restorability.StateR\x05state\x12\x16\n" +
+	"\x06wanted\x18\x02 \x01(\bR\x06wanted\x12\x16\n" +
+	"\x06target\x18\x03 \x01(\tR\x06target\x12\x1b\n" +
+	"\tbackup_id\x18\x04 \x01(\tR\bbackupId\x12\x19\n" +
+	"\btaken_at\x18\x05 \x01(\x03R\atakenAt\x12\x17\n" +
+	"\aseen_at\x18\x06 \x01(\x03R\x06seenAt\x12\x1f\n" +
+	"\vverified_at\x18\a \x01(\x03R\n" +
+	"verifiedAt\x12\x18\n" +
+	"\aproblem\x18\b \x01(\tR\aproblem\"t\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\x0e\n" +
+	"\n" +
+	"RESTORABLE\x10\x01\x12\f\n" +
+	"\bCHECKING\x10\x02\x12\v\n" +
+	"\aUNKNOWN\x10\x03\x12\b\n" +
+	"\x04LOST\x10\x04\x12\x10\n" +
+	"\fAWAITS_FIRST\x10\x05\x12\r\n" +
+	"\tNO_BACKUP\x10\x06\"\xb4\x01\n" +
+	"\rBackupSummary\x12\x18\n" +
+	"\avolumes\x18\x01 \x01(\x03R\avolumes\x12\x1e\n" +
+	"\n" +
+	"restorable\x18\x02 \x01(\x03R\n" +
+	"restorable\x12\x1a\n" +
+	"\bchecking\x18\x03 \x01(\x03R\bchecking\x12%\n" +
+	"\x0eawaiting_first\x18\x04 \x01(\x03R\rawaitingFirst\x12&\n" +
+	"\x0foldest_taken_at\x18\x05 \x01(\x03R\roldestTakenAt\"\xf2\x03\n" +
+	"\fTargetSurvey\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\tR\x06target\x12#\n" +
+	"\rwatched_since\x18\x02 \x01(\x03R\fwatchedSince\x12\x1f\n" +
+	"\vsurveyed_at\x18\x03 \x01(\x03R\n" +
+	"surveyedAt\x12\x14\n" +
+	"\x05error\x18\x04 \x01(\tR\x05error\x12%\n" +
+	"\x0escrub_interval\x18\x05 \x01(\x03R\rscrubInterval\x12>\n" +
+	"\avolumes\x18\x06 \x03(\v2$.gabion.v1.TargetSurvey.VolumesEntryR\avolumes\x124\n" +
+	"\bfindings\x18\a \x03(\v2\x18.gabion.v1.BackupFindingR\bfindings\x12>\n" +
+	"\aservers\x18\b \x03(\v2$.gabion.v1.TargetSurvey.ServersEntryR\aservers\x1aU\n" +
+	"\fVolumesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.gabion.v1.BackupEvidenceR\x05value:\x028\x01\x1a:\n" +
+	"\fServersEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x85\x02\n" +
+	"\x0eBackupEvidence\x12\x1b\n" +
+	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12\x19\n" +
+	"\btaken_at\x18\x02 \x01(\x03R\atakenAt\x12\x17\n" +
+	"\aseen_at\x18\x03 \x01(\x03R\x06seenAt\x12$\n" +
+	"\x0escrub_began_at\x18\x04 \x01(\x03R\fscrubBeganAt\x12\x1a\n" +
+	"\bverified\x18\x05 \x01(\bR\bverified\x12$\n" +
+	"\x0elost_backup_id\x18\x06 \x01(\tR\flostBackupId\x12$\n" +
+	"\x0elast_backup_id\x18\a \x01(\tR\flastBackupId\x12\x14\n" +
+	"\x05error\x18\b \x01(\tR\x05error\"\xa5\x02\n" +
 	"\rBackupFinding\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x121\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1d.gabion.v1.BackupFinding.KindR\x04kind\x12\x16\n" +
 	"\x06target\x18\x03 \x01(\tR\x06target\x12\x1b\n" +
 	"\tbackup_id\x18\x04 \x01(\tR\bbackupId\x12\x19\n" +
 	"\btaken_at\x18\x05 \x01(\x03R\atakenAt\x12\x18\n" +
-	"\arefusal\x18\x06 \x01(\tR\arefusal\"i\n" +
+	"\arefusal\x18\x06 \x01(\tR\arefusal\"Z\n" +
 	"\x04Kind\x12\x14\n" +
-	"\x10KIND_UNSPECIFIED\x10\x00\x12\r\n" +
-	"\tNO_BACKUP\x10\x01\x12\x0f\n" +
+	"\x10KIND_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vDROPPED_OUT\x10\x02\x12\v\n" +
 	"\aREFUSED\x10\x03\x12\x10\n" +
 	"\fOTHER_VOLUME\x10\x04\x12\f\n" +
@@ -510,25 +1011,38 @@ func file_health_proto_rawDescGZIP() []byte {
 	return file_health_proto_rawDescData
 }
 
-var file_health_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_health_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_health_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_health_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_health_proto_goTypes = []any{
-	(VolumeHealth_State)(0), // 0: gabion.v1.VolumeHealth.State
-	(BackupFinding_Kind)(0), // 1: gabion.v1.BackupFinding.Kind
-	(*Cause)(nil),           // 2: gabion.v1.Cause
-	(*VolumeHealth)(nil),    // 3: gabion.v1.VolumeHealth
-	(*BackupFinding)(nil),   // 4: gabion.v1.BackupFinding
-	nil,                     // 5: gabion.v1.Cause.ClaimsEntry
+	(VolumeHealth_State)(0),  // 0: gabion.v1.VolumeHealth.State
+	(Restorability_State)(0), // 1: gabion.v1.Restorability.State
+	(BackupFinding_Kind)(0),  // 2: gabion.v1.BackupFinding.Kind
+	(*Cause)(nil),            // 3: gabion.v1.Cause
+	(*VolumeHealth)(nil),     // 4: gabion.v1.VolumeHealth
+	(*Restorability)(nil),    // 5: gabion.v1.Restorability
+	(*BackupSummary)(nil),    // 6: gabion.v1.BackupSummary
+	(*TargetSurvey)(nil),     // 7: gabion.v1.TargetSurvey
+	(*BackupEvidence)(nil),   // 8: gabion.v1.BackupEvidence
+	(*BackupFinding)(nil),    // 9: gabion.v1.BackupFinding
+	nil,                      // 10: gabion.v1.Cause.ClaimsEntry
+	nil,                      // 11: gabion.v1.TargetSurvey.VolumesEntry
+	nil,                      // 12: gabion.v1.TargetSurvey.ServersEntry
 }
 var file_health_proto_depIdxs = []int32{
-	5, // 0: gabion.v1.Cause.claims:type_name -> gabion.v1.Cause.ClaimsEntry
-	0, // 1: gabion.v1.VolumeHealth.state:type_name -> gabion.v1.VolumeHealth.State
-	1, // 2: gabion.v1.BackupFinding.kind:type_name -> gabion.v1.BackupFinding.Kind
-	3, // [3:3] is the sub-list for method output_type
-	3, // [3:3] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	10, // 0: gabion.v1.Cause.claims:type_name -> gabion.v1.Cause.ClaimsEntry
+	0,  // 1: gabion.v1.VolumeHealth.state:type_name -> gabion.v1.VolumeHealth.State
+	5,  // 2: gabion.v1.VolumeHealth.restorability:type_name -> gabion.v1.Restorability
+	1,  // 3: gabion.v1.Restorability.state:type_name -> gabion.v1.Restorability.State
+	11, // 4: gabion.v1.TargetSurvey.volumes:type_name -> gabion.v1.TargetSurvey.VolumesEntry
+	9,  // 5: gabion.v1.TargetSurvey.findings:type_name -> gabion.v1.BackupFinding
+	12, // 6: gabion.v1.TargetSurvey.servers:type_name -> gabion.v1.TargetSurvey.ServersEntry
+	2,  // 7: gabion.v1.BackupFinding.kind:type_name -> gabion.v1.BackupFinding.Kind
+	8,  // 8: gabion.v1.TargetSurvey.VolumesEntry.value:type_name -> gabion.v1.BackupEvidence
+	9,  // [9:9] is the sub-list for method output_type
+	9,  // [9:9] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_health_proto_init() }
@@ -542,8 +1056,8 @@ func file_health_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_health_proto_rawDesc), len(file_health_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   4,
+			NumEnums:      3,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -43,6 +43,7 @@ type BackupJob struct {
 	//	*BackupJob_Fill_
 	//	*BackupJob_Check_
 	//	*BackupJob_Upgrade_
+	//	*BackupJob_Open_
 	Kind          isBackupJob_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -205,6 +206,15 @@ func (x *BackupJob) GetUpgrade() *BackupJob_Upgrade {
 	return nil
 }
 
+func (x *BackupJob) GetOpen() *BackupJob_Open {
+	if x != nil {
+		if x, ok := x.Kind.(*BackupJob_Open_); ok {
+			return x.Open
+		}
+	}
+	return nil
+}
+
 type isBackupJob_Kind interface {
 	isBackupJob_Kind()
 }
@@ -253,6 +263,10 @@ type BackupJob_Upgrade_ struct {
 	Upgrade *BackupJob_Upgrade `protobuf:"bytes,14,opt,name=upgrade,proto3,oneof"`
 }
 
+type BackupJob_Open_ struct {
+	Open *BackupJob_Open `protobuf:"bytes,15,opt,name=open,proto3,oneof"`
+}
+
 func (*BackupJob_Locate_) isBackupJob_Kind() {}
 
 func (*BackupJob_List_) isBackupJob_Kind() {}
@@ -274,6 +288,8 @@ func (*BackupJob_Fill_) isBackupJob_Kind() {}
 func (*BackupJob_Check_) isBackupJob_Kind() {}
 
 func (*BackupJob_Upgrade_) isBackupJob_Kind() {}
+
+func (*BackupJob_Open_) isBackupJob_Kind() {}
 
 // A message has one of the fields. A partial result precedes the job's error.
 type BackupJobUpdate struct {
@@ -580,16 +596,70 @@ func (x *BackupJob_Create) GetAllowIncomplete() bool {
 	return false
 }
 
+// Opens the repository, and reports its id.
+type BackupJob_Open struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Init          bool                   `protobuf:"varint,1,opt,name=init,proto3" json:"init,omitempty"`     // make the target's repository the known one, and start one if it has none
+	Survey        bool                   `protobuf:"varint,2,opt,name=survey,proto3" json:"survey,omitempty"` // if this server leads, also renew what it knows of the target's backups
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BackupJob_Open) Reset() {
+	*x = BackupJob_Open{}
+	mi := &file_jobs_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BackupJob_Open) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BackupJob_Open) ProtoMessage() {}
+
+func (x *BackupJob_Open) ProtoReflect() protoreflect.Message {
+	mi := &file_jobs_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BackupJob_Open.ProtoReflect.Descriptor instead.
+func (*BackupJob_Open) Descriptor() ([]byte, []int) {
+	return file_jobs_proto_rawDescGZIP(), []int{0, 4}
+}
+
+func (x *BackupJob_Open) GetInit() bool {
+	if x != nil {
+		return x.Init
+	}
+	return false
+}
+
+func (x *BackupJob_Open) GetSurvey() bool {
+	if x != nil {
+		return x.Survey
+	}
+	return false
+}
+
 type BackupJob_Verify struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	BackupId      string                 `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
+	FinishScrub   bool                   `protobuf:"varint,2,opt,name=finish_scrub,json=finishScrub,proto3" json:"finish_scrub,omitempty"` // read only what the backup's scrub has left, and send no report
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BackupJob_Verify) Reset() {
 	*x = BackupJob_Verify{}
-	mi := &file_jobs_proto_msgTypes[6]
+	mi := &file_jobs_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -601,7 +671,7 @@ func (x *BackupJob_Verify) String() string {
 func (*BackupJob_Verify) ProtoMessage() {}
 
 func (x *BackupJob_Verify) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[6]
+	mi := &file_jobs_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -614,7 +684,7 @@ func (x *BackupJob_Verify) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupJob_Verify.ProtoReflect.Descriptor instead.
 func (*BackupJob_Verify) Descriptor() ([]byte, []int) {
-	return file_jobs_proto_rawDescGZIP(), []int{0, 4}
+	return file_jobs_proto_rawDescGZIP(), []int{0, 5}
 }
 
 func (x *BackupJob_Verify) GetBackupId() string {
@@ -622,6 +692,13 @@ func (x *BackupJob_Verify) GetBackupId() string {
 		return x.BackupId
 	}
 	return ""
+}
+
+func (x *BackupJob_Verify) GetFinishScrub() bool {
+	if x != nil {
+		return x.FinishScrub
+	}
+	return false
 }
 
 type BackupJob_Delete struct {
@@ -633,7 +710,7 @@ type BackupJob_Delete struct {
 
 func (x *BackupJob_Delete) Reset() {
 	*x = BackupJob_Delete{}
-	mi := &file_jobs_proto_msgTypes[7]
+	mi := &file_jobs_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -645,7 +722,7 @@ func (x *BackupJob_Delete) String() string {
 func (*BackupJob_Delete) ProtoMessage() {}
 
 func (x *BackupJob_Delete) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[7]
+	mi := &file_jobs_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -658,7 +735,7 @@ func (x *BackupJob_Delete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupJob_Delete.ProtoReflect.Descriptor instead.
 func (*BackupJob_Delete) Descriptor() ([]byte, []int) {
-	return file_jobs_proto_rawDescGZIP(), []int{0, 5}
+	return file_jobs_proto_rawDescGZIP(), []int{0, 6}
 }
 
 func (x *BackupJob_Delete) GetBackupId() string {
@@ -684,7 +761,7 @@ type BackupJob_Restore struct {
 
 func (x *BackupJob_Restore) Reset() {
 	*x = BackupJob_Restore{}
-	mi := &file_jobs_proto_msgTypes[8]
+	mi := &file_jobs_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -696,7 +773,7 @@ func (x *BackupJob_Restore) String() string {
 func (*BackupJob_Restore) ProtoMessage() {}
 
 func (x *BackupJob_Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[8]
+	mi := &file_jobs_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -709,7 +786,7 @@ func (x *BackupJob_Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupJob_Restore.ProtoReflect.Descriptor instead.
 func (*BackupJob_Restore) Descriptor() ([]byte, []int) {
-	return file_jobs_proto_rawDescGZIP(), []int{0, 6}
+	return file_jobs_proto_rawDescGZIP(), []int{0, 7}
 }
 
 func (x *BackupJob_Restore) GetBackupId() string {
@@ -765,7 +842,7 @@ type BackupJob_Scheduled struct {
 
 func (x *BackupJob_Scheduled) Reset() {
 	*x = BackupJob_Scheduled{}
-	mi := &file_jobs_proto_msgTypes[9]
+	mi := &file_jobs_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -777,7 +854,7 @@ func (x *BackupJob_Scheduled) String() string {
 func (*BackupJob_Scheduled) ProtoMessage() {}
 
 func (x *BackupJob_Scheduled) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[9]
+	mi := &file_jobs_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -790,7 +867,7 @@ func (x *BackupJob_Scheduled) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupJob_Scheduled.ProtoReflect.Descriptor instead.
 func (*BackupJob_Scheduled) Descriptor() ([]byte, []int) {
-	return file_jobs_proto_rawDescGZIP(), []int{0, 7}
+	return file_jobs_proto_rawDescGZIP(), []int{0, 8}
 }
 
 func (x *BackupJob_Scheduled) GetSnapshotId() string {
@@ -818,7 +895,7 @@ type BackupJob_Fill struct {
 
 func (x *BackupJob_Fill) Reset() {
 	*x = BackupJob_Fill{}
-	mi := &file_jobs_proto_msgTypes[10]
+	mi := &file_jobs_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -830,7 +907,7 @@ func (x *BackupJob_Fill) String() string {
 func (*BackupJob_Fill) ProtoMessage() {}
 
 func (x *BackupJob_Fill) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[10]
+	mi := &file_jobs_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -843,7 +920,7 @@ func (x *BackupJob_Fill) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupJob_Fill.ProtoReflect.Descriptor instead.
 func (*BackupJob_Fill) Descriptor() ([]byte, []int) {
-	return file_jobs_proto_rawDescGZIP(), []int{0, 8}
+	return file_jobs_proto_rawDescGZIP(), []int{0, 9}
 }
 
 func (x *BackupJob_Fill) GetVolumeId() string {
@@ -873,7 +950,7 @@ type BackupJob_Check struct {
 
 func (x *BackupJob_Check) Reset() {
 	*x = BackupJob_Check{}
-	mi := &file_jobs_proto_msgTypes[11]
+	mi := &file_jobs_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -885,7 +962,7 @@ func (x *BackupJob_Check) String() string {
 func (*BackupJob_Check) ProtoMessage() {}
 
 func (x *BackupJob_Check) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[11]
+	mi := &file_jobs_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -898,7 +975,7 @@ func (x *BackupJob_Check) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupJob_Check.ProtoReflect.Descriptor instead.
 func (*BackupJob_Check) Descriptor() ([]byte, []int) {
-	return file_jobs_proto_rawDescGZIP(), []int{0, 9}
+	return file_jobs_proto_rawDescGZIP(), []int{0, 10}
 }
 
 func (x *BackupJob_Check) GetVolumeId() string {
@@ -938,7 +1015,7 @@ type BackupJob_Upgrade struct {
 
 func (x *BackupJob_Upgrade) Reset() {
 	*x = BackupJob_Upgrade{}
-	mi := &file_jobs_proto_msgTypes[12]
+	mi := &file_jobs_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -950,7 +1027,7 @@ func (x *BackupJob_Upgrade) String() string {
 func (*BackupJob_Upgrade) ProtoMessage() {}
 
 func (x *BackupJob_Upgrade) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[12]
+	mi := &file_jobs_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -963,21 +1040,22 @@ func (x *BackupJob_Upgrade) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupJob_Upgrade.ProtoReflect.Descriptor instead.
 func (*BackupJob_Upgrade) Descriptor() ([]byte, []int) {
-	return file_jobs_proto_rawDescGZIP(), []int{0, 10}
+	return file_jobs_proto_rawDescGZIP(), []int{0, 11}
 }
 
 // The first update of each server that runs the job.
 type BackupJobUpdate_Started struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	Location      string                 `protobuf:"bytes,2,opt,name=location,proto3" json:"location,omitempty"` // the target's URL, which holds no secret
+	Location      string                 `protobuf:"bytes,2,opt,name=location,proto3" json:"location,omitempty"`                             // the target's URL, which holds no secret
+	RepositoryId  string                 `protobuf:"bytes,3,opt,name=repository_id,json=repositoryId,proto3" json:"repository_id,omitempty"` // empty for Locate
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BackupJobUpdate_Started) Reset() {
 	*x = BackupJobUpdate_Started{}
-	mi := &file_jobs_proto_msgTypes[13]
+	mi := &file_jobs_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -989,7 +1067,7 @@ func (x *BackupJobUpdate_Started) String() string {
 func (*BackupJobUpdate_Started) ProtoMessage() {}
 
 func (x *BackupJobUpdate_Started) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[13]
+	mi := &file_jobs_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1019,6 +1097,13 @@ func (x *BackupJobUpdate_Started) GetLocation() string {
 	return ""
 }
 
+func (x *BackupJobUpdate_Started) GetRepositoryId() string {
+	if x != nil {
+		return x.RepositoryId
+	}
+	return ""
+}
+
 type BackupJobUpdate_Progress struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	BackupId      string                 `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
@@ -1032,7 +1117,7 @@ type BackupJobUpdate_Progress struct {
 
 func (x *BackupJobUpdate_Progress) Reset() {
 	*x = BackupJobUpdate_Progress{}
-	mi := &file_jobs_proto_msgTypes[14]
+	mi := &file_jobs_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1044,7 +1129,7 @@ func (x *BackupJobUpdate_Progress) String() string {
 func (*BackupJobUpdate_Progress) ProtoMessage() {}
 
 func (x *BackupJobUpdate_Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[14]
+	mi := &file_jobs_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1105,7 +1190,7 @@ type BackupJobUpdate_Freed struct {
 
 func (x *BackupJobUpdate_Freed) Reset() {
 	*x = BackupJobUpdate_Freed{}
-	mi := &file_jobs_proto_msgTypes[15]
+	mi := &file_jobs_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1117,7 +1202,7 @@ func (x *BackupJobUpdate_Freed) String() string {
 func (*BackupJobUpdate_Freed) ProtoMessage() {}
 
 func (x *BackupJobUpdate_Freed) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_proto_msgTypes[15]
+	mi := &file_jobs_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1152,7 +1237,7 @@ var File_jobs_proto protoreflect.FileDescriptor
 const file_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\x9d\v\n" +
+	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\xa5\f\n" +
 	"\tBackupJob\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12\x18\n" +
 	"\arelayed\x18\x02 \x01(\bR\arelayed\x12#\n" +
@@ -1168,7 +1253,8 @@ const file_jobs_proto_rawDesc = "" +
 	"\tscheduled\x18\v \x01(\v2\x1e.gabion.v1.BackupJob.ScheduledH\x00R\tscheduled\x12/\n" +
 	"\x04fill\x18\f \x01(\v2\x19.gabion.v1.BackupJob.FillH\x00R\x04fill\x122\n" +
 	"\x05check\x18\r \x01(\v2\x1a.gabion.v1.BackupJob.CheckH\x00R\x05check\x128\n" +
-	"\aupgrade\x18\x0e \x01(\v2\x1c.gabion.v1.BackupJob.UpgradeH\x00R\aupgrade\x1a\b\n" +
+	"\aupgrade\x18\x0e \x01(\v2\x1c.gabion.v1.BackupJob.UpgradeH\x00R\aupgrade\x12/\n" +
+	"\x04open\x18\x0f \x01(\v2\x19.gabion.v1.BackupJob.OpenH\x00R\x04open\x1a\b\n" +
 	"\x06Locate\x1a8\n" +
 	"\x04List\x12\x16\n" +
 	"\x06volume\x18\x01 \x01(\tR\x06volume\x12\x18\n" +
@@ -1178,9 +1264,13 @@ const file_jobs_proto_rawDesc = "" +
 	"\x06Create\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
 	"\x04full\x18\x02 \x01(\bR\x04full\x12)\n" +
-	"\x10allow_incomplete\x18\x03 \x01(\bR\x0fallowIncomplete\x1a%\n" +
+	"\x10allow_incomplete\x18\x03 \x01(\bR\x0fallowIncomplete\x1a2\n" +
+	"\x04Open\x12\x12\n" +
+	"\x04init\x18\x01 \x01(\bR\x04init\x12\x16\n" +
+	"\x06survey\x18\x02 \x01(\bR\x06survey\x1aH\n" +
 	"\x06Verify\x12\x1b\n" +
-	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x1a%\n" +
+	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12!\n" +
+	"\ffinish_scrub\x18\x02 \x01(\bR\vfinishScrub\x1a%\n" +
 	"\x06Delete\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x1a\xba\x01\n" +
 	"\aRestore\x12\x1b\n" +
@@ -1203,7 +1293,7 @@ const file_jobs_proto_rawDesc = "" +
 	"\adiscard\x18\x03 \x01(\bR\adiscard\x12\x16\n" +
 	"\x06sample\x18\x04 \x01(\bR\x06sample\x1a\t\n" +
 	"\aUpgradeB\x06\n" +
-	"\x04kind\"\xe6\x04\n" +
+	"\x04kind\"\x8b\x05\n" +
 	"\x0fBackupJobUpdate\x12<\n" +
 	"\astarted\x18\x01 \x01(\v2\".gabion.v1.BackupJobUpdate.StartedR\astarted\x12?\n" +
 	"\bprogress\x18\x02 \x01(\v2#.gabion.v1.BackupJobUpdate.ProgressR\bprogress\x12\x16\n" +
@@ -1213,10 +1303,11 @@ const file_jobs_proto_rawDesc = "" +
 	"\x06report\x18\x06 \x01(\fR\x06report\x12)\n" +
 	"\x06volume\x18\a \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x18\n" +
 	"\amissing\x18\b \x01(\fR\amissing\x12\x1a\n" +
-	"\bupgraded\x18\t \x01(\fR\bupgraded\x1a9\n" +
+	"\bupgraded\x18\t \x01(\fR\bupgraded\x1a^\n" +
 	"\aStarted\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
-	"\blocation\x18\x02 \x01(\tR\blocation\x1a\x7f\n" +
+	"\blocation\x18\x02 \x01(\tR\blocation\x12#\n" +
+	"\rrepository_id\x18\x03 \x01(\tR\frepositoryId\x1a\x7f\n" +
 	"\bProgress\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x12\n" +
@@ -1239,7 +1330,7 @@ func file_jobs_proto_rawDescGZIP() []byte {
 	return file_jobs_proto_rawDescData
 }
 
-var file_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_jobs_proto_goTypes = []any{
 	(*BackupJob)(nil),                // 0: gabion.v1.BackupJob
 	(*BackupJobUpdate)(nil),          // 1: gabion.v1.BackupJobUpdate
@@ -1247,41 +1338,43 @@ var file_jobs_proto_goTypes = []any{
 	(*BackupJob_List)(nil),           // 3: gabion.v1.BackupJob.List
 	(*BackupJob_Get)(nil),            // 4: gabion.v1.BackupJob.Get
 	(*BackupJob_Create)(nil),         // 5: gabion.v1.BackupJob.Create
-	(*BackupJob_Verify)(nil),         // 6: gabion.v1.BackupJob.Verify
-	(*BackupJob_Delete)(nil),         // 7: gabion.v1.BackupJob.Delete
-	(*BackupJob_Restore)(nil),        // 8: gabion.v1.BackupJob.Restore
-	(*BackupJob_Scheduled)(nil),      // 9: gabion.v1.BackupJob.Scheduled
-	(*BackupJob_Fill)(nil),           // 10: gabion.v1.BackupJob.Fill
-	(*BackupJob_Check)(nil),          // 11: gabion.v1.BackupJob.Check
-	(*BackupJob_Upgrade)(nil),        // 12: gabion.v1.BackupJob.Upgrade
-	(*BackupJobUpdate_Started)(nil),  // 13: gabion.v1.BackupJobUpdate.Started
-	(*BackupJobUpdate_Progress)(nil), // 14: gabion.v1.BackupJobUpdate.Progress
-	(*BackupJobUpdate_Freed)(nil),    // 15: gabion.v1.BackupJobUpdate.Freed
-	(*Volume)(nil),                   // 16: gabion.v1.Volume
-	(*Policy)(nil),                   // 17: gabion.v1.Policy
+	(*BackupJob_Open)(nil),           // 6: gabion.v1.BackupJob.Open
+	(*BackupJob_Verify)(nil),         // 7: gabion.v1.BackupJob.Verify
+	(*BackupJob_Delete)(nil),         // 8: gabion.v1.BackupJob.Delete
+	(*BackupJob_Restore)(nil),        // 9: gabion.v1.BackupJob.Restore
+	(*BackupJob_Scheduled)(nil),      // 10: gabion.v1.BackupJob.Scheduled
+	(*BackupJob_Fill)(nil),           // 11: gabion.v1.BackupJob.Fill
+	(*BackupJob_Check)(nil),          // 12: gabion.v1.BackupJob.Check
+	(*BackupJob_Upgrade)(nil),        // 13: gabion.v1.BackupJob.Upgrade
+	(*BackupJobUpdate_Started)(nil),  // 14: gabion.v1.BackupJobUpdate.Started
+	(*BackupJobUpdate_Progress)(nil), // 15: gabion.v1.BackupJobUpdate.Progress
+	(*BackupJobUpdate_Freed)(nil),    // 16: gabion.v1.BackupJobUpdate.Freed
+	(*Volume)(nil),                   // 17: gabion.v1.Volume
+	(*Policy)(nil),                   // 18: gabion.v1.Policy
 }
 var file_jobs_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.BackupJob.locate:type_name -> gabion.v1.BackupJob.Locate
 	3,  // 1: gabion.v1.BackupJob.list:type_name -> gabion.v1.BackupJob.List
 	4,  // 2: gabion.v1.BackupJob.get:type_name -> gabion.v1.BackupJob.Get
 	5,  // 3: gabion.v1.BackupJob.create:type_name -> gabion.v1.BackupJob.Create
-	6,  // 4: gabion.v1.BackupJob.verify:type_name -> gabion.v1.BackupJob.Verify
-	7,  // 5: gabion.v1.BackupJob.delete:type_name -> gabion.v1.BackupJob.Delete
-	8,  // 6: gabion.v1.BackupJob.restore:type_name -> gabion.v1.BackupJob.Restore
-	9,  // 7: gabion.v1.BackupJob.scheduled:type_name -> gabion.v1.BackupJob.Scheduled
-	10, // 8: gabion.v1.BackupJob.fill:type_name -> gabion.v1.BackupJob.Fill
-	11, // 9: gabion.v1.BackupJob.check:type_name -> gabion.v1.BackupJob.Check
-	12, // 10: gabion.v1.BackupJob.upgrade:type_name -> gabion.v1.BackupJob.Upgrade
-	13, // 11: gabion.v1.BackupJobUpdate.started:type_name -> gabion.v1.BackupJobUpdate.Started
-	14, // 12: gabion.v1.BackupJobUpdate.progress:type_name -> gabion.v1.BackupJobUpdate.Progress
-	15, // 13: gabion.v1.BackupJobUpdate.freed:type_name -> gabion.v1.BackupJobUpdate.Freed
-	16, // 14: gabion.v1.BackupJobUpdate.volume:type_name -> gabion.v1.Volume
-	17, // 15: gabion.v1.BackupJob.Restore.policy:type_name -> gabion.v1.Policy
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	7,  // 4: gabion.v1.BackupJob.verify:type_name -> gabion.v1.BackupJob.Verify
+	8,  // 5: gabion.v1.BackupJob.delete:type_name -> gabion.v1.BackupJob.Delete
+	9,  // 6: gabion.v1.BackupJob.restore:type_name -> gabion.v1.BackupJob.Restore
+	10, // 7: gabion.v1.BackupJob.scheduled:type_name -> gabion.v1.BackupJob.Scheduled
+	11, // 8: gabion.v1.BackupJob.fill:type_name -> gabion.v1.BackupJob.Fill
+	12, // 9: gabion.v1.BackupJob.check:type_name -> gabion.v1.BackupJob.Check
+	13, // 10: gabion.v1.BackupJob.upgrade:type_name -> gabion.v1.BackupJob.Upgrade
+	6,  // 11: gabion.v1.BackupJob.open:type_name -> gabion.v1.BackupJob.Open
+	14, // 12: gabion.v1.BackupJobUpdate.started:type_name -> gabion.v1.BackupJobUpdate.Started
+	15, // 13: gabion.v1.BackupJobUpdate.progress:type_name -> gabion.v1.BackupJobUpdate.Progress
+	16, // 14: gabion.v1.BackupJobUpdate.freed:type_name -> gabion.v1.BackupJobUpdate.Freed
+	17, // 15: gabion.v1.BackupJobUpdate.volume:type_name -> gabion.v1.Volume
+	18, // 16: gabion.v1.BackupJob.Restore.policy:type_name -> gabion.v1.Policy
+	17, // [17:17] is the sub-list for method output_type
+	17, // [17:17] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_jobs_proto_init() }
@@ -1302,6 +1395,7 @@ func file_jobs_proto_init() {
 		(*BackupJob_Fill_)(nil),
 		(*BackupJob_Check_)(nil),
 		(*BackupJob_Upgrade_)(nil),
+		(*BackupJob_Open_)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1309,7 +1403,7 @@ func file_jobs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_jobs_proto_rawDesc), len(file_jobs_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

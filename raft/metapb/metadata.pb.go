@@ -525,6 +525,7 @@ type GetVolumeResponse struct {
 	Move             *Move                  `protobuf:"bytes,8,opt,name=move,proto3" json:"move,omitempty"`                    // in progress, if any
 	Checksums        bool                   `protobuf:"varint,9,opt,name=checksums,proto3" json:"checksums,omitempty"`         // as in VolumeMap
 	Preallocation    *Preallocation         `protobuf:"bytes,10,opt,name=preallocation,proto3" json:"preallocation,omitempty"` // of all replicas together; absent for a thin volume
+	Restorability    *Restorability         `protobuf:"bytes,11,opt,name=restorability,proto3" json:"restorability,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -625,6 +626,13 @@ func (x *GetVolumeResponse) GetChecksums() bool {
 func (x *GetVolumeResponse) GetPreallocation() *Preallocation {
 	if x != nil {
 		return x.Preallocation
+	}
+	return nil
+}
+
+func (x *GetVolumeResponse) GetRestorability() *Restorability {
+	if x != nil {
+		return x.Restorability
 	}
 	return nil
 }
@@ -2320,12 +2328,13 @@ type GetStatusResponse struct {
 	TlsMode           TLSMode                `protobuf:"varint,22,opt,name=tls_mode,json=tlsMode,proto3,enum=gabion.v1.TLSMode" json:"tls_mode,omitempty"`
 	PlainNbd          bool                   `protobuf:"varint,23,opt,name=plain_nbd,json=plainNbd,proto3" json:"plain_nbd,omitempty"`
 	// The conditions by root cause, the most urgent first.
-	Causes          []*Cause `protobuf:"bytes,24,rep,name=causes,proto3" json:"causes,omitempty"`
-	DefaultReplicas uint32   `protobuf:"varint,25,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"`
-	DeleteRetention int64    `protobuf:"varint,26,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"` // nanoseconds for which a deleted volume can be undeleted
-	DeletedVolumes  int64    `protobuf:"varint,27,opt,name=deleted_volumes,json=deletedVolumes,proto3" json:"deleted_volumes,omitempty"`    // not purged yet, and not counted in volumes
-	DeletedUsed     int64    `protobuf:"varint,28,opt,name=deleted_used,json=deletedUsed,proto3" json:"deleted_used,omitempty"`             // their part of used
-	Space           *Space   `protobuf:"bytes,29,opt,name=space,proto3" json:"space,omitempty"`                                             // absent without a leader
+	Causes          []*Cause       `protobuf:"bytes,24,rep,name=causes,proto3" json:"causes,omitempty"`
+	DefaultReplicas uint32         `protobuf:"varint,25,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"`
+	DeleteRetention int64          `protobuf:"varint,26,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"` // nanoseconds for which a deleted volume can be undeleted
+	DeletedVolumes  int64          `protobuf:"varint,27,opt,name=deleted_volumes,json=deletedVolumes,proto3" json:"deleted_volumes,omitempty"`    // not purged yet, and not counted in volumes
+	DeletedUsed     int64          `protobuf:"varint,28,opt,name=deleted_used,json=deletedUsed,proto3" json:"deleted_used,omitempty"`             // their part of used
+	Space           *Space         `protobuf:"bytes,29,opt,name=space,proto3" json:"space,omitempty"`                                             // absent without a leader
+	Backups         *BackupSummary `protobuf:"bytes,30,opt,name=backups,proto3" json:"backups,omitempty"`                                         // absent without a leader, or if no volume should have backups
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2559,6 +2568,13 @@ func (x *GetStatusResponse) GetDeletedUsed() int64 {
 func (x *GetStatusResponse) GetSpace() *Space {
 	if x != nil {
 		return x.Space
+	}
+	return nil
+}
+
+func (x *GetStatusResponse) GetBackups() *BackupSummary {
+	if x != nil {
+		return x.Backups
 	}
 	return nil
 }
@@ -4854,7 +4870,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"\x0emetadata.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\rchanges.proto\x1a\x0fdeparture.proto\x1a\vdisks.proto\x1a\vepoch.proto\x1a\fgroups.proto\x1a\fhealth.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
 	"jobs.proto\x1a\rlatency.proto\x1a\n" +
-	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\vshare.proto\x1a\vspace.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\n" +
+	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0frebalance.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0esecurity.proto\x1a\x0esettings.proto\x1a\vshare.proto\x1a\vspace.proto\x1a\fstamps.proto\x1a\rtraffic.proto\x1a\n" +
 	"undo.proto\x1a\vusage.proto\x1a\fvoters.proto\"\xcb\x01\n" +
 	"\x13CreateVolumeRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
@@ -4885,7 +4901,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10GetVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
 	"\n" +
-	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\xdf\x03\n" +
+	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\x9f\x04\n" +
 	"\x11GetVolumeResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x127\n" +
 	"\vattachments\x18\x02 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12&\n" +
@@ -4899,7 +4915,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x04move\x18\b \x01(\v2\x0f.gabion.v1.MoveR\x04move\x12\x1c\n" +
 	"\tchecksums\x18\t \x01(\bR\tchecksums\x12>\n" +
 	"\rpreallocation\x18\n" +
-	" \x01(\v2\x18.gabion.v1.PreallocationR\rpreallocation\"\xcd\x02\n" +
+	" \x01(\v2\x18.gabion.v1.PreallocationR\rpreallocation\x12>\n" +
+	"\rrestorability\x18\v \x01(\v2\x18.gabion.v1.RestorabilityR\rrestorability\"\xcd\x02\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x12\n" +
@@ -5025,7 +5042,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eLatenciesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
 	"\x05value\x18\x02 \x01(\v2\x12.gabion.v1.LatencyR\x05value:\x028\x01\"\x12\n" +
-	"\x10GetStatusRequest\"\xfe\a\n" +
+	"\x10GetStatusRequest\"\xb2\b\n" +
 	"\x11GetStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5061,7 +5078,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10delete_retention\x18\x1a \x01(\x03R\x0fdeleteRetention\x12'\n" +
 	"\x0fdeleted_volumes\x18\x1b \x01(\x03R\x0edeletedVolumes\x12!\n" +
 	"\fdeleted_used\x18\x1c \x01(\x03R\vdeletedUsed\x12&\n" +
-	"\x05space\x18\x1d \x01(\v2\x10.gabion.v1.SpaceR\x05space\"\xb9\x02\n" +
+	"\x05space\x18\x1d \x01(\v2\x10.gabion.v1.SpaceR\x05space\x122\n" +
+	"\abackups\x18\x1e \x01(\v2\x18.gabion.v1.BackupSummaryR\abackups\"\xb9\x02\n" +
 	"\tCondition\x129\n" +
 	"\bseverity\x18\x01 \x01(\x0e2\x1d.gabion.v1.Condition.SeverityR\bseverity\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12\x18\n" +
@@ -5304,7 +5322,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x985\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xec5\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12C\n" +
@@ -5358,7 +5376,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06Cordon\x12\x18.gabion.v1.CordonRequest\x1a\x0f.gabion.v1.Node\x12=\n" +
 	"\vReadmitNode\x12\x1d.gabion.v1.ReadmitNodeRequest\x1a\x0f.gabion.v1.Node\x12U\n" +
 	"\x0eSetMaintenance\x12 .gabion.v1.SetMaintenanceRequest\x1a!.gabion.v1.SetMaintenanceResponse\x12M\n" +
-	"\x0fSetBackupPolicy\x12!.gabion.v1.SetBackupPolicyRequest\x1a\x17.gabion.v1.BackupPolicy\x12a\n" +
+	"\x0fSetBackupPolicy\x12!.gabion.v1.SetBackupPolicyRequest\x1a\x17.gabion.v1.BackupPolicy\x12R\n" +
+	"\x10RecordRepository\x12\".gabion.v1.RecordRepositoryRequest\x1a\x1a.gabion.v1.KnownRepository\x12a\n" +
 	"\x12DeleteBackupPolicy\x12$.gabion.v1.DeleteBackupPolicyRequest\x1a%.gabion.v1.DeleteBackupPolicyResponse\x12a\n" +
 	"\x12ListBackupPolicies\x12$.gabion.v1.ListBackupPoliciesRequest\x1a%.gabion.v1.ListBackupPoliciesResponse\x12O\n" +
 	"\fGetRebalance\x12\x1e.gabion.v1.GetRebalanceRequest\x1a\x1f.gabion.v1.GetRebalanceResponse\x12X\n" +
@@ -5526,136 +5545,140 @@ var file_metadata_proto_goTypes = []any{
 	(*Replica)(nil),                    // 95: gabion.v1.Replica
 	(*Move)(nil),                       // 96: gabion.v1.Move
 	(*Preallocation)(nil),              // 97: gabion.v1.Preallocation
-	(*Latency)(nil),                    // 98: gabion.v1.Latency
-	(*VolumeHealth)(nil),               // 99: gabion.v1.VolumeHealth
-	(*Deletion)(nil),                   // 100: gabion.v1.Deletion
-	(Volume_Format)(0),                 // 101: gabion.v1.Volume.Format
-	(*Node)(nil),                       // 102: gabion.v1.Node
-	(*Disk)(nil),                       // 103: gabion.v1.Disk
-	(*TypeCapacity)(nil),               // 104: gabion.v1.TypeCapacity
-	(TLSMode)(0),                       // 105: gabion.v1.TLSMode
-	(*Cause)(nil),                      // 106: gabion.v1.Cause
-	(*Space)(nil),                      // 107: gabion.v1.Space
-	(*NodeTraffic)(nil),                // 108: gabion.v1.NodeTraffic
-	(*ServerSettings)(nil),             // 109: gabion.v1.ServerSettings
-	(*VolumeLatency)(nil),              // 110: gabion.v1.VolumeLatency
-	(*Wait)(nil),                       // 111: gabion.v1.Wait
-	(*Event)(nil),                      // 112: gabion.v1.Event
-	(*ExtentGroup)(nil),                // 113: gabion.v1.ExtentGroup
-	(*Fence)(nil),                      // 114: gabion.v1.Fence
-	(*Takeover)(nil),                   // 115: gabion.v1.Takeover
-	(*CommitExtentGroups)(nil),         // 116: gabion.v1.CommitExtentGroups
-	(*ConfirmSize)(nil),                // 117: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),              // 118: gabion.v1.ConfirmDetach
-	(*MarkOut)(nil),                    // 119: gabion.v1.MarkOut
-	(*MarkIn)(nil),                     // 120: gabion.v1.MarkIn
-	(*MoveExtentGroup)(nil),            // 121: gabion.v1.MoveExtentGroup
-	(*TakeClone)(nil),                  // 122: gabion.v1.TakeClone
-	(*FinishClone)(nil),                // 123: gabion.v1.FinishClone
-	(*DropReplica)(nil),                // 124: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),        // 125: gabion.v1.ConfirmWriteThrough
-	(*Standing)(nil),                   // 126: gabion.v1.Standing
-	(*DiskTraits)(nil),                 // 127: gabion.v1.DiskTraits
-	(*DiskLocation)(nil),               // 128: gabion.v1.DiskLocation
-	(*DiskErrors)(nil),                 // 129: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),               // 130: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                 // 131: gabion.v1.ImageUsage
-	(*UndeleteVolumeRequest)(nil),      // 132: gabion.v1.UndeleteVolumeRequest
-	(*PurgeVolumeRequest)(nil),         // 133: gabion.v1.PurgeVolumeRequest
-	(*AssignVolumeRequest)(nil),        // 134: gabion.v1.AssignVolumeRequest
-	(*RebindVolumeRequest)(nil),        // 135: gabion.v1.RebindVolumeRequest
-	(*RecordClaimRequest)(nil),         // 136: gabion.v1.RecordClaimRequest
-	(*OverwriteVolumeRequest)(nil),     // 137: gabion.v1.OverwriteVolumeRequest
-	(*ReserveSpaceRequest)(nil),        // 138: gabion.v1.ReserveSpaceRequest
-	(*ReleaseSnapshotRequest)(nil),     // 139: gabion.v1.ReleaseSnapshotRequest
-	(*DiffSnapshotsRequest)(nil),       // 140: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),        // 141: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),          // 142: gabion.v1.UpdateLoadRequest
-	(*BackupJob)(nil),                  // 143: gabion.v1.BackupJob
-	(*ReportFlushRequest)(nil),         // 144: gabion.v1.ReportFlushRequest
-	(*ShareVolumeRequest)(nil),         // 145: gabion.v1.ShareVolumeRequest
-	(*ReportSharesRequest)(nil),        // 146: gabion.v1.ReportSharesRequest
-	(*RecordOwnersRequest)(nil),        // 147: gabion.v1.RecordOwnersRequest
-	(*Consumer)(nil),                   // 148: gabion.v1.Consumer
-	(*SetDepartureRequest)(nil),        // 149: gabion.v1.SetDepartureRequest
-	(*CheckStopRequest)(nil),           // 150: gabion.v1.CheckStopRequest
-	(*PermitStopRequest)(nil),          // 151: gabion.v1.PermitStopRequest
-	(*AddDiskRequest)(nil),             // 152: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),          // 153: gabion.v1.RemoveDiskRequest
-	(*SwapDiskRequest)(nil),            // 154: gabion.v1.SwapDiskRequest
-	(*SetDiskRequest)(nil),             // 155: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),              // 156: gabion.v1.CordonRequest
-	(*ReadmitNodeRequest)(nil),         // 157: gabion.v1.ReadmitNodeRequest
-	(*SetMaintenanceRequest)(nil),      // 158: gabion.v1.SetMaintenanceRequest
-	(*SetBackupPolicyRequest)(nil),     // 159: gabion.v1.SetBackupPolicyRequest
-	(*DeleteBackupPolicyRequest)(nil),  // 160: gabion.v1.DeleteBackupPolicyRequest
-	(*ListBackupPoliciesRequest)(nil),  // 161: gabion.v1.ListBackupPoliciesRequest
-	(*GetRebalanceRequest)(nil),        // 162: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil),  // 163: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),          // 164: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),          // 165: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),      // 166: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),         // 167: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),          // 168: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),              // 169: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),        // 170: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),            // 171: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),     // 172: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),    // 173: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),              // 174: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),     // 175: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),     // 176: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),    // 177: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),        // 178: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),          // 179: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),         // 180: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),        // 181: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),           // 182: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),         // 183: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),          // 184: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),          // 185: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),          // 186: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),            // 187: gabion.v1.GetEpochRequest
-	(*ReserveSpaceResponse)(nil),       // 188: gabion.v1.ReserveSpaceResponse
-	(*ScrubVolumeResponse)(nil),        // 189: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),      // 190: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),            // 191: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),        // 192: gabion.v1.ReportFlushResponse
-	(*ShareClient)(nil),                // 193: gabion.v1.ShareClient
-	(*ReportSharesResponse)(nil),       // 194: gabion.v1.ReportSharesResponse
-	(*RecordOwnersResponse)(nil),       // 195: gabion.v1.RecordOwnersResponse
-	(*SetDepartureResponse)(nil),       // 196: gabion.v1.SetDepartureResponse
-	(*CheckStopResponse)(nil),          // 197: gabion.v1.CheckStopResponse
-	(*RemoveDiskResponse)(nil),         // 198: gabion.v1.RemoveDiskResponse
-	(*SwapProgress)(nil),               // 199: gabion.v1.SwapProgress
-	(*SetMaintenanceResponse)(nil),     // 200: gabion.v1.SetMaintenanceResponse
-	(*BackupPolicy)(nil),               // 201: gabion.v1.BackupPolicy
-	(*DeleteBackupPolicyResponse)(nil), // 202: gabion.v1.DeleteBackupPolicyResponse
-	(*ListBackupPoliciesResponse)(nil), // 203: gabion.v1.ListBackupPoliciesResponse
-	(*GetRebalanceResponse)(nil),       // 204: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),          // 205: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),         // 206: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),         // 207: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),     // 208: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),        // 209: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),         // 210: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),             // 211: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                      // 212: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),    // 213: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),   // 214: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),             // 215: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),          // 216: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),   // 217: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                  // 218: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),         // 219: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),        // 220: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),       // 221: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),          // 222: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),        // 223: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),         // 224: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),         // 225: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),         // 226: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),           // 227: gabion.v1.GetEpochResponse
+	(*Restorability)(nil),              // 98: gabion.v1.Restorability
+	(*Latency)(nil),                    // 99: gabion.v1.Latency
+	(*VolumeHealth)(nil),               // 100: gabion.v1.VolumeHealth
+	(*Deletion)(nil),                   // 101: gabion.v1.Deletion
+	(Volume_Format)(0),                 // 102: gabion.v1.Volume.Format
+	(*Node)(nil),                       // 103: gabion.v1.Node
+	(*Disk)(nil),                       // 104: gabion.v1.Disk
+	(*TypeCapacity)(nil),               // 105: gabion.v1.TypeCapacity
+	(TLSMode)(0),                       // 106: gabion.v1.TLSMode
+	(*Cause)(nil),                      // 107: gabion.v1.Cause
+	(*Space)(nil),                      // 108: gabion.v1.Space
+	(*BackupSummary)(nil),              // 109: gabion.v1.BackupSummary
+	(*NodeTraffic)(nil),                // 110: gabion.v1.NodeTraffic
+	(*ServerSettings)(nil),             // 111: gabion.v1.ServerSettings
+	(*VolumeLatency)(nil),              // 112: gabion.v1.VolumeLatency
+	(*Wait)(nil),                       // 113: gabion.v1.Wait
+	(*Event)(nil),                      // 114: gabion.v1.Event
+	(*ExtentGroup)(nil),                // 115: gabion.v1.ExtentGroup
+	(*Fence)(nil),                      // 116: gabion.v1.Fence
+	(*Takeover)(nil),                   // 117: gabion.v1.Takeover
+	(*CommitExtentGroups)(nil),         // 118: gabion.v1.CommitExtentGroups
+	(*ConfirmSize)(nil),                // 119: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),              // 120: gabion.v1.ConfirmDetach
+	(*MarkOut)(nil),                    // 121: gabion.v1.MarkOut
+	(*MarkIn)(nil),                     // 122: gabion.v1.MarkIn
+	(*MoveExtentGroup)(nil),            // 123: gabion.v1.MoveExtentGroup
+	(*TakeClone)(nil),                  // 124: gabion.v1.TakeClone
+	(*FinishClone)(nil),                // 125: gabion.v1.FinishClone
+	(*DropReplica)(nil),                // 126: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),        // 127: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                   // 128: gabion.v1.Standing
+	(*DiskTraits)(nil),                 // 129: gabion.v1.DiskTraits
+	(*DiskLocation)(nil),               // 130: gabion.v1.DiskLocation
+	(*DiskErrors)(nil),                 // 131: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),               // 132: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                 // 133: gabion.v1.ImageUsage
+	(*UndeleteVolumeRequest)(nil),      // 134: gabion.v1.UndeleteVolumeRequest
+	(*PurgeVolumeRequest)(nil),         // 135: gabion.v1.PurgeVolumeRequest
+	(*AssignVolumeRequest)(nil),        // 136: gabion.v1.AssignVolumeRequest
+	(*RebindVolumeRequest)(nil),        // 137: gabion.v1.RebindVolumeRequest
+	(*RecordClaimRequest)(nil),         // 138: gabion.v1.RecordClaimRequest
+	(*OverwriteVolumeRequest)(nil),     // 139: gabion.v1.OverwriteVolumeRequest
+	(*ReserveSpaceRequest)(nil),        // 140: gabion.v1.ReserveSpaceRequest
+	(*ReleaseSnapshotRequest)(nil),     // 141: gabion.v1.ReleaseSnapshotRequest
+	(*DiffSnapshotsRequest)(nil),       // 142: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),        // 143: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),          // 144: gabion.v1.UpdateLoadRequest
+	(*BackupJob)(nil),                  // 145: gabion.v1.BackupJob
+	(*ReportFlushRequest)(nil),         // 146: gabion.v1.ReportFlushRequest
+	(*ShareVolumeRequest)(nil),         // 147: gabion.v1.ShareVolumeRequest
+	(*ReportSharesRequest)(nil),        // 148: gabion.v1.ReportSharesRequest
+	(*RecordOwnersRequest)(nil),        // 149: gabion.v1.RecordOwnersRequest
+	(*Consumer)(nil),                   // 150: gabion.v1.Consumer
+	(*SetDepartureRequest)(nil),        // 151: gabion.v1.SetDepartureRequest
+	(*CheckStopRequest)(nil),           // 152: gabion.v1.CheckStopRequest
+	(*PermitStopRequest)(nil),          // 153: gabion.v1.PermitStopRequest
+	(*AddDiskRequest)(nil),             // 154: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),          // 155: gabion.v1.RemoveDiskRequest
+	(*SwapDiskRequest)(nil),            // 156: gabion.v1.SwapDiskRequest
+	(*SetDiskRequest)(nil),             // 157: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),              // 158: gabion.v1.CordonRequest
+	(*ReadmitNodeRequest)(nil),         // 159: gabion.v1.ReadmitNodeRequest
+	(*SetMaintenanceRequest)(nil),      // 160: gabion.v1.SetMaintenanceRequest
+	(*SetBackupPolicyRequest)(nil),     // 161: gabion.v1.SetBackupPolicyRequest
+	(*RecordRepositoryRequest)(nil),    // 162: gabion.v1.RecordRepositoryRequest
+	(*DeleteBackupPolicyRequest)(nil),  // 163: gabion.v1.DeleteBackupPolicyRequest
+	(*ListBackupPoliciesRequest)(nil),  // 164: gabion.v1.ListBackupPoliciesRequest
+	(*GetRebalanceRequest)(nil),        // 165: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil),  // 166: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),          // 167: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),          // 168: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),      // 169: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),         // 170: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),          // 171: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),              // 172: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),        // 173: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),            // 174: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),     // 175: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),    // 176: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),              // 177: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),     // 178: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),     // 179: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),    // 180: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),        // 181: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),          // 182: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),         // 183: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),        // 184: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),           // 185: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),         // 186: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),          // 187: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),          // 188: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),          // 189: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),            // 190: gabion.v1.GetEpochRequest
+	(*ReserveSpaceResponse)(nil),       // 191: gabion.v1.ReserveSpaceResponse
+	(*ScrubVolumeResponse)(nil),        // 192: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),      // 193: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),            // 194: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),        // 195: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),                // 196: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),       // 197: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),       // 198: gabion.v1.RecordOwnersResponse
+	(*SetDepartureResponse)(nil),       // 199: gabion.v1.SetDepartureResponse
+	(*CheckStopResponse)(nil),          // 200: gabion.v1.CheckStopResponse
+	(*RemoveDiskResponse)(nil),         // 201: gabion.v1.RemoveDiskResponse
+	(*SwapProgress)(nil),               // 202: gabion.v1.SwapProgress
+	(*SetMaintenanceResponse)(nil),     // 203: gabion.v1.SetMaintenanceResponse
+	(*BackupPolicy)(nil),               // 204: gabion.v1.BackupPolicy
+	(*KnownRepository)(nil),            // 205: gabion.v1.KnownRepository
+	(*DeleteBackupPolicyResponse)(nil), // 206: gabion.v1.DeleteBackupPolicyResponse
+	(*ListBackupPoliciesResponse)(nil), // 207: gabion.v1.ListBackupPoliciesResponse
+	(*GetRebalanceResponse)(nil),       // 208: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),          // 209: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),         // 210: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),         // 211: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),     // 212: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),        // 213: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),         // 214: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),             // 215: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                      // 216: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),    // 217: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),   // 218: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),             // 219: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),          // 220: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),   // 221: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                  // 222: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),         // 223: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),        // 224: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),       // 225: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),          // 226: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),        // 227: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),         // 228: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),         // 229: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),         // 230: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),           // 231: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
 	89,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
@@ -5673,291 +5696,295 @@ var file_metadata_proto_depIdxs = []int32{
 	9,   // 12: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
 	96,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
 	97,  // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
-	98,  // 15: gabion.v1.Place.latency:type_name -> gabion.v1.Latency
-	98,  // 16: gabion.v1.Place.disk_latency:type_name -> gabion.v1.Latency
-	92,  // 17: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	93,  // 18: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	99,  // 19: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
-	6,   // 20: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 21: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	89,  // 22: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
-	6,   // 23: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	100, // 24: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
-	6,   // 25: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 26: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 27: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 28: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	92,  // 29: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	93,  // 30: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
-	22,  // 31: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
-	6,   // 32: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 33: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
-	6,   // 34: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	101, // 35: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	102, // 36: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	71,  // 37: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
-	103, // 38: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	103, // 39: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	72,  // 40: gabion.v1.ListDisksResponse.spaces:type_name -> gabion.v1.ListDisksResponse.SpacesEntry
-	73,  // 41: gabion.v1.ListDisksResponse.latencies:type_name -> gabion.v1.ListDisksResponse.LatenciesEntry
-	39,  // 42: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	104, // 43: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	105, // 44: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	106, // 45: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
-	107, // 46: gabion.v1.GetStatusResponse.space:type_name -> gabion.v1.Space
-	0,   // 47: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	89,  // 48: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	102, // 49: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	103, // 50: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	74,  // 51: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	75,  // 52: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	76,  // 53: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
-	103, // 54: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
-	39,  // 55: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	46,  // 56: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	77,  // 57: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	78,  // 58: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	79,  // 59: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	108, // 60: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	80,  // 61: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	81,  // 62: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	82,  // 63: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
-	109, // 64: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
-	83,  // 65: gabion.v1.ReportDisksRequest.disk_latencies:type_name -> gabion.v1.ReportDisksRequest.DiskLatenciesEntry
-	110, // 66: gabion.v1.ReportDisksRequest.volume_latencies:type_name -> gabion.v1.VolumeLatency
-	111, // 67: gabion.v1.ReportDisksRequest.waits:type_name -> gabion.v1.Wait
-	84,  // 68: gabion.v1.ReportDisksRequest.mtu_mismatches:type_name -> gabion.v1.ReportDisksRequest.MtuMismatchesEntry
-	85,  // 69: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	86,  // 70: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	87,  // 71: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
-	112, // 72: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	22,  // 73: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 74: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	92,  // 75: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	94,  // 76: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	113, // 77: gabion.v1.VolumeMap.extent_groups:type_name -> gabion.v1.ExtentGroup
-	95,  // 78: gabion.v1.VolumeMap.replicas:type_name -> gabion.v1.Replica
-	93,  // 79: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	61,  // 80: gabion.v1.VolumeMap.pending_clones:type_name -> gabion.v1.PendingClone
-	96,  // 81: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	92,  // 82: gabion.v1.PendingClone.volume:type_name -> gabion.v1.Volume
-	113, // 83: gabion.v1.PlaceRunsResponse.extent_groups:type_name -> gabion.v1.ExtentGroup
-	114, // 84: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	115, // 85: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	116, // 86: gabion.v1.ProposeRequest.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
-	117, // 87: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	118, // 88: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	119, // 89: gabion.v1.ProposeRequest.mark_out:type_name -> gabion.v1.MarkOut
-	120, // 90: gabion.v1.ProposeRequest.mark_in:type_name -> gabion.v1.MarkIn
-	121, // 91: gabion.v1.ProposeRequest.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
-	122, // 92: gabion.v1.ProposeRequest.take_clone:type_name -> gabion.v1.TakeClone
-	123, // 93: gabion.v1.ProposeRequest.finish_clone:type_name -> gabion.v1.FinishClone
-	124, // 94: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	125, // 95: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	88,  // 96: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	126, // 97: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
-	107, // 98: gabion.v1.ListDisksResponse.SpacesEntry.value:type_name -> gabion.v1.Space
-	98,  // 99: gabion.v1.ListDisksResponse.LatenciesEntry.value:type_name -> gabion.v1.Latency
-	127, // 100: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	128, // 101: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	127, // 102: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	129, // 103: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	130, // 104: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
-	128, // 105: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	98,  // 106: gabion.v1.ReportDisksRequest.DiskLatenciesEntry.value:type_name -> gabion.v1.Latency
-	131, // 107: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	97,  // 108: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
-	2,   // 109: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 110: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	4,   // 111: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
-	7,   // 112: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	10,  // 113: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	12,  // 114: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	13,  // 115: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	14,  // 116: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	132, // 117: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
-	133, // 118: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
-	134, // 119: gabion.v1.Metadata.AssignVolume:input_type -> gabion.v1.AssignVolumeRequest
-	135, // 120: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
-	136, // 121: gabion.v1.Metadata.RecordClaim:input_type -> gabion.v1.RecordClaimRequest
-	137, // 122: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
-	138, // 123: gabion.v1.Metadata.ReserveSpace:input_type -> gabion.v1.ReserveSpaceRequest
-	139, // 124: gabion.v1.Metadata.ReleaseSnapshot:input_type -> gabion.v1.ReleaseSnapshotRequest
-	16,  // 125: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	18,  // 126: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	19,  // 127: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	140, // 128: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	141, // 129: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	142, // 130: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	143, // 131: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
-	20,  // 132: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	23,  // 133: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	25,  // 134: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	26,  // 135: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	144, // 136: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
-	145, // 137: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
-	146, // 138: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
-	147, // 139: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
-	148, // 140: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	28,  // 141: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	29,  // 142: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	35,  // 143: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	31,  // 144: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	33,  // 145: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	149, // 146: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
-	150, // 147: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
-	151, // 148: gabion.v1.Metadata.PermitStop:input_type -> gabion.v1.PermitStopRequest
-	152, // 149: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	153, // 150: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	154, // 151: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
-	155, // 152: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	156, // 153: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	157, // 154: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
-	158, // 155: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
-	159, // 156: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
-	160, // 157: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
-	161, // 158: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
-	162, // 159: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	163, // 160: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	37,  // 161: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	40,  // 162: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	42,  // 163: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	164, // 164: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	165, // 165: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	166, // 166: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	167, // 167: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	168, // 168: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	169, // 169: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	170, // 170: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	171, // 171: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	172, // 172: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	173, // 173: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	174, // 174: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	175, // 175: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	176, // 176: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	177, // 177: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	178, // 178: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	43,  // 179: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	45,  // 180: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	48,  // 181: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	50,  // 182: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	52,  // 183: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	53,  // 184: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	55,  // 185: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	57,  // 186: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	58,  // 187: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	62,  // 188: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	64,  // 189: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	179, // 190: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	180, // 191: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	181, // 192: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	182, // 193: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	183, // 194: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	184, // 195: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	65,  // 196: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	67,  // 197: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	69,  // 198: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	185, // 199: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	186, // 200: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	187, // 201: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	92,  // 202: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	92,  // 203: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 204: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 205: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 206: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	92,  // 207: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	92,  // 208: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 209: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	92,  // 210: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
-	15,  // 211: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	92,  // 212: gabion.v1.Metadata.AssignVolume:output_type -> gabion.v1.Volume
-	92,  // 213: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
-	92,  // 214: gabion.v1.Metadata.RecordClaim:output_type -> gabion.v1.Volume
-	92,  // 215: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
-	188, // 216: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
-	92,  // 217: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
-	17,  // 218: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	92,  // 219: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	189, // 220: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	190, // 221: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	92,  // 222: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	92,  // 223: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	191, // 224: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 225: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 226: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 227: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	92,  // 228: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	192, // 229: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	193, // 230: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
-	194, // 231: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
-	195, // 232: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
-	27,  // 233: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	148, // 234: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 235: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 236: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 237: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 238: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	196, // 239: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
-	197, // 240: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
-	197, // 241: gabion.v1.Metadata.PermitStop:output_type -> gabion.v1.CheckStopResponse
-	103, // 242: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	198, // 243: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	199, // 244: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
-	103, // 245: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	102, // 246: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	102, // 247: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
-	200, // 248: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
-	201, // 249: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
-	202, // 250: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
-	203, // 251: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
-	204, // 252: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	205, // 253: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 254: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 255: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	112, // 256: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	206, // 257: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	207, // 258: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	208, // 259: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	209, // 260: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	210, // 261: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	211, // 262: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	212, // 263: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	212, // 264: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	213, // 265: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	214, // 266: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	215, // 267: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	216, // 268: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	216, // 269: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	217, // 270: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	218, // 271: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 272: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	47,  // 273: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	49,  // 274: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	51,  // 275: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	60,  // 276: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	54,  // 277: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	56,  // 278: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	60,  // 279: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	59,  // 280: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	63,  // 281: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	113, // 282: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.ExtentGroup
-	219, // 283: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	220, // 284: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	221, // 285: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	222, // 286: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	223, // 287: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	224, // 288: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	66,  // 289: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	68,  // 290: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	70,  // 291: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	225, // 292: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	226, // 293: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	227, // 294: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	202, // [202:295] is the sub-list for method output_type
-	109, // [109:202] is the sub-list for method input_type
-	109, // [109:109] is the sub-list for extension type_name
-	109, // [109:109] is the sub-list for extension extendee
-	0,   // [0:109] is the sub-list for field type_name
+	98,  // 15: gabion.v1.GetVolumeResponse.restorability:type_name -> gabion.v1.Restorability
+	99,  // 16: gabion.v1.Place.latency:type_name -> gabion.v1.Latency
+	99,  // 17: gabion.v1.Place.disk_latency:type_name -> gabion.v1.Latency
+	92,  // 18: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	93,  // 19: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	100, // 20: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
+	6,   // 21: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 22: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
+	89,  // 23: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	6,   // 24: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	101, // 25: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
+	6,   // 26: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 27: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 28: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 29: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
+	92,  // 30: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	93,  // 31: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	22,  // 32: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
+	6,   // 33: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 34: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
+	6,   // 35: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
+	102, // 36: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	103, // 37: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	71,  // 38: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
+	104, // 39: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	104, // 40: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	72,  // 41: gabion.v1.ListDisksResponse.spaces:type_name -> gabion.v1.ListDisksResponse.SpacesEntry
+	73,  // 42: gabion.v1.ListDisksResponse.latencies:type_name -> gabion.v1.ListDisksResponse.LatenciesEntry
+	39,  // 43: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
+	105, // 44: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	106, // 45: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	107, // 46: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	108, // 47: gabion.v1.GetStatusResponse.space:type_name -> gabion.v1.Space
+	109, // 48: gabion.v1.GetStatusResponse.backups:type_name -> gabion.v1.BackupSummary
+	0,   // 49: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
+	89,  // 50: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	103, // 51: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	104, // 52: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	74,  // 53: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	75,  // 54: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	76,  // 55: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
+	104, // 56: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	39,  // 57: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
+	46,  // 58: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	77,  // 59: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	78,  // 60: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	79,  // 61: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	110, // 62: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	80,  // 63: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	81,  // 64: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	82,  // 65: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
+	111, // 66: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
+	83,  // 67: gabion.v1.ReportDisksRequest.disk_latencies:type_name -> gabion.v1.ReportDisksRequest.DiskLatenciesEntry
+	112, // 68: gabion.v1.ReportDisksRequest.volume_latencies:type_name -> gabion.v1.VolumeLatency
+	113, // 69: gabion.v1.ReportDisksRequest.waits:type_name -> gabion.v1.Wait
+	84,  // 70: gabion.v1.ReportDisksRequest.mtu_mismatches:type_name -> gabion.v1.ReportDisksRequest.MtuMismatchesEntry
+	85,  // 71: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	86,  // 72: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	87,  // 73: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
+	114, // 74: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	22,  // 75: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	1,   // 76: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	92,  // 77: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	94,  // 78: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	115, // 79: gabion.v1.VolumeMap.extent_groups:type_name -> gabion.v1.ExtentGroup
+	95,  // 80: gabion.v1.VolumeMap.replicas:type_name -> gabion.v1.Replica
+	93,  // 81: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	61,  // 82: gabion.v1.VolumeMap.pending_clones:type_name -> gabion.v1.PendingClone
+	96,  // 83: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	92,  // 84: gabion.v1.PendingClone.volume:type_name -> gabion.v1.Volume
+	115, // 85: gabion.v1.PlaceRunsResponse.extent_groups:type_name -> gabion.v1.ExtentGroup
+	116, // 86: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	117, // 87: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	118, // 88: gabion.v1.ProposeRequest.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
+	119, // 89: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	120, // 90: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	121, // 91: gabion.v1.ProposeRequest.mark_out:type_name -> gabion.v1.MarkOut
+	122, // 92: gabion.v1.ProposeRequest.mark_in:type_name -> gabion.v1.MarkIn
+	123, // 93: gabion.v1.ProposeRequest.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
+	124, // 94: gabion.v1.ProposeRequest.take_clone:type_name -> gabion.v1.TakeClone
+	125, // 95: gabion.v1.ProposeRequest.finish_clone:type_name -> gabion.v1.FinishClone
+	126, // 96: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	127, // 97: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	88,  // 98: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	128, // 99: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
+	108, // 100: gabion.v1.ListDisksResponse.SpacesEntry.value:type_name -> gabion.v1.Space
+	99,  // 101: gabion.v1.ListDisksResponse.LatenciesEntry.value:type_name -> gabion.v1.Latency
+	129, // 102: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	130, // 103: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	129, // 104: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	131, // 105: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	132, // 106: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	130, // 107: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	99,  // 108: gabion.v1.ReportDisksRequest.DiskLatenciesEntry.value:type_name -> gabion.v1.Latency
+	133, // 109: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	97,  // 110: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
+	2,   // 111: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 112: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	4,   // 113: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
+	7,   // 114: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	10,  // 115: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	12,  // 116: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	13,  // 117: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	14,  // 118: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	134, // 119: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
+	135, // 120: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
+	136, // 121: gabion.v1.Metadata.AssignVolume:input_type -> gabion.v1.AssignVolumeRequest
+	137, // 122: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
+	138, // 123: gabion.v1.Metadata.RecordClaim:input_type -> gabion.v1.RecordClaimRequest
+	139, // 124: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
+	140, // 125: gabion.v1.Metadata.ReserveSpace:input_type -> gabion.v1.ReserveSpaceRequest
+	141, // 126: gabion.v1.Metadata.ReleaseSnapshot:input_type -> gabion.v1.ReleaseSnapshotRequest
+	16,  // 127: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	18,  // 128: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	19,  // 129: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	142, // 130: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	143, // 131: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	144, // 132: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	145, // 133: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
+	20,  // 134: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	23,  // 135: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	25,  // 136: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	26,  // 137: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	146, // 138: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
+	147, // 139: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
+	148, // 140: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
+	149, // 141: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
+	150, // 142: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	28,  // 143: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	29,  // 144: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	35,  // 145: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	31,  // 146: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	33,  // 147: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	151, // 148: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
+	152, // 149: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
+	153, // 150: gabion.v1.Metadata.PermitStop:input_type -> gabion.v1.PermitStopRequest
+	154, // 151: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	155, // 152: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	156, // 153: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
+	157, // 154: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	158, // 155: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	159, // 156: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
+	160, // 157: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
+	161, // 158: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
+	162, // 159: gabion.v1.Metadata.RecordRepository:input_type -> gabion.v1.RecordRepositoryRequest
+	163, // 160: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
+	164, // 161: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
+	165, // 162: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	166, // 163: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 164: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 165: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 166: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	167, // 167: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	168, // 168: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	169, // 169: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	170, // 170: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	171, // 171: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	172, // 172: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	173, // 173: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	174, // 174: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	175, // 175: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	176, // 176: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	177, // 177: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	178, // 178: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	179, // 179: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	180, // 180: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	181, // 181: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 182: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 183: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	48,  // 184: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	50,  // 185: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	52,  // 186: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	53,  // 187: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	55,  // 188: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	57,  // 189: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	58,  // 190: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	62,  // 191: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	64,  // 192: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	182, // 193: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	183, // 194: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	184, // 195: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	185, // 196: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	186, // 197: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	187, // 198: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	65,  // 199: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	67,  // 200: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	69,  // 201: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	188, // 202: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	189, // 203: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	190, // 204: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	92,  // 205: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	92,  // 206: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 207: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 208: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 209: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	92,  // 210: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	92,  // 211: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 212: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	92,  // 213: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
+	15,  // 214: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	92,  // 215: gabion.v1.Metadata.AssignVolume:output_type -> gabion.v1.Volume
+	92,  // 216: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
+	92,  // 217: gabion.v1.Metadata.RecordClaim:output_type -> gabion.v1.Volume
+	92,  // 218: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
+	191, // 219: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
+	92,  // 220: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
+	17,  // 221: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	92,  // 222: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	192, // 223: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	193, // 224: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	92,  // 225: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	92,  // 226: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	194, // 227: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 228: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 229: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 230: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	92,  // 231: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	195, // 232: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	196, // 233: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	197, // 234: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	198, // 235: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 236: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	150, // 237: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 238: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 239: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 240: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 241: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	199, // 242: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
+	200, // 243: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
+	200, // 244: gabion.v1.Metadata.PermitStop:output_type -> gabion.v1.CheckStopResponse
+	104, // 245: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	201, // 246: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	202, // 247: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
+	104, // 248: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	103, // 249: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	103, // 250: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
+	203, // 251: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
+	204, // 252: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
+	205, // 253: gabion.v1.Metadata.RecordRepository:output_type -> gabion.v1.KnownRepository
+	206, // 254: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
+	207, // 255: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
+	208, // 256: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	209, // 257: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 258: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 259: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	114, // 260: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	210, // 261: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	211, // 262: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	212, // 263: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	213, // 264: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	214, // 265: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	215, // 266: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	216, // 267: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	216, // 268: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	217, // 269: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	218, // 270: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	219, // 271: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	220, // 272: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	220, // 273: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	221, // 274: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	222, // 275: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 276: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	47,  // 277: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	49,  // 278: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	51,  // 279: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	60,  // 280: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	54,  // 281: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	56,  // 282: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	60,  // 283: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	59,  // 284: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	63,  // 285: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	115, // 286: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.ExtentGroup
+	223, // 287: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	224, // 288: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	225, // 289: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	226, // 290: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	227, // 291: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	228, // 292: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	66,  // 293: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	68,  // 294: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	70,  // 295: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	229, // 296: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	230, // 297: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	231, // 298: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	205, // [205:299] is the sub-list for method output_type
+	111, // [111:205] is the sub-list for method input_type
+	111, // [111:111] is the sub-list for extension type_name
+	111, // [111:111] is the sub-list for extension extendee
+	0,   // [0:111] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -5983,6 +6010,7 @@ func file_metadata_proto_init() {
 	file_recovery_proto_init()
 	file_revert_proto_init()
 	file_security_proto_init()
+	file_settings_proto_init()
 	file_share_proto_init()
 	file_space_proto_init()
 	file_stamps_proto_init()

@@ -73,6 +73,7 @@ const (
 	Metadata_ReadmitNode_FullMethodName        = "/gabion.v1.Metadata/ReadmitNode"
 	Metadata_SetMaintenance_FullMethodName     = "/gabion.v1.Metadata/SetMaintenance"
 	Metadata_SetBackupPolicy_FullMethodName    = "/gabion.v1.Metadata/SetBackupPolicy"
+	Metadata_RecordRepository_FullMethodName   = "/gabion.v1.Metadata/RecordRepository"
 	Metadata_DeleteBackupPolicy_FullMethodName = "/gabion.v1.Metadata/DeleteBackupPolicy"
 	Metadata_ListBackupPolicies_FullMethodName = "/gabion.v1.Metadata/ListBackupPolicies"
 	Metadata_GetRebalance_FullMethodName       = "/gabion.v1.Metadata/GetRebalance"
@@ -241,6 +242,7 @@ type MetadataClient interface {
 	SetMaintenance(ctx context.Context, in *SetMaintenanceRequest, opts ...grpc.CallOption) (*SetMaintenanceResponse, error)
 	// SetBackupPolicy creates or changes the backup policy of a namespace, or of the cluster.
 	SetBackupPolicy(ctx context.Context, in *SetBackupPolicyRequest, opts ...grpc.CallOption) (*BackupPolicy, error)
+	RecordRepository(ctx context.Context, in *RecordRepositoryRequest, opts ...grpc.CallOption) (*KnownRepository, error)
 	DeleteBackupPolicy(ctx context.Context, in *DeleteBackupPolicyRequest, opts ...grpc.CallOption) (*DeleteBackupPolicyResponse, error)
 	ListBackupPolicies(ctx context.Context, in *ListBackupPoliciesRequest, opts ...grpc.CallOption) (*ListBackupPoliciesResponse, error)
 	// GetRebalance returns the planned data movement and its progress.
@@ -844,6 +846,16 @@ func (c *metadataClient) SetBackupPolicy(ctx context.Context, in *SetBackupPolic
 	return out, nil
 }
 
+func (c *metadataClient) RecordRepository(ctx context.Context, in *RecordRepositoryRequest, opts ...grpc.CallOption) (*KnownRepository, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(KnownRepository)
+	err := c.cc.Invoke(ctx, Metadata_RecordRepository_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *metadataClient) DeleteBackupPolicy(ctx context.Context, in *DeleteBackupPolicyRequest, opts ...grpc.CallOption) (*DeleteBackupPolicyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeleteBackupPolicyResponse)
@@ -1433,6 +1445,7 @@ type MetadataServer interface {
 	SetMaintenance(context.Context, *SetMaintenanceRequest) (*SetMaintenanceResponse, error)
 	// SetBackupPolicy creates or changes the backup policy of a namespace, or of the cluster.
 	SetBackupPolicy(context.Context, *SetBackupPolicyRequest) (*BackupPolicy, error)
+	RecordRepository(context.Context, *RecordRepositoryRequest) (*KnownRepository, error)
 	DeleteBackupPolicy(context.Context, *DeleteBackupPolicyRequest) (*DeleteBackupPolicyResponse, error)
 	ListBackupPolicies(context.Context, *ListBackupPoliciesRequest) (*ListBackupPoliciesResponse, error)
 	// GetRebalance returns the planned data movement and its progress.
@@ -1690,6 +1703,9 @@ func (UnimplementedMetadataServer) SetMaintenance(context.Context, *SetMaintenan
 }
 func (UnimplementedMetadataServer) SetBackupPolicy(context.Context, *SetBackupPolicyRequest) (*BackupPolicy, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetBackupPolicy not implemented")
+}
+func (UnimplementedMetadataServer) RecordRepository(context.Context, *RecordRepositoryRequest) (*KnownRepository, error) {
+	return nil, status.Error(codes.Unimplemented, "method RecordRepository not implemented")
 }
 func (UnimplementedMetadataServer) DeleteBackupPolicy(context.Context, *DeleteBackupPolicyRequest) (*DeleteBackupPolicyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteBackupPolicy not implemented")
@@ -2704,6 +2720,24 @@ func _Metadata_SetBackupPolicy_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Metadata_RecordRepository_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RecordRepositoryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).RecordRepository(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_RecordRepository_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).RecordRepository(ctx, req.(*RecordRepositoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Metadata_DeleteBackupPolicy_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DeleteBackupPolicyRequest)
 	if err := dec(in); err != nil {
@@ -3694,6 +3728,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetBackupPolicy",
 			Handler:    _Metadata_SetBackupPolicy_Handler,
+		},
+		{
+			MethodName: "RecordRepository",
+			Handler:    _Metadata_RecordRepository_Handler,
 		},
 		{
 			MethodName: "DeleteBackupPolicy",

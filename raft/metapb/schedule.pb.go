@@ -389,6 +389,7 @@ type ScheduledJob struct {
 	// Of the group that its snapshot was in, once a member has been reclaimed.
 	GroupId       string   `protobuf:"bytes,6,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	GroupOmitted  []string `protobuf:"bytes,7,rep,name=group_omitted,json=groupOmitted,proto3" json:"group_omitted,omitempty"`
+	Replace       bool     `protobuf:"varint,8,opt,name=replace,proto3" json:"replace,omitempty"` // a backup was found missing or damaged since, so the next job is due at once
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -472,6 +473,13 @@ func (x *ScheduledJob) GetGroupOmitted() []string {
 	return nil
 }
 
+func (x *ScheduledJob) GetReplace() bool {
+	if x != nil {
+		return x.Replace
+	}
+	return false
+}
+
 type ScheduleFailure struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	At            int64                  `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
@@ -547,6 +555,7 @@ type ScheduleCommand struct {
 	//	*ScheduleCommand_Orphan_
 	//	*ScheduleCommand_Expire_
 	//	*ScheduleCommand_Tick_
+	//	*ScheduleCommand_Replace_
 	Step          isScheduleCommand_Step `protobuf_oneof:"step"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -675,6 +684,15 @@ func (x *ScheduleCommand) GetTick() *ScheduleCommand_Tick {
 	return nil
 }
 
+func (x *ScheduleCommand) GetReplace() *ScheduleCommand_Replace {
+	if x != nil {
+		if x, ok := x.Step.(*ScheduleCommand_Replace_); ok {
+			return x.Replace
+		}
+	}
+	return nil
+}
+
 type isScheduleCommand_Step interface {
 	isScheduleCommand_Step()
 }
@@ -711,6 +729,10 @@ type ScheduleCommand_Tick_ struct {
 	Tick *ScheduleCommand_Tick `protobuf:"bytes,10,opt,name=tick,proto3,oneof"`
 }
 
+type ScheduleCommand_Replace_ struct {
+	Replace *ScheduleCommand_Replace `protobuf:"bytes,11,opt,name=replace,proto3,oneof"`
+}
+
 func (*ScheduleCommand_Plan_) isScheduleCommand_Step() {}
 
 func (*ScheduleCommand_Begin_) isScheduleCommand_Step() {}
@@ -726,6 +748,8 @@ func (*ScheduleCommand_Orphan_) isScheduleCommand_Step() {}
 func (*ScheduleCommand_Expire_) isScheduleCommand_Step() {}
 
 func (*ScheduleCommand_Tick_) isScheduleCommand_Step() {}
+
+func (*ScheduleCommand_Replace_) isScheduleCommand_Step() {}
 
 // Adopts the policy's schedule and target. Without timing, it removes the state.
 type ScheduleCommand_Plan struct {
@@ -997,6 +1021,59 @@ func (*ScheduleCommand_Miss) Descriptor() ([]byte, []int) {
 	return file_schedule_proto_rawDescGZIP(), []int{5, 4}
 }
 
+// Makes a backup due at once, unless a later job has succeeded.
+type ScheduleCommand_Replace struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	LastBackupId  string                 `protobuf:"bytes,1,opt,name=last_backup_id,json=lastBackupId,proto3" json:"last_backup_id,omitempty"` // of the last job
+	LostBackupId  string                 `protobuf:"bytes,2,opt,name=lost_backup_id,json=lostBackupId,proto3" json:"lost_backup_id,omitempty"` // that is missing or damaged
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScheduleCommand_Replace) Reset() {
+	*x = ScheduleCommand_Replace{}
+	mi := &file_schedule_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScheduleCommand_Replace) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScheduleCommand_Replace) ProtoMessage() {}
+
+func (x *ScheduleCommand_Replace) ProtoReflect() protoreflect.Message {
+	mi := &file_schedule_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScheduleCommand_Replace.ProtoReflect.Descriptor instead.
+func (*ScheduleCommand_Replace) Descriptor() ([]byte, []int) {
+	return file_schedule_proto_rawDescGZIP(), []int{5, 5}
+}
+
+func (x *ScheduleCommand_Replace) GetLastBackupId() string {
+	if x != nil {
+		return x.LastBackupId
+	}
+	return ""
+}
+
+func (x *ScheduleCommand_Replace) GetLostBackupId() string {
+	if x != nil {
+		return x.LostBackupId
+	}
+	return ""
+}
+
 type ScheduleCommand_Orphan struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1005,7 +1082,7 @@ type ScheduleCommand_Orphan struct {
 
 func (x *ScheduleCommand_Orphan) Reset() {
 	*x = ScheduleCommand_Orphan{}
-	mi := &file_schedule_proto_msgTypes[11]
+	mi := &file_schedule_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +1094,7 @@ func (x *ScheduleCommand_Orphan) String() string {
 func (*ScheduleCommand_Orphan) ProtoMessage() {}
 
 func (x *ScheduleCommand_Orphan) ProtoReflect() protoreflect.Message {
-	mi := &file_schedule_proto_msgTypes[11]
+	mi := &file_schedule_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,7 +1107,7 @@ func (x *ScheduleCommand_Orphan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleCommand_Orphan.ProtoReflect.Descriptor instead.
 func (*ScheduleCommand_Orphan) Descriptor() ([]byte, []int) {
-	return file_schedule_proto_rawDescGZIP(), []int{5, 5}
+	return file_schedule_proto_rawDescGZIP(), []int{5, 6}
 }
 
 // Deletes a snapshot if retention allows it.
@@ -1042,7 +1119,7 @@ type ScheduleCommand_Expire struct {
 
 func (x *ScheduleCommand_Expire) Reset() {
 	*x = ScheduleCommand_Expire{}
-	mi := &file_schedule_proto_msgTypes[12]
+	mi := &file_schedule_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1054,7 +1131,7 @@ func (x *ScheduleCommand_Expire) String() string {
 func (*ScheduleCommand_Expire) ProtoMessage() {}
 
 func (x *ScheduleCommand_Expire) ProtoReflect() protoreflect.Message {
-	mi := &file_schedule_proto_msgTypes[12]
+	mi := &file_schedule_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1067,7 +1144,7 @@ func (x *ScheduleCommand_Expire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleCommand_Expire.ProtoReflect.Descriptor instead.
 func (*ScheduleCommand_Expire) Descriptor() ([]byte, []int) {
-	return file_schedule_proto_rawDescGZIP(), []int{5, 6}
+	return file_schedule_proto_rawDescGZIP(), []int{5, 7}
 }
 
 // Adds the command's time to the ClockRecord.
@@ -1079,7 +1156,7 @@ type ScheduleCommand_Tick struct {
 
 func (x *ScheduleCommand_Tick) Reset() {
 	*x = ScheduleCommand_Tick{}
-	mi := &file_schedule_proto_msgTypes[13]
+	mi := &file_schedule_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1091,7 +1168,7 @@ func (x *ScheduleCommand_Tick) String() string {
 func (*ScheduleCommand_Tick) ProtoMessage() {}
 
 func (x *ScheduleCommand_Tick) ProtoReflect() protoreflect.Message {
-	mi := &file_schedule_proto_msgTypes[13]
+	mi := &file_schedule_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1104,7 +1181,7 @@ func (x *ScheduleCommand_Tick) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScheduleCommand_Tick.ProtoReflect.Descriptor instead.
 func (*ScheduleCommand_Tick) Descriptor() ([]byte, []int) {
-	return file_schedule_proto_rawDescGZIP(), []int{5, 7}
+	return file_schedule_proto_rawDescGZIP(), []int{5, 8}
 }
 
 var File_schedule_proto protoreflect.FileDescriptor
@@ -1140,7 +1217,7 @@ const file_schedule_proto_rawDesc = "" +
 	"\bschedule\x18\x01 \x01(\tR\bschedule\x12\x15\n" +
 	"\x06due_at\x18\x02 \x01(\x03R\x05dueAt\x12\x1f\n" +
 	"\vdeadline_at\x18\x03 \x01(\x03R\n" +
-	"deadlineAt\"\xe0\x01\n" +
+	"deadlineAt\"\xfa\x01\n" +
 	"\fScheduledJob\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vsnapshot_id\x18\x02 \x01(\tR\n" +
@@ -1151,11 +1228,12 @@ const file_schedule_proto_rawDesc = "" +
 	"finishedAt\x12\x1b\n" +
 	"\tbackup_id\x18\x05 \x01(\tR\bbackupId\x12\x19\n" +
 	"\bgroup_id\x18\x06 \x01(\tR\agroupId\x12#\n" +
-	"\rgroup_omitted\x18\a \x03(\tR\fgroupOmitted\"W\n" +
+	"\rgroup_omitted\x18\a \x03(\tR\fgroupOmitted\x12\x18\n" +
+	"\areplace\x18\b \x01(\bR\areplace\"W\n" +
 	"\x0fScheduleFailure\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +
-	"\battempts\x18\x03 \x01(\rR\battempts\"\x85\b\n" +
+	"\battempts\x18\x03 \x01(\rR\battempts\"\x9c\t\n" +
 	"\x0fScheduleCommand\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12+\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x17.gabion.v1.ScheduleKindR\x04kind\x125\n" +
@@ -1167,7 +1245,8 @@ const file_schedule_proto_rawDesc = "" +
 	"\x06orphan\x18\b \x01(\v2!.gabion.v1.ScheduleCommand.OrphanH\x00R\x06orphan\x12;\n" +
 	"\x06expire\x18\t \x01(\v2!.gabion.v1.ScheduleCommand.ExpireH\x00R\x06expire\x125\n" +
 	"\x04tick\x18\n" +
-	" \x01(\v2\x1f.gabion.v1.ScheduleCommand.TickH\x00R\x04tick\x1a9\n" +
+	" \x01(\v2\x1f.gabion.v1.ScheduleCommand.TickH\x00R\x04tick\x12>\n" +
+	"\areplace\x18\v \x01(\v2\".gabion.v1.ScheduleCommand.ReplaceH\x00R\areplace\x1a9\n" +
 	"\x04Plan\x121\n" +
 	"\x06timing\x18\x01 \x01(\v2\x19.gabion.v1.ScheduleTimingR\x06timing\x1a\x92\x01\n" +
 	"\x05Begin\x12\x12\n" +
@@ -1185,7 +1264,10 @@ const file_schedule_proto_rawDesc = "" +
 	"\x04Fail\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x18\n" +
 	"\aabandon\x18\x02 \x01(\bR\aabandon\x1a\x06\n" +
-	"\x04Miss\x1a\b\n" +
+	"\x04Miss\x1aU\n" +
+	"\aReplace\x12$\n" +
+	"\x0elast_backup_id\x18\x01 \x01(\tR\flastBackupId\x12$\n" +
+	"\x0elost_backup_id\x18\x02 \x01(\tR\flostBackupId\x1a\b\n" +
 	"\x06Orphan\x1a\b\n" +
 	"\x06Expire\x1a\x06\n" +
 	"\x04TickB\x06\n" +
@@ -1208,26 +1290,27 @@ func file_schedule_proto_rawDescGZIP() []byte {
 }
 
 var file_schedule_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_schedule_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_schedule_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_schedule_proto_goTypes = []any{
-	(ScheduleKind)(0),              // 0: gabion.v1.ScheduleKind
-	(ScheduleState_Origin)(0),      // 1: gabion.v1.ScheduleState.Origin
-	(*Schedules)(nil),              // 2: gabion.v1.Schedules
-	(*ScheduleState)(nil),          // 3: gabion.v1.ScheduleState
-	(*ScheduleTiming)(nil),         // 4: gabion.v1.ScheduleTiming
-	(*ScheduledJob)(nil),           // 5: gabion.v1.ScheduledJob
-	(*ScheduleFailure)(nil),        // 6: gabion.v1.ScheduleFailure
-	(*ScheduleCommand)(nil),        // 7: gabion.v1.ScheduleCommand
-	(*ScheduleCommand_Plan)(nil),   // 8: gabion.v1.ScheduleCommand.Plan
-	(*ScheduleCommand_Begin)(nil),  // 9: gabion.v1.ScheduleCommand.Begin
-	(*ScheduleCommand_Finish)(nil), // 10: gabion.v1.ScheduleCommand.Finish
-	(*ScheduleCommand_Fail)(nil),   // 11: gabion.v1.ScheduleCommand.Fail
-	(*ScheduleCommand_Miss)(nil),   // 12: gabion.v1.ScheduleCommand.Miss
-	(*ScheduleCommand_Orphan)(nil), // 13: gabion.v1.ScheduleCommand.Orphan
-	(*ScheduleCommand_Expire)(nil), // 14: gabion.v1.ScheduleCommand.Expire
-	(*ScheduleCommand_Tick)(nil),   // 15: gabion.v1.ScheduleCommand.Tick
-	(*Flush)(nil),                  // 16: gabion.v1.Flush
-	(*CreateGroup)(nil),            // 17: gabion.v1.CreateGroup
+	(ScheduleKind)(0),               // 0: gabion.v1.ScheduleKind
+	(ScheduleState_Origin)(0),       // 1: gabion.v1.ScheduleState.Origin
+	(*Schedules)(nil),               // 2: gabion.v1.Schedules
+	(*ScheduleState)(nil),           // 3: gabion.v1.ScheduleState
+	(*ScheduleTiming)(nil),          // 4: gabion.v1.ScheduleTiming
+	(*ScheduledJob)(nil),            // 5: gabion.v1.ScheduledJob
+	(*ScheduleFailure)(nil),         // 6: gabion.v1.ScheduleFailure
+	(*ScheduleCommand)(nil),         // 7: gabion.v1.ScheduleCommand
+	(*ScheduleCommand_Plan)(nil),    // 8: gabion.v1.ScheduleCommand.Plan
+	(*ScheduleCommand_Begin)(nil),   // 9: gabion.v1.ScheduleCommand.Begin
+	(*ScheduleCommand_Finish)(nil),  // 10: gabion.v1.ScheduleCommand.Finish
+	(*ScheduleCommand_Fail)(nil),    // 11: gabion.v1.ScheduleCommand.Fail
+	(*ScheduleCommand_Miss)(nil),    // 12: gabion.v1.ScheduleCommand.Miss
+	(*ScheduleCommand_Replace)(nil), // 13: gabion.v1.ScheduleCommand.Replace
+	(*ScheduleCommand_Orphan)(nil),  // 14: gabion.v1.ScheduleCommand.Orphan
+	(*ScheduleCommand_Expire)(nil),  // 15: gabion.v1.ScheduleCommand.Expire
+	(*ScheduleCommand_Tick)(nil),    // 16: gabion.v1.ScheduleCommand.Tick
+	(*Flush)(nil),                   // 17: gabion.v1.Flush
+	(*CreateGroup)(nil),             // 18: gabion.v1.CreateGroup
 }
 var file_schedule_proto_depIdxs = []int32{
 	3,  // 0: gabion.v1.Schedules.snapshot:type_name -> gabion.v1.ScheduleState
@@ -1244,18 +1327,19 @@ var file_schedule_proto_depIdxs = []int32{
 	10, // 11: gabion.v1.ScheduleCommand.finish:type_name -> gabion.v1.ScheduleCommand.Finish
 	11, // 12: gabion.v1.ScheduleCommand.fail:type_name -> gabion.v1.ScheduleCommand.Fail
 	12, // 13: gabion.v1.ScheduleCommand.miss:type_name -> gabion.v1.ScheduleCommand.Miss
-	13, // 14: gabion.v1.ScheduleCommand.orphan:type_name -> gabion.v1.ScheduleCommand.Orphan
-	14, // 15: gabion.v1.ScheduleCommand.expire:type_name -> gabion.v1.ScheduleCommand.Expire
-	15, // 16: gabion.v1.ScheduleCommand.tick:type_name -> gabion.v1.ScheduleCommand.Tick
-	4,  // 17: gabion.v1.ScheduleCommand.Plan.timing:type_name -> gabion.v1.ScheduleTiming
-	16, // 18: gabion.v1.ScheduleCommand.Begin.flush:type_name -> gabion.v1.Flush
-	17, // 19: gabion.v1.ScheduleCommand.Begin.group:type_name -> gabion.v1.CreateGroup
-	4,  // 20: gabion.v1.ScheduleCommand.Finish.next:type_name -> gabion.v1.ScheduleTiming
-	21, // [21:21] is the sub-list for method output_type
-	21, // [21:21] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	14, // 14: gabion.v1.ScheduleCommand.orphan:type_name -> gabion.v1.ScheduleCommand.Orphan
+	15, // 15: gabion.v1.ScheduleCommand.expire:type_name -> gabion.v1.ScheduleCommand.Expire
+	16, // 16: gabion.v1.ScheduleCommand.tick:type_name -> gabion.v1.ScheduleCommand.Tick
+	13, // 17: gabion.v1.ScheduleCommand.replace:type_name -> gabion.v1.ScheduleCommand.Replace
+	4,  // 18: gabion.v1.ScheduleCommand.Plan.timing:type_name -> gabion.v1.ScheduleTiming
+	17, // 19: gabion.v1.ScheduleCommand.Begin.flush:type_name -> gabion.v1.Flush
+	18, // 20: gabion.v1.ScheduleCommand.Begin.group:type_name -> gabion.v1.CreateGroup
+	4,  // 21: gabion.v1.ScheduleCommand.Finish.next:type_name -> gabion.v1.ScheduleTiming
+	22, // [22:22] is the sub-list for method output_type
+	22, // [22:22] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_schedule_proto_init() }
@@ -1273,6 +1357,7 @@ func file_schedule_proto_init() {
 		(*ScheduleCommand_Orphan_)(nil),
 		(*ScheduleCommand_Expire_)(nil),
 		(*ScheduleCommand_Tick_)(nil),
+		(*ScheduleCommand_Replace_)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1280,7 +1365,7 @@ func file_schedule_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_schedule_proto_rawDesc), len(file_schedule_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   14,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

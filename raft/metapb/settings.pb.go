@@ -27,9 +27,10 @@ type ClusterSettings struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	MaintenanceUntil int64                  `protobuf:"varint,1,opt,name=maintenance_until,json=maintenanceUntil,proto3" json:"maintenance_until,omitempty"` // 0: no maintenance of the whole cluster
 	// A repeated CreateVolume without a replica count also matches these. In ascending order.
-	FormerDefaultReplicas []uint32        `protobuf:"varint,2,rep,packed,name=former_default_replicas,json=formerDefaultReplicas,proto3" json:"former_default_replicas,omitempty"`
-	BackupPolicies        []*BackupPolicy `protobuf:"bytes,3,rep,name=backup_policies,json=backupPolicies,proto3" json:"backup_policies,omitempty"` // by namespace
-	Clock                 *ClockRecord    `protobuf:"bytes,10,opt,name=clock,proto3" json:"clock,omitempty"`                                        // absent until something can expire
+	FormerDefaultReplicas []uint32           `protobuf:"varint,2,rep,packed,name=former_default_replicas,json=formerDefaultReplicas,proto3" json:"former_default_replicas,omitempty"`
+	BackupPolicies        []*BackupPolicy    `protobuf:"bytes,3,rep,name=backup_policies,json=backupPolicies,proto3" json:"backup_policies,omitempty"` // by namespace
+	Clock                 *ClockRecord       `protobuf:"bytes,10,opt,name=clock,proto3" json:"clock,omitempty"`                                        // absent until something can expire
+	Repositories          []*KnownRepository `protobuf:"bytes,11,rep,name=repositories,proto3" json:"repositories,omitempty"`                          // the oldest record first
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -92,17 +93,148 @@ func (x *ClusterSettings) GetClock() *ClockRecord {
 	return nil
 }
 
+func (x *ClusterSettings) GetRepositories() []*KnownRepository {
+	if x != nil {
+		return x.Repositories
+	}
+	return nil
+}
+
+// The repository that the cluster has used in a backup target.
+type KnownRepository struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of a target of the servers, or "dir:" and a hash of the path of a client's directory.
+	Target        string `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
+	RepositoryId  string `protobuf:"bytes,2,opt,name=repository_id,json=repositoryId,proto3" json:"repository_id,omitempty"` // empty in an answer: the cluster knows none
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KnownRepository) Reset() {
+	*x = KnownRepository{}
+	mi := &file_settings_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KnownRepository) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KnownRepository) ProtoMessage() {}
+
+func (x *KnownRepository) ProtoReflect() protoreflect.Message {
+	mi := &file_settings_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KnownRepository.ProtoReflect.Descriptor instead.
+func (*KnownRepository) Descriptor() ([]byte, []int) {
+	return file_settings_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *KnownRepository) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *KnownRepository) GetRepositoryId() string {
+	if x != nil {
+		return x.RepositoryId
+	}
+	return ""
+}
+
+// Records a target's repository, and answers with the one that the cluster then knows. It is also
+// the Raft command.
+type RecordRepositoryRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Target        string                 `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
+	RepositoryId  string                 `protobuf:"bytes,2,opt,name=repository_id,json=repositoryId,proto3" json:"repository_id,omitempty"` // empty: only ask
+	Replace       bool                   `protobuf:"varint,3,opt,name=replace,proto3" json:"replace,omitempty"`                              // otherwise a known repository stays
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordRepositoryRequest) Reset() {
+	*x = RecordRepositoryRequest{}
+	mi := &file_settings_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordRepositoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordRepositoryRequest) ProtoMessage() {}
+
+func (x *RecordRepositoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_settings_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordRepositoryRequest.ProtoReflect.Descriptor instead.
+func (*RecordRepositoryRequest) Descriptor() ([]byte, []int) {
+	return file_settings_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *RecordRepositoryRequest) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *RecordRepositoryRequest) GetRepositoryId() string {
+	if x != nil {
+		return x.RepositoryId
+	}
+	return ""
+}
+
+func (x *RecordRepositoryRequest) GetReplace() bool {
+	if x != nil {
+		return x.Replace
+	}
+	return false
+}
+
 var File_settings_proto protoreflect.FileDescriptor
 
 const file_settings_proto_rawDesc = "" +
 	"\n" +
-	"\x0esettings.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\vclock.proto\"\xe6\x01\n" +
+	"\x0esettings.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\vclock.proto\"\xa6\x02\n" +
 	"\x0fClusterSettings\x12+\n" +
 	"\x11maintenance_until\x18\x01 \x01(\x03R\x10maintenanceUntil\x126\n" +
 	"\x17former_default_replicas\x18\x02 \x03(\rR\x15formerDefaultReplicas\x12@\n" +
 	"\x0fbackup_policies\x18\x03 \x03(\v2\x17.gabion.v1.BackupPolicyR\x0ebackupPolicies\x12,\n" +
 	"\x05clock\x18\n" +
-	" \x01(\v2\x16.gabion.v1.ClockRecordR\x05clockB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	" \x01(\v2\x16.gabion.v1.ClockRecordR\x05clock\x12>\n" +
+	"\frepositories\x18\v \x03(\v2\x1a.gabion.v1.KnownRepositoryR\frepositories\"N\n" +
+	"\x0fKnownRepository\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\tR\x06target\x12#\n" +
+	"\rrepository_id\x18\x02 \x01(\tR\frepositoryId\"p\n" +
+	"\x17RecordRepositoryRequest\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\tR\x06target\x12#\n" +
+	"\rrepository_id\x18\x02 \x01(\tR\frepositoryId\x12\x18\n" +
+	"\areplace\x18\x03 \x01(\bR\areplaceB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_settings_proto_rawDescOnce sync.Once
@@ -116,20 +248,23 @@ func file_settings_proto_rawDescGZIP() []byte {
 	return file_settings_proto_rawDescData
 }
 
-var file_settings_proto_msgTypes = make([]protoimpl.MessageInfo, 1)
+var file_settings_proto_msgTypes = make([]protoimpl.MessageInfo, 3)
 var file_settings_proto_goTypes = []any{
-	(*ClusterSettings)(nil), // 0: gabion.v1.ClusterSettings
-	(*BackupPolicy)(nil),    // 1: gabion.v1.BackupPolicy
-	(*ClockRecord)(nil),     // 2: gabion.v1.ClockRecord
+	(*ClusterSettings)(nil),         // 0: gabion.v1.ClusterSettings
+	(*KnownRepository)(nil),         // 1: gabion.v1.KnownRepository
+	(*RecordRepositoryRequest)(nil), // 2: gabion.v1.RecordRepositoryRequest
+	(*BackupPolicy)(nil),            // 3: gabion.v1.BackupPolicy
+	(*ClockRecord)(nil),             // 4: gabion.v1.ClockRecord
 }
 var file_settings_proto_depIdxs = []int32{
-	1, // 0: gabion.v1.ClusterSettings.backup_policies:type_name -> gabion.v1.BackupPolicy
-	2, // 1: gabion.v1.ClusterSettings.clock:type_name -> gabion.v1.ClockRecord
-	2, // [2:2] is the sub-list for method output_type
-	2, // [2:2] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	3, // 0: gabion.v1.ClusterSettings.backup_policies:type_name -> gabion.v1.BackupPolicy
+	4, // 1: gabion.v1.ClusterSettings.clock:type_name -> gabion.v1.ClockRecord
+	1, // 2: gabion.v1.ClusterSettings.repositories:type_name -> gabion.v1.KnownRepository
+	3, // [3:3] is the sub-list for method output_type
+	3, // [3:3] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_settings_proto_init() }
@@ -145,7 +280,7 @@ func file_settings_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_settings_proto_rawDesc), len(file_settings_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   1,
+			NumMessages:   3,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

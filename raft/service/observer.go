@@ -30,6 +30,7 @@ type observer struct {
 	rebuildAfter    time.Duration
 	scrubInterval   time.Duration
 	corruptionLimit int
+	surveys         func() []*metapb.TargetSurvey
 	clock           func() time.Time
 
 	meter diagnosis.Meter
@@ -38,7 +39,7 @@ type observer struct {
 // observe returns the input of a diagnosis, without the leader's work.
 func (s *observer) observe(v *metadata.View) *diagnosis.Input {
 	return &diagnosis.Input{
-		View: v, Nodes: &s.nodes.Observations, Now: s.clock(), Shares: s.exporters.Problems(),
+		View: v, Nodes: &s.nodes.Observations, Now: s.clock(), Shares: s.exporters.Problems(), Surveys: s.surveys(),
 		DownAfter: s.downAfter, RebuildAfter: s.rebuildAfter, ScrubInterval: s.scrubInterval, CorruptionLimit: s.corruptionLimit,
 		Space: sync.OnceValue(func() *space.Account { return s.space.Last(v) }),
 	}

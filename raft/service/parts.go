@@ -29,7 +29,7 @@ func (s *Service) connect() {
 	*s.observer = observer{
 		store: s.store, consensus: c.Consensus, nodes: l.Nodes, space: l.Space, selector: l.Selector, mover: l.Mover,
 		exporters: l.Exporters, recovery: l.Recovery, downAfter: c.DownAfter, rebuildAfter: c.RebuildAfter,
-		scrubInterval: c.ScrubInterval, corruptionLimit: c.CorruptionLimit, clock: c.Clock,
+		scrubInterval: c.ScrubInterval, corruptionLimit: c.CorruptionLimit, clock: c.Clock, surveys: c.Surveys,
 	}
 
 	env := access.Env{Name: c.Consensus.Name(), Leads: s.store.leads, View: s.store.view, Read: s.store.read, Cluster: s.store.cluster, Log: c.Log}
@@ -130,7 +130,7 @@ func (s *Service) connectCluster(gate *access.Gate) {
 	s.statusAPI = statusAPI{
 		store: s.store, observer: s.observer, consensus: c.Consensus, security: s.security, nodes: l.Nodes,
 		serving: &l.Serving, traffic: &l.Traffic, space: l.Space, exporters: l.Exporters, scrubs: l.Scrubs,
-		corruption: l.Corruption, beginTerm: l.BeginTerm, backupFindings: c.BackupFindings, started: c.Started,
+		corruption: l.Corruption, beginTerm: l.BeginTerm, started: c.Started,
 		deleteRetention: c.DeleteRetention, lifetime: s.lifetime,
 	}
 	s.eventAPI = eventAPI{store: s.store, consensus: c.Consensus, lifetime: s.lifetime}

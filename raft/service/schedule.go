@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -43,6 +44,18 @@ func (s *backupAPI) CommitSchedule(ctx context.Context, c *metapb.ScheduleComman
 	r, err := s.store.propose(ctx, command)
 	vol, _ := r.Value.(*metapb.Volume)
 	return vol, err
+}
+
+// RecordRepository implements the API. During an upgrade it records nothing.
+func (s *backupAPI) RecordRepository(ctx context.Context, in *metapb.RecordRepositoryRequest) (*metapb.KnownRepository, error) {
+	v, err := s.store.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if id := in.GetRepositoryId(); id != "" && id != v.Repository(in.GetTarget()) && v.Level() >= metadata.RepositoryLevel {
+		_, err = s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_RecordRepository{RecordRepository: in}})
+	}
+	return &metapb.KnownRepository{Target: in.GetTarget(), RepositoryId: s.store.view().Repository(in.GetTarget())}, err
 }
 
 // checkSchedules refuses a requested policy whose intervals are too short. Servers with fault

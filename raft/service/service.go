@@ -69,9 +69,9 @@ type Config struct {
 	// RunBackupJob runs an authorized job.
 	RunBackupJob func(ctx context.Context, job *metapb.BackupJob, send func(*metapb.BackupJobUpdate) error) error
 	// BackupPolicies returns the policies that this server sets while it leads, each with all its
-	// settings. BackupFindings returns what it has found in the targets.
+	// settings. Surveys returns what it has found in the targets.
 	BackupPolicies func() []*metapb.SetBackupPolicyRequest
-	BackupFindings func() []*metapb.BackupFinding
+	Surveys        func() []*metapb.TargetSurvey
 
 	// Started is closed when this server has registered its disks and serves volumes. If it is nil,
 	// no call waits for that, or for heartbeats.

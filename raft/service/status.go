@@ -33,7 +33,6 @@ type statusAPI struct {
 	scrubs          *leader.ScrubScheduler
 	corruption      *leader.CorruptionMonitor
 	beginTerm       func() (term uint64, leads bool)
-	backupFindings  func() []*metapb.BackupFinding
 	started         <-chan struct{}
 	deleteRetention *time.Duration
 	lifetime        context.Context
@@ -70,7 +69,7 @@ func (s *statusAPI) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (
 		s.observer.addPlan(in)
 		s.observer.addInventory(in)
 		in.DrainObstacles, in.AwaitedClients = s.corruption.Obstacles(v), access.AwaitedClients(v.Security(), in.Now)
-		in.LateScrubs, in.BackupFindings = s.scrubs.Late(), s.backupFindings()
+		in.LateScrubs = s.scrubs.Late()
 		out = in.Status(s.observer.quorum(v))
 		out.Space = s.space.Recent(v).Total().Shown()
 	}
@@ -129,6 +128,12 @@ func (s *statusAPI) GetTraffic(ctx context.Context, in *metapb.GetTrafficRequest
 // returns "". It is no RPC, and only the leader knows the answer.
 func (s *statusAPI) SnapshotObstacles(v *metadata.View) func(*metapb.Volume) string {
 	return s.observer.observe(v).Health().SnapshotObstacle
+}
+
+// Restorability returns a function that says whether a volume can be restored. It is no RPC, and only
+// the leader knows the answer.
+func (s *statusAPI) Restorability() func(*metapb.Volume) *metapb.Restorability {
+	return s.observer.observe(s.store.view()).Restorability
 }
 
 // awaitReports waits for the first heartbeat of every node that counts as up. Until then a new

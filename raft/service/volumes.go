@@ -103,6 +103,7 @@ func (s *volumeAPI) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) 
 	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), AllocatedExtents: v.AllocatedExtents(id), Replicas: v.Replicas(id), Move: v.Move(id)}
 	out.Attachments, out.Checksums = shown(v.Users(id)), vol.GetPolicy().WantsChecksums()
 	out.Conditions, out.Preallocation = s.observer.volumeConditions(v, id), s.preallocationOf(v, vol)
+	out.Restorability = s.observer.observe(v).Restorability(vol)
 	groups := map[string]int64{}
 	for group := range v.ExtentGroups(id) {
 		for _, disk := range group.GetDisks() {
@@ -195,6 +196,7 @@ func (s *volumeAPI) listPage(v *metadata.View, volumes []*metapb.Volume, limit i
 		out.Volumes, size = append(out.Volumes, vol), size+proto.Size(vol)
 		if health != nil {
 			h := health.Of(id)
+			h.Restorability = health.Restorability(vol)
 			out.Health, size = append(out.Health, h), size+proto.Size(h)
 		}
 		for _, a := range shown(v.Users(id)) {

@@ -23,6 +23,7 @@ type ListedVolume struct {
 
 func (v *ListedVolume) setHealth(h *metapb.VolumeHealth) {
 	v.Health, v.InSync, v.DiskIDs = HealthOf(h), h.GetReplicas(), h.GetDiskIds()
+	v.Restorability = RestorabilityOf(h.GetRestorability())
 	if v.Slow = h.GetSlow(); h.GetPrimary() != "" {
 		v.Primary = &ListedPrimary{h.GetPrimary()}
 	}

@@ -10,30 +10,31 @@ import (
 // Volumes as -o json shows them.
 type (
 	Volume struct {
-		ID            string     `json:"id"`
-		Name          string     `json:"name"`
-		Size          int64      `json:"size"`
-		WantedSize    int64      `json:"wanted_size,omitempty"` // while it grows
-		Used          int64      `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
-		Exclusive     *int64     `json:"exclusive,omitempty"`   // the part of Used that is not shared, if measured
-		Policy                   // in effect
-		WantedPolicy  *Policy    `json:"wanted_policy,omitempty"` // while it differs
-		Rack          string     `json:"rack,omitempty"`          // required (access rack) or preferred rack
-		Format        string     `json:"format,omitempty"`        // state of mkfs: started or done
-		Version       uint64     `json:"version"`
-		CacheEpoch    uint64     `json:"cache_epoch"`
-		CreatedAt     time.Time  `json:"created_at,omitzero"`
-		Snapshot      bool       `json:"snapshot,omitempty"`
-		Source        *Source    `json:"source,omitempty"`
-		Claim         *Claim     `json:"claim,omitempty"`
-		FormerClaim   *Claim     `json:"former_claim,omitempty"` // of a volume that has lost its claim
-		Load          *Load      `json:"load,omitempty"`
-		Standby       *Standby   `json:"standby,omitempty"`
-		RevertingTo   string     `json:"reverting_to,omitempty"` // the snapshot's name, until the revert has finished
-		Deletion      *Deletion  `json:"deletion,omitempty"`
-		AwaitsClaim   bool       `json:"awaits_claim,omitempty"`   // it is undeleted or assigned, and its claim is yet to be created
-		BeforeRestore string     `json:"before_restore,omitempty"` // the snapshot that its latest restore in place took
-		Schedules     *Schedules `json:"schedules,omitempty"`
+		ID            string         `json:"id"`
+		Name          string         `json:"name"`
+		Size          int64          `json:"size"`
+		WantedSize    int64          `json:"wanted_size,omitempty"` // while it grows
+		Used          int64          `json:"used,omitempty"`        // bytes on disk, all replicas; list and show only
+		Exclusive     *int64         `json:"exclusive,omitempty"`   // the part of Used that is not shared, if measured
+		Policy                       // in effect
+		WantedPolicy  *Policy        `json:"wanted_policy,omitempty"` // while it differs
+		Rack          string         `json:"rack,omitempty"`          // required (access rack) or preferred rack
+		Format        string         `json:"format,omitempty"`        // state of mkfs: started or done
+		Version       uint64         `json:"version"`
+		CacheEpoch    uint64         `json:"cache_epoch"`
+		CreatedAt     time.Time      `json:"created_at,omitzero"`
+		Snapshot      bool           `json:"snapshot,omitempty"`
+		Source        *Source        `json:"source,omitempty"`
+		Claim         *Claim         `json:"claim,omitempty"`
+		FormerClaim   *Claim         `json:"former_claim,omitempty"` // of a volume that has lost its claim
+		Load          *Load          `json:"load,omitempty"`
+		Standby       *Standby       `json:"standby,omitempty"`
+		RevertingTo   string         `json:"reverting_to,omitempty"` // the snapshot's name, until the revert has finished
+		Deletion      *Deletion      `json:"deletion,omitempty"`
+		AwaitsClaim   bool           `json:"awaits_claim,omitempty"`   // it is undeleted or assigned, and its claim is yet to be created
+		BeforeRestore string         `json:"before_restore,omitempty"` // the snapshot that its latest restore in place took
+		Schedules     *Schedules     `json:"schedules,omitempty"`
+		Restorability *Restorability `json:"restorability,omitempty"` // list and show only
 	}
 	// Deletion describes a volume that can be undeleted.
 	Deletion struct {
@@ -216,6 +217,7 @@ func DetailsOf(r *metapb.GetVolumeResponse) Details {
 		Volume: VolumeOf(r.GetVolume()), AllocatedExtents: r.GetAllocatedExtents(), Integrity: integrityOf(r), Preallocation: PreallocationOf(r),
 		Attachments: All(AttachmentOf, r.GetAttachments()), ReplicaList: []Replica{}, Conditions: All(ConditionOf, r.GetConditions()),
 	}
+	d.Restorability = RestorabilityOf(r.GetRestorability())
 	if g := r.GetGrant(); g.GetNode() != "" {
 		d.Primary = &Primary{g.GetNode(), g.GetGeneration(), g.GetOpened(), g.GetPinned()}
 	}

@@ -83,13 +83,19 @@ func (e *environment) backupConditions() (list []*metapb.Condition) {
 }
 
 func (s *Server) newSurveyor() *schedule.Surveyor {
-	return &schedule.Surveyor{View: s.machine.View, Targets: s.readBackupTargets, Clock: time.Now, Log: s.log.With("component", "schedules")}
+	return &schedule.Surveyor{
+		Repositories: s.jobs.Repositories(), Servers: s.jobs, PassLead: s.control.consensus.PassLead, Clock: time.Now, Log: s.log.With("component", "schedules"),
+		Commit: func(ctx context.Context, c *metapb.ScheduleCommand) (*metapb.Volume, error) {
+			return s.control.service.CommitSchedule(ctx, c)
+		},
+	}
 }
 
 func (s *Server) newBackupJobs() *jobs.Server {
 	return jobs.NewServer(jobs.Config{
 		Node: s.Node, Address: s.ownAddress(), TLS: s.identity.trust, NBD: s.identity.trust.Policy(trust.NBD), Dial: s.identity.dial,
 		View: s.machine.View, Targets: s.readBackupTargets, Rate: s.BackupRate, Log: s.log.With("component", "backups"),
+		Survey: func(ctx context.Context, target string) { s.surveyor.Survey(ctx, target) },
 		Leader: func() string {
 			leader, _ := s.control.consensus.Leader()
 			return leader
@@ -104,7 +110,7 @@ func (s *Server) stopBackupJobs(ctx context.Context) error {
 
 // runBackups directs scheduled jobs and restores during each term in which this server leads.
 func (s *Server) runBackups(ctx context.Context) {
-	s.registry.MustRegister(process.Collector(s.control.scheduleMetrics, s.control.standbyMetrics))
+	s.registry.MustRegister(process.Collector(s.control.scheduleMetrics, s.control.restoreMetrics, s.control.standbyMetrics))
 	for ctx.Err() == nil {
 		state, changed := s.control.consensus.Leadership()
 		if state.Leads {
@@ -141,6 +147,6 @@ func (s *Server) leadBackups(ctx context.Context, term consensus.Leadership) err
 	if err != nil {
 		return err
 	}
-	schedule.Run(ctx, schedule.Config{View: s.machine.View, Metadata: s.control.service, Transfers: transfers, Targets: s.readBackupTargets, Clock: time.Now, Log: log})
+	schedule.Run(ctx, schedule.Config{Repositories: s.jobs.Repositories(), Metadata: s.control.service, Transfers: transfers, Clock: time.Now, Log: log})
 	return transfers.Close()
 }

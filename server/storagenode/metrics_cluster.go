@@ -71,9 +71,27 @@ func (p *controlPlane) scheduleMetrics(m process.Scrape) {
 			m.Gauge("volume_"+what+"_overdue", "1 if a scheduled "+what+" has not succeeded by its deadline."+leaderOnly, "volume_id").Set(boolValue(state.Overdue(now)), v.GetId())
 			m.Gauge("volume_"+what+"_failing", "1 if the last attempt at a scheduled "+what+" failed."+leaderOnly, "volume_id").Set(boolValue(state.GetFailure() != nil), v.GetId())
 			m.Counter("volume_"+what+"_failures_total", "Failed attempts at scheduled "+what+"s."+leaderOnly, "volume_id").Set(float64(state.GetFailures()), v.GetId())
-			if last := state.GetLast(); last != nil {
-				m.Gauge("volume_last_"+what+"_timestamp_seconds", "When the last successful scheduled "+what+" began; absent before the first."+leaderOnly, "volume_id").Set(time.Duration(last.GetStartedAt()).Seconds(), v.GetId())
-			}
+		}
+		if last := v.GetSchedules().GetSnapshot().GetLast(); last != nil {
+			m.Gauge("volume_last_snapshot_timestamp_seconds", "When the last successful scheduled snapshot began; absent before the first."+leaderOnly, "volume_id").Set(time.Duration(last.GetStartedAt()).Seconds(), v.GetId())
+		}
+	}
+}
+
+// restoreMetrics report what the status says of each volume that should have backups.
+func (p *controlPlane) restoreMetrics(m process.Scrape) {
+	of := p.service.Restorability()
+	for _, v := range p.volumesIfLeader() {
+		r := of(v)
+		restorable := r.GetState() == metapb.Restorability_RESTORABLE
+		if r.GetWanted() && (restorable || r.GetProblem() != "") {
+			m.Gauge("volume_restorable", "1 if the volume can be restored from its last backup, otherwise 0; absent if it needs none, or awaits its first."+leaderOnly, "volume_id").Set(boolValue(r.GetProblem() == ""), v.GetId())
+		}
+		if r.GetBackupId() != "" || r.GetState() == metapb.Restorability_LOST {
+			m.Gauge("volume_last_backup_timestamp_seconds", "The moment of the volume's newest good backup; 0 if all are lost, and absent before the first."+leaderOnly, "volume_id").Set(time.Duration(r.GetTakenAt()).Seconds(), v.GetId())
+		}
+		if r.GetVerifiedAt() != 0 {
+			m.Gauge("volume_backup_verified_timestamp_seconds", "When a scrub last finished reading the volume's backups; absent before the first."+leaderOnly, "volume_id").Set(time.Duration(r.GetVerifiedAt()).Seconds(), v.GetId())
 		}
 	}
 }

@@ -29,7 +29,8 @@ import (
 
 // startService gives the metadata service its calls into the other parts.
 func (s *Server) startService(ctx context.Context) error {
-	s.jobs, s.surveyor = s.newBackupJobs(), s.newSurveyor()
+	s.jobs = s.newBackupJobs()
+	s.surveyor = s.newSurveyor()
 	return s.control.startService(ctx, service.Config{
 		Consensus: s.control.consensus, Machine: s.machine, Process: s.process.String(), Log: s.log, Faults: s.Faults,
 		ExtentSize: s.ExtentSize, DefaultReplicas: s.DefaultReplicas, HandOver: s.handOverOnRequest, RebuildAfter: s.RebuildAfter,
@@ -40,7 +41,7 @@ func (s *Server) startService(ctx context.Context) error {
 		ListImages:       s.disks.listImages,
 		RunBackupJob:     s.jobs.Serve,
 		BackupPolicies:   s.declaredPolicies,
-		BackupFindings:   s.surveyor.Findings,
+		Surveys:          s.surveyor.Surveys,
 		HandOverIfSmooth: s.handOverIfQuick,
 		ScrubInterval:    s.ScrubInterval, CorruptionLimit: int(s.CorruptionLimit),
 		Overcommit: s.OvercommitLimit, UpdateOvercommit: true,

@@ -16,6 +16,8 @@ const (
 	backups    = "Backup"
 )
 
+const notRestorable = "BackupNotRestorable"
+
 // subject is one topic of one volume.
 type subject struct{ volumeID, topic string }
 
@@ -44,10 +46,12 @@ func redundancyOf(v *metapb.Volume, health *metapb.VolumeHealth) finding {
 }
 
 // backupsOf needs the last warning, because a changed schedule ends a problem without a backup.
-func backupsOf(state *metapb.ScheduleState, told finding, now time.Time) finding {
+func backupsOf(state *metapb.ScheduleState, r *metapb.Restorability, told finding, now time.Time) finding {
 	last := "None has succeeded yet."
-	if job := state.GetLast(); job != nil {
-		last = "The last good one began at " + time.Unix(0, job.GetStartedAt()).UTC().Format(time.RFC3339) + "."
+	if r.GetBackupId() != "" {
+		last = "The last good one began at " + time.Unix(0, r.GetTakenAt()).UTC().Format(time.RFC3339) + "."
+	} else if r.GetState() == metapb.Restorability_LOST {
+		last = "The earlier ones are lost."
 	}
 	backup := fmt.Sprintf("scheduled backup to target %q. %s", state.GetTarget(), last)
 	switch {
@@ -55,6 +59,10 @@ func backupsOf(state *metapb.ScheduleState, told finding, now time.Time) finding
 		return finding{true, "BackupFailed", "failed its " + backup + " See `gabion status`."}
 	case state.Overdue(now):
 		return finding{true, "BackupOverdue", "is late for its " + backup + " See `gabion status`."}
+	case r.GetWanted() && r.GetProblem() != "" && r.GetState() != metapb.Restorability_NO_BACKUP:
+		return finding{true, notRestorable, "cannot be restored from its last backup, which is missing or damaged, or cannot be checked. See `gabion status`."}
+	case told.reason == notRestorable && r.GetState() == metapb.Restorability_RESTORABLE:
+		return finding{false, "BackupRecovered", "can be restored again. " + last}
 	case state.GetLast() == nil || strings.Contains(told.message, last):
 		return finding{false, "BackupScheduleChanged", "has no new backup, but its schedule was changed or removed."}
 	}

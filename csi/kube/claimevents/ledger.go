@@ -68,7 +68,7 @@ func (e *entry) observe(v *metapb.Volume, health *metapb.VolumeHealth, now time.
 	if e.topic == redundancy {
 		e.found = redundancyOf(v, health)
 	} else {
-		e.found = backupsOf(v.GetSchedules().GetBackup(), e.told, now)
+		e.found = backupsOf(v.GetSchedules().GetBackup(), health.GetRestorability(), e.told, now)
 	}
 	switch {
 	case e.found == e.told:

@@ -42,6 +42,7 @@ func Lost(err error) bool {
 // Result collects what a job reports.
 type Result struct {
 	Node, Location string // of the last server that ran it, and of the target there
+	Repository     string // its id
 	Backups        []backup.Backup
 	Report         backup.Report
 	Freed          backup.Freed
@@ -54,7 +55,7 @@ type Result struct {
 func (r *Result) Add(u *metapb.BackupJobUpdate) (err error) {
 	switch {
 	case u.GetStarted() != nil: // another server starts over
-		*r = Result{Node: u.GetStarted().GetNode(), Location: u.GetStarted().GetLocation()}
+		*r = Result{Node: u.GetStarted().GetNode(), Location: u.GetStarted().GetLocation(), Repository: u.GetStarted().GetRepositoryId()}
 	case u.GetFreed() != nil:
 		r.Freed = backup.Freed{Objects: u.GetFreed().GetObjects(), Bytes: u.GetFreed().GetBytes()}
 	case u.GetVolume() != nil:

@@ -5,6 +5,7 @@ package remote
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/backup"
@@ -37,6 +38,22 @@ type Target struct {
 func (t Target) Locate(ctx context.Context) (string, error) {
 	r, err := t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Locate_{Locate: &metapb.BackupJob_Locate{}}}, nil, nil)
 	return r.Location, err
+}
+
+// Init makes the repository in the target the one that the cluster knows, and starts one if the
+// target has none.
+func (t Target) Init(ctx context.Context) (Result, error) {
+	return t.run(ctx, &metapb.BackupJob{Kind: &metapb.BackupJob_Open_{Open: &metapb.BackupJob_Open{Init: true}}}, nil, nil)
+}
+
+// RecordRepository returns the id that the cluster knows after the request. A cluster whose upgrade
+// is under way knows none.
+func RecordRepository(ctx context.Context, api metapb.MetadataClient, in *metapb.RecordRepositoryRequest) (string, error) {
+	known, err := api.RecordRepository(ctx, in)
+	if errors.Is(err, block.ErrUnsupported) {
+		return "", nil
+	}
+	return known.GetRepositoryId(), err
 }
 
 // Find returns the backups that Matches selects, oldest first. An empty list is not nil.

@@ -19,6 +19,7 @@ var jobRules = map[string]Rule{
 	"restore":   {allow: byOperators, Recorded: true},
 	"delete":    {allow: byOperators, Recorded: true},
 	"upgrade":   {allow: byOperators, Recorded: true},
+	"open":      {allow: byOperators, Recorded: true},
 	"scheduled": {allow: byPeers},
 	"fill":      {allow: byPeers},
 }

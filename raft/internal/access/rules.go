@@ -94,6 +94,7 @@ var rules = map[string]Rule{
 	// Backup policies.
 	"ListBackupPolicies": {allow: byObservers},
 	"SetBackupPolicy":    {allow: byOperators, Recorded: true},
+	"RecordRepository":   {allow: byOperators},
 	"DeleteBackupPolicy": {allow: byOperators, Recorded: true},
 
 	// Recovering the cluster. A metadata backup contains the sealed CA key.

@@ -54,13 +54,13 @@ func (d *diagnoser) describeActivity() {
 }
 
 // backupAdvice returns a sentence, with a leading space, if a volume that has no replica because of
-// a cause has a scheduled backup.
+// a cause can be restored.
 func (d *diagnoser) backupAdvice(c *cause) string {
 	if c.kind == diskFull {
 		return ""
 	}
 	for _, vol := range c.blocked() {
-		if vol.GetSchedules().GetBackup().GetLast() != nil {
+		if d.Restorability(vol).GetState() == metapb.Restorability_RESTORABLE {
 			return fmt.Sprintf(" If no replica of volume %s will return, restore its backup with --in-place --discard.", volumeName(vol))
 		}
 	}

@@ -2,24 +2,92 @@ package diagnosis
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// backupConditions reports what the leader has found in the backup targets. The findings may be
-// minutes old, so it drops those that the metadata shows to be resolved.
-func (d *diagnoser) backupConditions() []*metapb.Condition {
+const similarBackupProblems = "Resolve the listed ones first: the others usually have the same cause."
+
+// restoreConditions reports the volumes that lack a current, verified backup.
+func (d *diagnoser) restoreConditions() []*metapb.Condition {
 	var list namedList
-	for _, f := range d.BackupFindings {
+	for vol, r := range d.wantedBackups() {
+		add := func(kind causeKind, group string, c *metapb.Condition) {
+			list.addVolume(d.ofVolumes(kind, group), vol, false, func() *metapb.Condition { return c })
+		}
+		switch c := d.restoreCondition(vol, r); {
+		case r.GetState() == metapb.Restorability_NO_BACKUP:
+			add(notBackedUp, "", volumeCondition(metapb.Condition_WARNING, vol, r.GetProblem(), scheduleAdvice(vol)))
+		case c != nil:
+			add(backupLost, r.GetState().String()+r.GetTarget(), c)
+		case d.scrubIsLate(vol, r):
+			add(backupUnverified, "", volumeCondition(metapb.Condition_WARNING, vol,
+				fmt.Sprintf("Its backups in target %q have not been read back for twice the target's scrub-interval.", r.GetTarget()),
+				fmt.Sprintf("The servers read one such backup at a time. To see what keeps them from it, run `gabion backup verify %s --target %s`.", r.GetBackupId(), r.GetTarget())))
+		}
+	}
+	return list.conditions("problem with backups", similarBackupProblems)
+}
+
+// restoreCondition returns nil unless a volume's backup is lost or cannot be checked. A failed job
+// already reports a target that cannot be used.
+func (in *Input) restoreCondition(vol *metapb.Volume, r *metapb.Restorability) *metapb.Condition {
+	state := vol.GetSchedules().GetBackup()
+	remedy := fmt.Sprintf("Back it up again: `gabion backup create %s --target %s`.", vol.GetId(), r.GetTarget())
+	switch unknown := r.GetState() == metapb.Restorability_UNKNOWN; {
+	case !r.GetWanted() || r.GetProblem() == "" || r.GetState() == metapb.Restorability_NO_BACKUP || unknown && state.GetFailure() != nil:
+		return nil
+	case unknown:
+		remedy = "Remove the cause. The servers check the target again within a minute."
+	case state != nil:
+		remedy = "The cluster backs the volume up again as soon as it can use the target. Find out what removes or changes the target's objects."
+	}
+	return volumeCondition(metapb.Condition_WARNING, vol, r.GetProblem(), remedy)
+}
+
+func (in *Input) scrubIsLate(vol *metapb.Volume, r *metapb.Restorability) bool {
+	return slices.ContainsFunc(in.Surveys, func(s *metapb.TargetSurvey) bool {
+		began := s.GetVolumes()[vol.GetId()].GetScrubBeganAt()
+		return s.GetTarget() == r.GetTarget() && s.GetScrubInterval() > 0 && began != 0 && (in.Now.UnixNano()-began)/2 > s.GetScrubInterval()
+	})
+}
+
+// repositoryConditions names the servers that cannot open a repository which others can.
+func (d *diagnoser) repositoryConditions() (list []*metapb.Condition) {
+	for _, s := range d.Surveys {
+		if !slices.Contains(slices.Collect(maps.Values(s.GetServers())), "") {
+			continue
+		}
+		for _, node := range slices.Sorted(maps.Keys(s.GetServers())) {
+			if problem := s.GetServers()[node]; problem != "" && d.up[node] {
+				list = append(list, condition(metapb.Condition_WARNING, "node "+node, "It cannot use a backup target, so other servers run its jobs: "+d.quote(problem)+".",
+					"Give it the same mounts, targets file and credentials as the other servers."))
+			}
+		}
+	}
+	return d.each(repositoryAbsent, list...)
+}
+
+// findingConditions reports what would hinder a restore by name or time. The findings may be minutes
+// old, so it drops those that the metadata shows to be resolved.
+func (d *diagnoser) findingConditions() []*metapb.Condition {
+	var list namedList
+	var findings []*metapb.BackupFinding
+	for _, s := range d.Surveys {
+		findings = append(findings, s.GetFindings()...)
+	}
+	for _, f := range findings {
 		vol := d.View.Volume(query.ID(f.GetVolumeId()))
 		if vol == nil || vol.GetDeletion() != nil {
 			continue
 		}
 		kind, p := notRestorable, d.View.Schedule(vol, metapb.ScheduleKind_SCHEDULE_BACKUP)
 		switch f.GetKind() {
-		case metapb.BackupFinding_NO_BACKUP, metapb.BackupFinding_DROPPED_OUT:
+		case metapb.BackupFinding_DROPPED_OUT:
 			if kind = notBackedUp; p.Schedule != "" || !p.WantsBackups(vol) {
 				continue
 			}
@@ -35,21 +103,22 @@ func (d *diagnoser) backupConditions() []*metapb.Condition {
 			return volumeCondition(metapb.Condition_WARNING, vol, problem, remedy)
 		})
 	}
-	return list.conditions("problem with backups", "Resolve the listed ones first: the others usually have the same cause.")
+	return list.conditions("problem with backups", similarBackupProblems)
+}
+
+func scheduleAdvice(vol *metapb.Volume) string {
+	return fmt.Sprintf("Back up all volumes with `gabion backup policy set --schedule @daily`, or opt this one out with `gabion volume set %s --backup-policy none`.", vol.GetId())
 }
 
 func (d *diagnoser) describeFinding(vol *metapb.Volume, f *metapb.BackupFinding) (problem, remedy string) {
 	date := time.Unix(0, f.GetTakenAt()).UTC().Format(time.RFC3339)
-	schedule := fmt.Sprintf("Back up all volumes with `gabion backup policy set --schedule @daily`, or opt this one out with `gabion volume set %s --backup-policy none`.", vol.GetId())
 	switch f.GetKind() {
-	case metapb.BackupFinding_NO_BACKUP:
-		return "It has no backup schedule, and the servers find no backup of it in their targets.", schedule
 	case metapb.BackupFinding_DROPPED_OUT:
 		problem = fmt.Sprintf("It no longer has a backup schedule: its last backup in target %q is of %s.", f.GetTarget(), date)
 		if d.View.Epoch() > 0 {
 			problem += " The quorum recovery may have lost its backup policy."
 		}
-		return problem, schedule
+		return problem, scheduleAdvice(vol)
 	case metapb.BackupFinding_OTHER_VOLUME:
 		return fmt.Sprintf("A restore of its claim by name would give backup %s of %s, which is of another volume.", f.GetBackupId(), date),
 			fmt.Sprintf("If this volume has the right data, back it up: `gabion backup create %s --target %s`.", vol.GetId(), f.GetTarget())

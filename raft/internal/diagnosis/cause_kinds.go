@@ -42,11 +42,14 @@ const (
 	backupFailed
 	snapshotFailed
 	scheduleOverdue
+	backupLost
+	repositoryAbsent
 	notBackedUp
 	notRestorable
 	retentionProblem
 	clockSkew
 	backupMisdated
+	backupUnverified
 	scrubOverdue
 	scrubsBehind
 	tooFewNodes
@@ -101,6 +104,9 @@ func (k causeKind) about() (name, several string) {
 		backupFailed:     {"BackupFailed", "volumes have a failed backup"},
 		snapshotFailed:   {"SnapshotFailed", "volumes have a failed scheduled snapshot"},
 		scheduleOverdue:  {"ScheduleOverdue", "volumes have an overdue schedule"},
+		backupLost:       {"NotRestorable", "volumes cannot be restored from their last backup"},
+		repositoryAbsent: {"ServerProblem", "servers cannot use a backup target"},
+		backupUnverified: {"ScrubOverdue", "volumes have a backup whose scrub is overdue"},
 		notBackedUp:      {"NotBackedUp", "volumes are not being backed up"},
 		notRestorable:    {"NotRestorable", "claims could not be restored by name"},
 		clockSkew:        {"ClockSkew", "servers' clocks differ from the Raft leader's"},

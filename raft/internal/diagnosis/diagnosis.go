@@ -27,7 +27,8 @@ type Input struct {
 	// space counts as live.
 	Space func() *space.Account
 
-	Shares map[string]leader.ShareProblem // by volume id
+	Shares  map[string]leader.ShareProblem // by volume id
+	Surveys []*metapb.TargetSurvey         // by target
 
 	// The server's settings, as in service.Config.
 	DownAfter, RebuildAfter, ScrubInterval time.Duration
@@ -41,9 +42,7 @@ type Input struct {
 	UnlistedDisks  int                 // that the inventory still waits for
 	AwaitedClients []string            // that delay the end of a CA rotation
 
-	// Only Status uses these.
-	LateScrubs     map[string]leader.LateScrubs // by disk id
-	BackupFindings []*metapb.BackupFinding
+	LateScrubs map[string]leader.LateScrubs // by disk id; only Status uses it
 }
 
 // Status returns the counts of nodes and disks, the capacity, the fault tolerance, the conditions
@@ -81,7 +80,7 @@ func (in *Input) Status(q Quorum) *metapb.GetStatusResponse {
 	case q.Unconfirmed != nil: // only the leader knows which nodes are up
 		out.Conditions = append(d.leaderlessConditions(q), d.diskConditions(disks)...)
 	case v.Cluster() != nil:
-		out.Conditions = d.conditions(disks)
+		out.Conditions, out.Backups = d.conditions(disks), in.backupSummary()
 		faultTolerance, quorum := d.quorumConditions(q)
 		out.FaultTolerance, out.Conditions = faultTolerance, append(out.Conditions, quorum...)
 		d.traceReplicas()
@@ -112,7 +111,9 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.lateScrubConditions(),
 		d.recoveryConditions(),
 		d.scheduleConditions(),
-		d.backupConditions(),
+		d.restoreConditions(),
+		d.repositoryConditions(),
+		d.findingConditions(),
 		d.each(clockSkew, d.clockConditions()...),
 		d.loadConditions(),
 		d.unclaimedConditions(),
@@ -153,6 +154,7 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	list = append(list, in.moving(vol, id)...)
 	list = append(list, in.volumeIntegrity(vol)...)
 	list = append(list, in.volumeSchedules(vol)...)
+	list = append(list, in.restoreCondition(vol, in.Restorability(vol)))
 	list = append(list, in.loadCondition(vol), in.shareCondition(vol), in.localityCondition(vol), in.preallocationCondition(vol))
 	for _, c := range in.reportsOn(vol) {
 		if !in.repeatsOutage(id, c) {

@@ -95,9 +95,13 @@ func (in *Input) lateCondition(vol *metapb.Volume, kind metapb.ScheduleKind) *me
 			"If this persists, choose a longer interval, or spread the volumes' schedules.", state.GetTarget())
 	}
 	remedy = cmp.Or(in.groupRemedy(vol), remedy)
-	if last := state.GetLast(); last != nil {
-		problems = append(problems, fmt.Sprintf("The last good one began %s ago.", ago(last.GetStartedAt())))
-	} else {
+	good := state.GetLast().GetStartedAt()
+	if r := in.Restorability(vol); toTarget && r != nil {
+		good = r.GetTakenAt()
+	}
+	if good != 0 {
+		problems = append(problems, fmt.Sprintf("The last good one began %s ago.", ago(good)))
+	} else if state.GetLast() == nil {
 		problems = append(problems, "None has succeeded yet.")
 	}
 	return volumeCondition(metapb.Condition_WARNING, vol, strings.Join(problems, " "), remedy)

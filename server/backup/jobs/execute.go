@@ -3,6 +3,7 @@ package jobs
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -20,15 +21,31 @@ const ScheduleLabel = "policy"
 // execute runs a job on this server.
 func (s *Server) execute(ctx context.Context, t Target, job *metapb.BackupJob, send Send) error {
 	r := &reporter{deliver: send, limiter: s.limiter}
-	if err := r.send(s.started(t.Location)); err != nil {
+	if err := r.send(s.started(t.Location, t.ID())); err != nil {
 		return err
 	}
+	err := s.run(ctx, t, job, r)
+	if errors.Is(err, block.ErrCorrupt) || job.GetCreate() != nil || job.GetDelete() != nil || job.GetOpen().GetInit() {
+		s.tellLeader(ctx, t.Name)
+	}
+	return err
+}
+
+func (s *Server) run(ctx context.Context, t Target, job *metapb.BackupJob, r *reporter) error {
 	switch kind := job.GetKind().(type) {
 	case *metapb.BackupJob_List_:
 		return t.list(ctx, kind.List, r)
 	case *metapb.BackupJob_Get_:
 		return r.backup(t.Get(ctx, kind.Get.GetBackupId()))
+	case *metapb.BackupJob_Open_:
+		if kind.Open.GetSurvey() {
+			s.Survey(ctx, t.Name)
+		}
+		return nil
 	case *metapb.BackupJob_Verify_:
+		if kind.Verify.GetFinishScrub() {
+			return t.FinishScrub(ctx, kind.Verify.GetBackupId(), r.progress(ctx))
+		}
 		report, err := t.Verify(ctx, kind.Verify.GetBackupId(), r.progress(ctx))
 		return cmp.Or(r.report(report), err)
 	case *metapb.BackupJob_Delete_:
@@ -87,14 +104,14 @@ func (s *Server) move(ctx context.Context, t Target, job *metapb.BackupJob, r *r
 	switch kind := job.GetKind().(type) {
 	case *metapb.BackupJob_Scheduled_:
 		label := cmp.Or(kind.Scheduled.GetLabel(), ScheduleLabel)
-		options := transfer.BackupOptions{Schedule: label, Consumer: metadata.BackupConsumer, Progress: r.progress(ctx)}
+		options := transfer.BackupOptions{Schedule: label, Consumer: metadata.BackupConsumer, ScrubInterval: t.ScrubInterval, Progress: r.progress(ctx)}
 		return r.backup(c.BackUpSnapshot(ctx, t.Repository, kind.Scheduled.GetSnapshotId(), options))
 	case *metapb.BackupJob_Create_:
 		v, err := c.volume(ctx, kind.Create.GetVolumeId())
 		if err != nil {
 			return err
 		}
-		options := transfer.BackupOptions{Full: kind.Create.GetFull(), AllowIncomplete: kind.Create.GetAllowIncomplete(), Progress: r.progress(ctx)}
+		options := transfer.BackupOptions{Full: kind.Create.GetFull(), AllowIncomplete: kind.Create.GetAllowIncomplete(), ScrubInterval: t.ScrubInterval, Progress: r.progress(ctx)}
 		return r.backup(c.BackUp(ctx, t.Repository, v, options))
 	case *metapb.BackupJob_Restore_:
 		in := &metapb.CreateVolumeRequest{Name: kind.Restore.GetName(), Size: kind.Restore.GetSize(), Policy: kind.Restore.GetPolicy(), Racks: kind.Restore.GetRacks()}

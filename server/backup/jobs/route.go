@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"slices"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -80,6 +81,29 @@ func (s *Server) relay(ctx context.Context, n *metapb.Node, job *metapb.BackupJo
 		return send(u)
 	})
 	return started, err
+}
+
+// Probe returns why a server cannot open the known repository of a target.
+func (s *Server) Probe(ctx context.Context, n *metapb.Node, target string) error {
+	return s.relayOpen(ctx, n, target, &metapb.BackupJob_Open{})
+}
+
+func (s *Server) relayOpen(ctx context.Context, n *metapb.Node, target string, open *metapb.BackupJob_Open) error {
+	job := &metapb.BackupJob{Target: target, Kind: &metapb.BackupJob_Open_{Open: open}}
+	_, err := s.relay(ctx, n, job, "", func(*metapb.BackupJobUpdate) error { return nil })
+	return err
+}
+
+// surveyWait is how long a job waits for the status to show its outcome.
+const surveyWait = 2 * time.Second
+
+// tellLeader has the leader look into a target whose backups a job has changed or found damaged.
+func (s *Server) tellLeader(ctx context.Context, target string) {
+	ctx, cancel := context.WithTimeout(ctx, surveyWait)
+	defer cancel()
+	if leader := s.View().Node(s.Leader()); leader != nil {
+		_ = s.relayOpen(ctx, leader, target, &metapb.BackupJob_Open{Survey: true}) // otherwise its next survey does
+	}
 }
 
 // workers returns the servers that should run a job, best first. Jobs that move no volume data have

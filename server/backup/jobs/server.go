@@ -12,11 +12,11 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/client/remote"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/targets"
@@ -42,8 +42,10 @@ type Config struct {
 	View    func() *metadata.View
 	Leader  func() string // empty if unknown
 	Targets func() (targets.Set, error)
-	Rate    int64 // bytes of volume data per second, for all jobs together; 0: no limit
-	Log     *slog.Logger
+	// Survey renews what this server knows of a target's backups, if it leads. It returns when ctx ends.
+	Survey func(ctx context.Context, target string)
+	Rate   int64 // bytes of volume data per second, for all jobs together; 0: no limit
+	Log    *slog.Logger
 }
 
 // Send delivers an update of a job. Calls do not overlap, and an error ends the job. A call may
@@ -174,14 +176,12 @@ func (s *Server) serve(ctx context.Context, job *metapb.BackupJob, send Send) er
 	case err != nil:
 		return err
 	case job.GetLocate() != nil:
-		return send(s.started(defined.String()))
+		return send(s.started(defined.String(), ""))
 	}
-	open := backup.Open
-	if job.GetCreate() != nil && job.GetRepositoryId() == "" {
-		open = backup.OpenOrCreate
-	}
-	t, err := Open(ctx, s.Targets, job.GetTarget(), open)
+	t, err := s.Repositories().Open(ctx, job.GetTarget(), useOf(job))
 	switch {
+	case errors.Is(err, ErrOtherRepository) && !job.GetRelayed(): // a leader that lacks the repository makes way
+		return s.askLeader(ctx, job, send, err)
 	case err != nil:
 		return err
 	case job.GetRepositoryId() != "" && job.GetRepositoryId() != t.ID():
@@ -191,6 +191,28 @@ func (s *Server) serve(ctx context.Context, job *metapb.BackupJob, send Send) er
 		return s.Dispatch(ctx, t, job, send)
 	}
 	return s.execute(ctx, t, job, send)
+}
+
+func useOf(job *metapb.BackupJob) Use {
+	switch {
+	case job.GetOpen().GetInit():
+		return Init
+	case job.GetCreate() != nil && job.GetRepositoryId() == "":
+		return Write
+	}
+	return Read
+}
+
+// Repositories returns what opens the server's targets.
+func (s *Server) Repositories() Repositories {
+	return Repositories{s.Targets, s.View, func(ctx context.Context, in *metapb.RecordRepositoryRequest) (string, error) {
+		c, err := s.Connect(ctx, "RecordRepository")
+		if err != nil {
+			return "", err
+		}
+		defer c.Close()
+		return remote.RecordRepository(ctx, c.API, in)
+	}}
 }
 
 // askLeader passes on a job whose target this server lacks, since schedules use the leader's file.
@@ -210,6 +232,6 @@ func (s *Server) askLeader(ctx context.Context, job *metapb.BackupJob, send Send
 	return err
 }
 
-func (s *Server) started(location string) *metapb.BackupJobUpdate {
-	return &metapb.BackupJobUpdate{Started: &metapb.BackupJobUpdate_Started{Node: s.Node, Location: location}}
+func (s *Server) started(location, repositoryID string) *metapb.BackupJobUpdate {
+	return &metapb.BackupJobUpdate{Started: &metapb.BackupJobUpdate_Started{Node: s.Node, Location: location, RepositoryId: repositoryID}}
 }

@@ -8,6 +8,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/targets"
 	"github.com/gabion-storage/gabion/server/backup/transfer"
 )
@@ -22,33 +24,89 @@ const (
 // ErrStalled is the error of a job that Watch has ended.
 var ErrStalled = fmt.Errorf("%w: the job made no progress for 15 minutes", block.ErrUnavailable)
 
+// ErrOtherRepository means that a target does not show the repository that the cluster knows.
+var ErrOtherRepository = fmt.Errorf("%w: the cluster's backups are not there", block.ErrPrecondition)
+
 // Target is an open target of this server.
 type Target struct {
 	*backup.Repository
-	Name     string
-	Location string
-	MinAge   time.Duration
+	Name                  string
+	Location              string
+	MinAge, ScrubInterval time.Duration
 }
 
-// Opener is backup.Open, or a function that may also start a repository.
-type Opener func(context.Context, backup.Target) (*backup.Repository, error)
+// Use says what a caller does with a target.
+type Use int
 
-// Open opens a target as the file defines it now.
-func Open(ctx context.Context, file func() (targets.Set, error), name string, open Opener) (Target, error) {
-	t, err := lookUp(file, name)
+// The uses of a target.
+const (
+	Read  Use = iota
+	Write     // the first use starts a repository, if the target has none
+	Init      // like a first use, even if the cluster knows another repository
+)
+
+// Repositories opens the targets of a server. See "Repositories" in ../schedule/SCHEDULES.md.
+type Repositories struct {
+	Targets func() (targets.Set, error)
+	View    func() *metadata.View
+	// Record asks the leader, as remote.RecordRepository does.
+	Record func(context.Context, *metapb.RecordRepositoryRequest) (string, error)
+}
+
+// Open opens a target as the file defines it now, if it holds the repository that the cluster knows.
+func (r Repositories) Open(ctx context.Context, name string, use Use) (Target, error) {
+	t, err := lookUp(r.Targets, name)
 	if err != nil {
 		return Target{}, err
 	}
 	bounded, cancel := context.WithTimeout(ctx, openTimeout)
 	defer cancel()
-	repository, err := open(bounded, t.Target)
+	repository, err := r.open(bounded, name, t.Target, use)
 	if err != nil && bounded.Err() != nil && ctx.Err() == nil {
 		err = fmt.Errorf("%w: %s did not respond within a minute: check its server or its mount", block.ErrUnavailable, t)
 	}
 	if err != nil {
 		return Target{}, fmt.Errorf("target %q: %w", name, err)
 	}
-	return Target{repository, name, t.String(), t.MinAge}, nil
+	return Target{repository, name, t.String(), t.MinAge, t.ScrubInterval}, nil
+}
+
+func (r Repositories) open(ctx context.Context, name string, t backup.Target, use Use) (*backup.Repository, error) {
+	v := r.View()
+	known := v.Repository(name)
+	repository, err := backup.OpenKnown(ctx, t, known)
+	absent := errors.Is(err, block.ErrNotFound)
+	if err != nil && !absent || err == nil && repository.ID() == known {
+		return repository, err
+	}
+	used := known != "" || v.HasBackedUpTo(name)
+	if !used && use == Read {
+		return repository, err
+	}
+	request := &metapb.RecordRepositoryRequest{Target: name, Replace: use == Init}
+	if absent {
+		if !used { // this server's view may be stale
+			if known, err = r.Record(ctx, request); err != nil {
+				return nil, err
+			}
+		}
+		if use != Init && (used || known != "") {
+			return nil, otherRepository(name, t, "no repository")
+		}
+		if repository, err = backup.OpenOrCreate(ctx, t); err != nil {
+			return nil, err
+		}
+	}
+	request.RepositoryId = repository.ID()
+	if known, err = r.Record(ctx, request); err == nil && known != "" && known != repository.ID() {
+		err = otherRepository(name, t, "the repository "+repository.ID()+" in place of "+known)
+	}
+	return repository, err
+}
+
+func otherRepository(name string, t backup.Target, holds string) error {
+	return fmt.Errorf("%w: %s holds %s; check its location and its mount, or, if the backups are gone or have moved for good, run `gabion backup init --target %s`",
+		ErrOtherRepository, t, holds, name)
 }
 
 func lookUp(file func() (targets.Set, error), name string) (targets.Target, error) {

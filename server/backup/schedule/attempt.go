@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -130,7 +129,7 @@ func (a *attempt) timedName(prefix string, taken func(name string) bool) string 
 
 func (a *attempt) backUp(ctx context.Context) error {
 	// The target comes first: while it is broken, no snapshot holds space in vain.
-	target, err := jobs.Open(ctx, a.Targets, a.state().GetTarget(), backup.OpenOrCreate)
+	target, err := a.Open(ctx, a.state().GetTarget(), jobs.Write)
 	if err != nil {
 		return err
 	}

@@ -63,19 +63,17 @@ func (t tier) keeps(b *backup.Backup, members int, age time.Duration) bool {
 	if served && members <= most || !served && displaced {
 		return false
 	}
-	if isGood(b) {
+	if b.Good() {
 		t.served[start] = members
 	}
 	return true
 }
 
-func isGood(b *backup.Backup) bool { return b.State == backup.Finished && !b.Suspect }
-
 // goodMembers counts the good backups of each group that omitted no volume, by the group's id.
 func goodMembers(list []backup.Backup) map[string]int {
 	members := map[string]int{}
 	for _, b := range list {
-		if b.GroupID != "" && b.GroupOmitted == 0 && isGood(&b) {
+		if b.GroupID != "" && b.GroupOmitted == 0 && b.Good() {
 			members[b.GroupID]++
 		}
 	}
@@ -120,12 +118,12 @@ func expiredBackups(list []backup.Backup, newest backup.Backup, p metapb.Schedul
 	good, inTiers := 0, keptByTiers(own, p, goodMembers(list), age.of)
 	claims := map[string]bool{"": true}
 	for _, b := range own {
-		lastOfClaim := isGood(&b) && !claims[b.Claim()]
+		lastOfClaim := b.Good() && !claims[b.Claim()]
 		surplus := good >= p.Keep && !inTiers[b.ID] && !lastOfClaim || b.State == backup.Unfinished
 		if surplus && b.ID != newest.ID && age.of(b) >= age.least {
 			ids = append(ids, b.ID)
 		}
-		if isGood(&b) {
+		if b.Good() {
 			good, claims[b.Claim()] = good+1, true
 		}
 	}

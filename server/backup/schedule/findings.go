@@ -1,7 +1,6 @@
 package schedule
 
 import (
-	"maps"
 	"slices"
 	"time"
 
@@ -11,18 +10,16 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// inspection compares the volumes with the backups in the targets.
+// inspection finds what would hinder a restore from one target by name or by time.
 type inspection struct {
 	view     *metadata.View
-	catalogs map[string]*backup.Catalog // by target
+	target   string
+	catalog  *backup.Catalog
 	now      time.Time
 	previous []*metapb.BackupFinding
 }
 
 func (in inspection) findings() (list []*metapb.BackupFinding) {
-	if len(in.catalogs) == 0 {
-		return nil
-	}
 	// Until a group's job has ended, its backup looks partial.
 	unsettled := map[string]bool{}
 	for _, members := range groupsIn(in.view, backups) {
@@ -37,56 +34,49 @@ func (in inspection) findings() (list []*metapb.BackupFinding) {
 			list = append(list, f)
 		}
 	}
-	names := slices.Sorted(maps.Keys(in.catalogs))
 	for _, vol := range in.view.Volumes(metadata.Position{}, 0) {
 		if p := in.view.Schedule(vol, backups); !vol.GetSnapshot() && metadata.Schedulable(vol) && p.WantsBackups(vol) && !unsettled[vol.GetId()] {
-			list = append(list, in.ofVolume(vol, p, names)...)
+			list = append(list, in.ofVolume(vol, p)...)
 		}
 	}
 	return list
 }
 
-// ofVolume inspects the target of a volume's schedule or, without one, those that have its backups.
-func (in inspection) ofVolume(vol *metapb.Volume, p metapb.SchedulePolicy, targets []string) (list []*metapb.BackupFinding) {
-	covered := p.Schedule != ""
-	for _, target := range targets {
-		own := slices.DeleteFunc(in.catalogs[target].OfVolume(vol.GetId()), func(b backup.Backup) bool { return b.State != backup.Finished })
-		if p.Schedule != "" && target != p.Target || p.Schedule == "" && len(own) == 0 {
-			continue
-		}
-		add := func(kind metapb.BackupFinding_Kind, id string, takenAt time.Time) {
-			list = append(list, &metapb.BackupFinding{VolumeId: vol.GetId(), Kind: kind, Target: target, BackupId: id, TakenAt: takenAt.UnixNano()})
-		}
-		if covered = true; p.Schedule == "" && slices.ContainsFunc(own, madeBySchedule) {
-			add(metapb.BackupFinding_DROPPED_OUT, own[len(own)-1].ID, own[len(own)-1].TakenAt)
-		}
-		if i := slices.IndexFunc(own, func(b backup.Backup) bool { return inFuture(b.TakenAt, in.now) }); i >= 0 {
-			add(metapb.BackupFinding_MISDATED, own[i].ID, own[i].TakenAt)
-		}
-		switch chosen, refusal := in.restoreByName(vol, target); {
-		case refusal != nil:
-			list = append(list, &metapb.BackupFinding{VolumeId: vol.GetId(), Kind: metapb.BackupFinding_REFUSED, Target: target, Refusal: refusal.Error()})
-		case chosen.ID != "" && chosen.Volume != vol.GetId() && !restoredFrom(vol, chosen.ID):
-			add(metapb.BackupFinding_OTHER_VOLUME, chosen.ID, chosen.TakenAt)
-		}
+// ofVolume inspects a volume whose schedule has the target or, without a schedule, whose backups are there.
+func (in inspection) ofVolume(vol *metapb.Volume, p metapb.SchedulePolicy) (list []*metapb.BackupFinding) {
+	own := slices.DeleteFunc(in.catalog.OfVolume(vol.GetId()), func(b backup.Backup) bool { return b.State != backup.Finished })
+	if p.Schedule != "" && in.target != p.Target || p.Schedule == "" && len(own) == 0 {
+		return nil
 	}
-	if !covered {
-		list = append(list, &metapb.BackupFinding{VolumeId: vol.GetId(), Kind: metapb.BackupFinding_NO_BACKUP})
+	add := func(kind metapb.BackupFinding_Kind, id string, takenAt time.Time) {
+		list = append(list, &metapb.BackupFinding{VolumeId: vol.GetId(), Kind: kind, Target: in.target, BackupId: id, TakenAt: takenAt.UnixNano()})
+	}
+	if p.Schedule == "" && slices.ContainsFunc(own, madeBySchedule) {
+		add(metapb.BackupFinding_DROPPED_OUT, own[len(own)-1].ID, own[len(own)-1].TakenAt)
+	}
+	if i := slices.IndexFunc(own, func(b backup.Backup) bool { return inFuture(b.TakenAt, in.now) }); i >= 0 {
+		add(metapb.BackupFinding_MISDATED, own[i].ID, own[i].TakenAt)
+	}
+	switch chosen, refusal := in.restoreByName(vol); {
+	case refusal != nil:
+		list = append(list, &metapb.BackupFinding{VolumeId: vol.GetId(), Kind: metapb.BackupFinding_REFUSED, Target: in.target, Refusal: refusal.Error()})
+	case chosen.ID != "" && chosen.Volume != vol.GetId() && !restoredFrom(vol, chosen.ID):
+		add(metapb.BackupFinding_OTHER_VOLUME, chosen.ID, chosen.TakenAt)
 	}
 	return list
 }
 
 // restoreByName returns what the volume's claim would get after the loss of this cluster. That is
 // zero if the volume has no claim yet, or the cluster has no backup of it.
-func (in inspection) restoreByName(vol *metapb.Volume, target string) (succession.Backup, error) {
+func (in inspection) restoreByName(vol *metapb.Volume) (succession.Backup, error) {
 	if vol.GetClaim() == nil || vol.GetBinding() == metapb.Volume_AWAITS_CLAIM {
 		return succession.Backup{}, nil
 	}
-	history, cluster := in.catalogs[target].History(vol.GetClaim().Text()), in.view.Cluster().GetClusterId()
+	history, cluster := in.catalog.History(vol.GetClaim().Text()), in.view.Cluster().GetClusterId()
 	if !slices.ContainsFunc(history, func(b succession.Backup) bool { return b.Cluster == cluster && (b.Finished || b.Incomplete) }) {
 		return succession.Backup{}, nil
 	}
-	return succession.Selection{Target: target, Namespace: vol.GetClaim().GetNamespace(), Name: vol.GetClaim().GetName(), Clusters: []string{cluster}}.Choose(history)
+	return succession.Selection{Target: in.target, Namespace: vol.GetClaim().GetNamespace(), Name: vol.GetClaim().GetName(), Clusters: []string{cluster}}.Choose(history)
 }
 
 // restoredFrom reports whether a volume has been filled with a backup.

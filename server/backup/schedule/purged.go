@@ -13,13 +13,12 @@ import (
 	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
-// deletionsPerSurvey bounds how long the backups of purged volumes delay the next findings.
+// deletionsPerSurvey bounds how long the backups of purged volumes delay overdue scrubs.
 const deletionsPerSurvey = 256
 
 // expirePurged deletes the backups of purged volumes that a policy has let expire. It decides again
 // before each deletion, because deletions take long and the policy may change meanwhile.
-func (s *Surveyor) expirePurged(ctx context.Context, target jobs.Target) (deleted int, err error) {
-	catalog := s.catalogs[target.Name]
+func (s *Surveyor) expirePurged(ctx context.Context, target jobs.Target, catalog *backup.Catalog) (deleted int, err error) {
 	expiry := newPurgedExpiry(s.View(), target, catalog)
 	if len(expiry.periods) == 0 {
 		return 0, nil

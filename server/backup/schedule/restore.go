@@ -5,7 +5,6 @@ import (
 	"errors"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/jobs"
@@ -44,7 +43,7 @@ func (c *Config) restore(ctx context.Context, vol *metapb.Volume) error {
 	log := c.Log.With("volume_id", vol.GetId(), "target", vol.GetLoad().GetTarget(), "backup_id", vol.GetLoad().GetBackup())
 	opened := false
 	err := jobs.Watch(ctx, vol.GetLoad().GetTarget(), func(ctx context.Context, progress func()) error {
-		target, err := jobs.Open(ctx, c.Targets, vol.GetLoad().GetTarget(), backup.Open)
+		target, err := c.Open(ctx, vol.GetLoad().GetTarget(), jobs.Read)
 		if opened = err == nil; !opened {
 			return err
 		}

@@ -14,7 +14,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/jobs"
-	"github.com/gabion-storage/gabion/server/backup/targets"
 )
 
 // Metadata is the metadata service of this server, while it leads.
@@ -41,10 +40,9 @@ type Transfers interface {
 
 // Config is what Run needs.
 type Config struct {
-	View      func() *metadata.View
+	jobs.Repositories
 	Metadata  Metadata
 	Transfers Transfers
-	Targets   func() (targets.Set, error)
 	Clock     func() time.Time
 	Log       *slog.Logger
 }

@@ -122,6 +122,9 @@ func dueSince(state *metapb.ScheduleState, now time.Time) int64 {
 	if running := state.GetRunning(); running != nil {
 		return min(running.GetStartedAt(), state.GetTiming().GetDueAt())
 	}
+	if state.GetLast().GetReplace() {
+		return 0
+	}
 	return state.GetTiming().GetDueAt()
 }
 

@@ -116,7 +116,7 @@ func (c *Config) follow(ctx context.Context, vol *metapb.Volume, f *follower) er
 	var newer []backup.Backup
 	var future error
 	err := jobs.Watch(ctx, vol.GetLoad().GetTarget(), func(ctx context.Context, progress func()) error {
-		target, err := jobs.Open(ctx, c.Targets, vol.GetLoad().GetTarget(), backup.Open)
+		target, err := c.Open(ctx, vol.GetLoad().GetTarget(), jobs.Read)
 		if err != nil {
 			return err
 		}

@@ -8,9 +8,11 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"time"
 
 	"go.yaml.in/yaml/v4"
 
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/text/yamlerr"
 	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -19,7 +21,7 @@ import (
 // The errors of this file give lines and never values: they reach events and logs, and a value may
 // be a secret that was pasted in the wrong place.
 
-const settingNames = "url, endpoint, region, addressing, ca-file, credentials-file, key-file, min-age and init"
+const settingNames = "url, endpoint, region, addressing, ca-file, credentials-file, key-file, min-age, scrub-interval and init"
 
 // parse reads a targets file. Relative file names in it are relative to dir.
 func parse(data []byte, dir string) (Set, error) {
@@ -89,7 +91,7 @@ func eachEntry(mapping *yaml.Node, what string, visit func(key, value *yaml.Node
 }
 
 func parseTarget(name, settings *yaml.Node, dir string) (Target, error) {
-	t, what := Target{MinAge: defaultMinAge}, fmt.Sprintf("target %q", name.Value)
+	t, what := Target{MinAge: defaultMinAge, ScrubInterval: backup.DefaultScrubInterval}, fmt.Sprintf("target %q", name.Value)
 	if err := eachEntry(settings, what, t.set); err != nil {
 		return t, err
 	}
@@ -114,8 +116,9 @@ func (t *Target) set(key, value *yaml.Node) error {
 		"url": &t.URL, "endpoint": &t.Endpoint, "region": &t.Region, "addressing": &t.Addressing,
 		"ca-file": &t.CAFile, "credentials-file": &t.CredentialsFile, "key-file": &t.KeyFile,
 	}[key.Value]
+	duration := map[string]*time.Duration{"min-age": &t.MinAge, "scrub-interval": &t.ScrubInterval}[key.Value]
 	switch {
-	case text == nil && key.Value != "min-age" && key.Value != "init":
+	case text == nil && duration == nil && key.Value != "init":
 		shown := ""
 		if keySyntax.MatchString(key.Value) {
 			shown = fmt.Sprintf(" %q", key.Value)
@@ -132,8 +135,8 @@ func (t *Target) set(key, value *yaml.Node) error {
 		}
 	default:
 		var ok bool
-		if t.MinAge, ok = units.ParseDuration(value.Value); !ok {
-			return errorAt(key, "min-age must be a duration with a unit, such as 12h or 30d, or 0")
+		if *duration, ok = units.ParseDuration(value.Value); !ok {
+			return errorAt(key, "%s must be a duration with a unit, such as 12h or 30d, or 0", key.Value)
 		}
 	}
 	return nil

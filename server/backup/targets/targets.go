@@ -25,6 +25,8 @@ type Target struct {
 	backup.Target
 	// MinAge is the age below which retention deletes no backup, whatever a volume's policy says.
 	MinAge time.Duration
+	// ScrubInterval is the time in which all of each volume's newest backup is read. 0: never.
+	ScrubInterval time.Duration
 }
 
 // Set holds targets by name.

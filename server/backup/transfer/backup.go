@@ -22,8 +22,9 @@ type BackupOptions struct {
 	AllowIncomplete bool
 	// Consumer is the name under which snapshots are attached. A repeated call reuses and ends the
 	// attachment that a killed one left. The default is one name per repository.
-	Consumer string
-	Progress backup.ProgressFunc
+	Consumer      string
+	ScrubInterval time.Duration // see backup.CreateOptions
+	Progress      backup.ProgressFunc
 }
 
 func (o BackupOptions) consumer(repo *backup.Repository) string {
@@ -49,7 +50,7 @@ func backUpDevice(ctx context.Context, repo *backup.Repository, d *device, o Bac
 		return backup.Backup{}, err
 	}
 	about.Schedule = o.Schedule
-	return repo.Create(ctx, about, source{d}, backup.CreateOptions{Full: o.Full, AllowIncomplete: o.AllowIncomplete, Progress: o.Progress})
+	return repo.Create(ctx, about, source{d}, backup.CreateOptions{Full: o.Full, AllowIncomplete: o.AllowIncomplete, ScrubInterval: o.ScrubInterval, Progress: o.Progress})
 }
 
 // backupAttempts bounds how often a backup starts again because a concurrent one interfered.

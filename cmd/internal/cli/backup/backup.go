@@ -11,5 +11,5 @@ import (
 func Command(a *app.App) *cobra.Command {
 	return app.Group("backup", "Create, list, restore, verify and delete backups in S3 or a directory",
 		a.WithVolumeArg(createCommand(a)), listCommand(a), restoreCommand(a), verifyCommand(a), deleteCommand(a), policyCommand(a),
-		upgradeCommand(a))
+		initCommand(a), upgradeCommand(a))
 }

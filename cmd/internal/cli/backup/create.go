@@ -31,7 +31,9 @@ With --group, NAME is a group snapshot, and each of its snapshots is backed up.`
 		Example: "  gabion backup create db --target offsite\n  gabion backup create db --target /mnt/backups\n  gabion backup create db --target s3://backups/prod --endpoint https://s3.example.com --key-file backup.key",
 	}
 	target := app.AddTargetFlags(cmd)
-	cmd.Flags().BoolVar(&target.Init, "init", false, "start a repository in an empty directory that is not a mount point")
+	cmd.Flags().BoolVar(&target.Init, "init", false, "start a repository in a directory that has had another, or whose parent is missing")
+	options.ScrubInterval = backup.DefaultScrubInterval
+	cmd.Flags().Var(app.IntervalFlag(&options.ScrubInterval), "scrub-interval", "time in which successive backups read back all their data; 0 reads nothing back")
 	cmd.Flags().BoolVar(&options.Full, "full", false, "read and upload everything, and share no data with earlier backups")
 	cmd.Flags().BoolVar(&group, "group", false, "back up all snapshots of the group snapshot NAME")
 	addIncompleteFlag(cmd, &options.AllowIncomplete)
@@ -45,6 +47,9 @@ With --group, NAME is a group snapshot, and each of its snapshots is backed up.`
 		to := &place{TargetFlags: target, app: a, meter: m, needsCluster: true, changes: true}
 		if err := to.resolve(ctx); err != nil {
 			return err
+		}
+		if to.name != "" && cmd.Flags().Changed("scrub-interval") {
+			return process.Usagef("target %q has its settings on the servers: omit --scrub-interval", to.name)
 		}
 		if options.Progress = m.report; group {
 			return backUpGroup(ctx, to, args[0], options)

@@ -62,7 +62,7 @@ func (p *place) backUp(ctx context.Context, c transfer.Cluster, v *metapb.Volume
 		job := &metapb.BackupJob_Create{VolumeId: v.GetId(), Full: o.Full, AllowIncomplete: o.AllowIncomplete}
 		return remote.Target{API: c.API, Name: p.name, Notice: c.Notice}.BackUp(ctx, job, o.Progress)
 	}
-	repo, err := backup.OpenOrCreate(ctx, p.Target)
+	repo, err := p.openForBackup(ctx, c.API)
 	if err != nil {
 		return backup.Backup{}, err
 	}

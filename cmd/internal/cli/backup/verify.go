@@ -17,8 +17,8 @@ func verifyCommand(a *app.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "verify ID --target TARGET", Short: "Download a backup and check every object", Args: namedArgs("backup id"),
 		Long: `Download a backup and check every object. It names the objects that are missing or
-corrupt, and then exits with 1. The next backup of that volume shares no data
-with the damaged one. Only a target of the servers needs the cluster.`,
+corrupt, and then exits with 1. The volume's next backup uploads the damaged
+data again. Only a target of the servers needs the cluster.`,
 	}
 	target := app.AddTargetFlags(cmd)
 	cmd.RunE = repositoryAction("verifying", &place{TargetFlags: target, app: a}, func(ctx context.Context, repo repository, args []string, m *meter) error {

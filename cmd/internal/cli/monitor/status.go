@@ -24,34 +24,35 @@ import (
 )
 
 type statusView struct {
-	ClusterID       string           `json:"cluster_id"`
-	Healthy         bool             `json:"healthy"`
-	Causes          []view.Cause     `json:"causes"`
-	Conditions      []view.Condition `json:"conditions"`
-	Leader          string           `json:"leader"`
-	Term            uint64           `json:"term"`
-	AppliedIndex    uint64           `json:"applied_index"`
-	Voters          []string         `json:"voters"`
-	FeatureLevel    uint32           `json:"feature_level"`
-	ExtentSize      int64            `json:"extent_size"`
-	FaultTolerance  string           `json:"endurance"` // fault tolerance of the metadata service
-	Nodes           int64            `json:"nodes"`
-	WithoutDisks    int64            `json:"nodes_without_disks"`
-	NodesUp         int64            `json:"nodes_up"`
-	Disks           int64            `json:"disks"`
-	DisksOnline     int64            `json:"disks_online"`
-	Volumes         int64            `json:"volumes"`
-	Snapshots       int64            `json:"snapshots"` // not counted in Volumes
-	Deleted         deletedView      `json:"deleted,omitzero"`
-	Attachments     int64            `json:"attachments"`
-	Capacity        int64            `json:"capacity"`
-	Used            int64            `json:"used"`
-	Space           *view.Space      `json:"space,omitempty"`
-	ProvisionedSize int64            `json:"provisioned"`
-	DiskTypes       []diskTypeView   `json:"disk_types"`
-	TLS             string           `json:"tls"` // the mode
-	PlainNBD        bool             `json:"plain_nbd"`
-	DefaultReplicas uint32           `json:"default_replicas,omitempty"`
+	ClusterID       string             `json:"cluster_id"`
+	Healthy         bool               `json:"healthy"`
+	Causes          []view.Cause       `json:"causes"`
+	Conditions      []view.Condition   `json:"conditions"`
+	Leader          string             `json:"leader"`
+	Term            uint64             `json:"term"`
+	AppliedIndex    uint64             `json:"applied_index"`
+	Voters          []string           `json:"voters"`
+	FeatureLevel    uint32             `json:"feature_level"`
+	ExtentSize      int64              `json:"extent_size"`
+	FaultTolerance  string             `json:"endurance"` // fault tolerance of the metadata service
+	Nodes           int64              `json:"nodes"`
+	WithoutDisks    int64              `json:"nodes_without_disks"`
+	NodesUp         int64              `json:"nodes_up"`
+	Disks           int64              `json:"disks"`
+	DisksOnline     int64              `json:"disks_online"`
+	Volumes         int64              `json:"volumes"`
+	Snapshots       int64              `json:"snapshots"` // not counted in Volumes
+	Deleted         deletedView        `json:"deleted,omitzero"`
+	Backups         view.BackupSummary `json:"backups,omitzero"`
+	Attachments     int64              `json:"attachments"`
+	Capacity        int64              `json:"capacity"`
+	Used            int64              `json:"used"`
+	Space           *view.Space        `json:"space,omitempty"`
+	ProvisionedSize int64              `json:"provisioned"`
+	DiskTypes       []diskTypeView     `json:"disk_types"`
+	TLS             string             `json:"tls"` // the mode
+	PlainNBD        bool               `json:"plain_nbd"`
+	DefaultReplicas uint32             `json:"default_replicas,omitempty"`
 
 	leaderless bool
 }
@@ -118,7 +119,7 @@ func viewStatus(r *metapb.GetStatusResponse) statusView {
 		Deleted:  deletedView{r.GetDeletedVolumes(), r.GetDeletedUsed(), r.GetDeleteRetention() / int64(time.Second)},
 		Capacity: r.GetCapacity(), Used: r.GetUsed(), Space: view.SpaceOf(r.GetSpace()), ProvisionedSize: r.GetProvisioned(),
 		DiskTypes: view.All(viewDiskType, r.GetDiskTypes()), TLS: r.GetTlsMode().Text(), PlainNBD: r.GetPlainNbd(),
-		DefaultReplicas: r.GetDefaultReplicas(), leaderless: apiclient.Leaderless(r),
+		DefaultReplicas: r.GetDefaultReplicas(), Backups: view.BackupSummaryOf(r.GetBackups()), leaderless: apiclient.Leaderless(r),
 	}
 }
 
@@ -139,10 +140,27 @@ func showStatus(t *app.Table, s statusView) {
 	if s.Snapshots > 0 {
 		t.Row("snapshots", strconv.FormatInt(s.Snapshots, 10))
 	}
+	if s.Backups.Volumes > 0 {
+		t.Row("backups", describeBackups(s.Backups))
+	}
 	if d := s.Deleted; d != (deletedView{}) {
 		t.Row("deleted", fmt.Sprintf("%s using %s; the retention period is %s",
 			text.Count(d.Volumes, "volume"), block.FormatSize(d.Used), units.FormatDuration(time.Duration(d.RetentionSeconds)*time.Second)))
 	}
+}
+
+func describeBackups(b view.BackupSummary) string {
+	line := fmt.Sprintf("%d of %s can be restored", b.Restorable, text.Count(b.Volumes, "volume"))
+	if b.Restorable > 0 {
+		line += "; the oldest backup is " + app.Age(b.OldestTakenAt) + " old"
+	}
+	if b.AwaitingFirst > 0 {
+		line += fmt.Sprintf("; %d %s a first backup", b.AwaitingFirst, app.Choose(b.AwaitingFirst == 1, "awaits", "await"))
+	}
+	if b.Checking > 0 {
+		line += fmt.Sprintf("; %d %s being checked", b.Checking, app.Choose(b.Checking == 1, "is", "are"))
+	}
+	return line
 }
 
 // deletedView describes the volumes that can be undeleted.

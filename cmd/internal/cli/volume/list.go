@@ -29,8 +29,9 @@ A volume is listed if it passes all filters. HEALTH is one of:
   damaged    some blocks are lost or conflict; the others are served
   blocked    I/O cannot proceed
 
-BACKUP is the age of the last good scheduled backup, "never" before the first,
-or "-" without a backup schedule.`
+BACKUP is the age of the newest good backup in the servers' targets. It is "never"
+before a schedule's first backup, "lost" if all are missing or damaged, "unknown"
+while the target cannot be checked, and "-" without a backup or a schedule.`
 
 const usageHelp = `USED is the disk space of all replicas, including blocks that snapshots or clones
 share. EXCLUSIVE is the part that nothing else shares, which deletion would free;
@@ -66,18 +67,21 @@ func showVolumeList(t *app.Table, volumes []view.ListedVolume) {
 		t.Row(text.Quote(v.Name), sizeCell(&v.Volume), block.FormatSize(v.Used), describeTransition(v.Replicas, wanted.Replicas),
 			v.Health, v.PrimaryNode(), consumerCell(v.Consumers()), app.ClaimCell(v.Claim.String()), v.Spread, v.Access,
 			describeTransition(v.Durability, wanted.Durability), cmp.Or(v.Type, metapb.AnyDiskType), measuredSize(v.Exclusive), app.Age(v.CreatedAt), v.ID,
-			backupCell(v.Schedules, time.Now()))
+			backupCell(&v.Volume, time.Now()))
 	}
 }
 
-// backupCell returns the age of the last good scheduled backup, and any problem, in one word.
-func backupCell(all *view.Schedules, now time.Time) string {
-	if all == nil || all.Backup == nil {
+// backupCell returns the age of the newest good backup, and any problem of the schedule, in one word.
+func backupCell(v *view.Volume, now time.Time) string {
+	if v.Restorability == nil || v.Restorability.State == view.NoBackup {
 		return ""
 	}
-	s, cell := all.Backup, "never"
-	if s.Last != nil {
-		cell = app.Age(s.Last.StartedAt)
+	cell, s := v.Restorability.State, cmp.Or(cmp.Or(v.Schedules, &view.Schedules{}).Backup, &view.Schedule{})
+	switch cell {
+	case view.Restorable:
+		cell = app.Age(v.Restorability.TakenAt)
+	case view.AwaitsFirst:
+		cell = "never"
 	}
 	switch {
 	case s.Error != "":

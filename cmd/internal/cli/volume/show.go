@@ -103,6 +103,7 @@ func showVolume(t *app.Table, v *metapb.Volume, d view.Details, diskName func(st
 	}
 	showIntegrity(t, d.Integrity)
 	showSchedules(t, d.Schedules)
+	showRestorability(t, d.Restorability)
 	for _, c := range d.Conditions {
 		t.Row(c.Severity, app.Printable(c.Problem+" "+c.Remedy))
 	}
@@ -220,6 +221,15 @@ func showSchedules(t *app.Table, v *view.Schedules) {
 	if !v.ExpiresAt.IsZero() {
 		t.Row("expires", app.LocalTime(v.ExpiresAt)+", because its source was deleted")
 	}
+}
+
+// showRestorability leaves out problems, which the volume's conditions report.
+func showRestorability(t *app.Table, r *view.Restorability) {
+	if r == nil || r.State != view.Restorable {
+		return
+	}
+	t.Row("restorable", fmt.Sprintf("from backup %s in target %s, as of %s", r.BackupID, r.Target, app.LocalTime(r.TakenAt)))
+	t.Row(" ", fmt.Sprintf("seen %s ago, %s", app.Age(r.SeenAt), app.Choose(r.VerifiedAt.IsZero(), "not yet verified", "verified "+app.Age(r.VerifiedAt)+" ago")))
 }
 
 // describeSchedule leaves out failures, which the volume's conditions report.

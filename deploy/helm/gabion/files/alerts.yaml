@@ -283,6 +283,15 @@ groups:
 
   - name: gabion-schedules
     rules:
+      - alert: GabionNotRestorable
+        expr: count by (gabion_cluster) (gabion_volume_restorable == 0)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Volumes cannot be restored from their last backup.
+          description: "Volumes whose backup is missing or damaged, or cannot be checked: {{ $value }}."
+          runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#not-restorable
+
       - alert: GabionBackupOverdue
         expr: count by (gabion_cluster) (gabion_volume_backup_overdue == 1)
         for: 5m
