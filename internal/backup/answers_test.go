@@ -166,6 +166,7 @@ func TestLastingWrongAnswersAboutOneBackup(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			g := &rig{g.clone(), t, g.template}
 			g.template.collectBatch = 1
+			g.dropSummary(testkit.Must(parseID(second.ID)))
 			r, b := g.throughS3()
 			b.intercept = func(w http.ResponseWriter, r *http.Request) bool { return answer(b, w, r) }
 			_, _, _ = retention(r)
@@ -216,7 +217,7 @@ func TestDeleteFreesAFullBucket(t *testing.T) {
 		testkit.Check(t, err)
 		g.check(second.ID)
 		_, err = r.Delete(t.Context(), second.ID, nil)
-		if testkit.Check(t, err); len(g.objects) != 1 {
+		if testkit.Check(t, err); len(g.leftovers()) > 0 {
 			t.Errorf("%s: objects remain: %v", code, g.keys(""))
 		}
 	}

@@ -117,7 +117,7 @@ func TestBackupsAreDeletedInAnyOrder(t *testing.T) {
 				}
 			}
 		}
-		if keys := g.keys(""); len(keys) != 1 {
+		if keys := g.leftovers(); len(keys) > 0 {
 			t.Fatalf("order %v leaves %v", order, keys)
 		}
 	}
@@ -161,7 +161,7 @@ func TestFormat1StaysReadable(t *testing.T) {
 		testkit.Check(t, err)
 		m := &memory{}
 		testkit.Check(t, json.Unmarshal(data, &m.objects))
-		r, err := open(t.Context(), memoryStore{memory: m}, secret)
+		r, err := open(t.Context(), memoryStore{memory: m}, secret, "")
 		testkit.Check(t, err)
 		g := &rig{m, t, *r}
 		all := g.list()

@@ -36,10 +36,10 @@ type sharedUpload struct {
 }
 
 // build uploads the remaining chunks and the index, and returns the reference to its root.
-func (b *builder) build(ctx context.Context, baseSnapshotID string) (ref, error) {
+func (b *builder) build(ctx context.Context) (ref, error) {
 	b.buffers = make(chan []byte, b.r.workers)
 	b.work, b.savedOn = newPipeline(ctx, b.r.workers), time.Now()
-	err := b.applyChanges(ctx, baseSnapshotID, b.snapshot.Size)
+	err := b.applyChanges(ctx, b.backup.BaseSnapshotID, b.snapshot.Size)
 	if err == nil {
 		err = b.repair(ctx)
 	}
@@ -72,7 +72,7 @@ func (b *builder) applyChanges(ctx context.Context, since string, end int64) err
 	if b.patching = p.relative && b.backup.mayPatch(); b.patching {
 		p.touch = b.touch
 	}
-	if from := b.next * chunkSize; from < p.size {
+	if from := b.next * chunkSize; from < p.size && since != b.snapshot.SnapshotID {
 		if err := p.run(b.source.Changes(ctx, since, from)); err != nil {
 			return err
 		}
@@ -240,10 +240,12 @@ func (b *builder) openShard(ctx context.Context, shard uint32) (err error) {
 	}
 	x := shardIndex{chunks: table{}}
 	if e, ok := b.root[shard]; ok {
-		if x, err = b.r.readShard(ctx, b.backup.id.group, shard, e.ref, b.snapshot.Size); isDamage(err) {
-			x, err = b.openRebuilt(ctx, shard)
-		}
-		if err != nil {
+		if x, err = b.scan().readShard(ctx, shard, e.ref); isDamage(err) && !b.isDamaged(shard, e.ref) {
+			if err := b.rebuildShard(ctx, shard); err != nil {
+				return err
+			}
+			return b.openShard(ctx, shard)
+		} else if err != nil {
 			return err
 		}
 	}

@@ -3,6 +3,7 @@ package backup
 import (
 	"context"
 	"math"
+	"slices"
 )
 
 // This file has the builder's work on the damaged objects that its index has inherited.
@@ -10,19 +11,19 @@ import (
 // repair stores the data of all damaged objects again. It runs after the snapshot's changes, so a
 // checkpoint describes the snapshot throughout.
 func (b *builder) repair(ctx context.Context) error {
-	g := b.backup.id.group
-	found, err := b.r.findAbsent(ctx, b.backup, b.root, b.root.slots(), func() error { return b.report(b.next * chunkSize) })
+	s := b.scan()
+	recorded, err := b.damageOfBase(ctx, b.backup)
+	if s.found.add(slices.Concat(recorded.keys(), b.damaged.keys())...); err == nil {
+		err = s.findAbsent(ctx, b.root, b.root.slots())
+	}
+	if b.damaged = s.found; err == nil {
+		err = s.record(ctx)
+	}
 	if err != nil {
 		return err
 	}
-	if b.damaged.add(found.keys()...); len(b.damaged) == 0 {
-		return nil
-	}
-	if err := b.r.recordFor(ctx, b.backup, b.damaged); err != nil {
-		return err
-	}
 	if b.damaged[anyObject] {
-		return damaged(g.data(), "has too many damaged objects")
+		return damaged(b.backup.id.group.data(), "has damage that no record lists")
 	}
 	b.patching = b.backup.mayPatch()
 	for _, shard := range b.damaged.shards(b.root) {
@@ -35,6 +36,10 @@ func (b *builder) repair(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+func (b *builder) scan() *scan {
+	return &scan{r: b.r, known: b.backup, badSectors: true, notify: func(Progress) error { return b.report(b.next * chunkSize) }}
 }
 
 func (b *builder) isDamaged(shard uint32, at ref) bool {
@@ -87,17 +92,5 @@ func (b *builder) rebuildShard(ctx context.Context, shard uint32) error {
 	if b.root[shard] = whole.root[shard]; len(whole.root) == 0 {
 		delete(b.root, shard)
 	}
-	b.progress = whole.progress
-	b.read += whole.read
-	b.uploaded += whole.uploaded
-	return nil
-}
-
-// openRebuilt rebuilds a shard, and returns its new index.
-func (b *builder) openRebuilt(ctx context.Context, shard uint32) (shardIndex, error) {
-	err := b.rebuildShard(ctx, shard)
-	if e, stored := b.root[shard]; stored && err == nil {
-		return b.r.readShard(ctx, b.backup.id.group, shard, e.ref, b.snapshot.Size)
-	}
-	return shardIndex{chunks: table{}}, err
+	return b.advance(ctx, whole.read, whole.uploaded)
 }

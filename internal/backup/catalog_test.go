@@ -79,6 +79,7 @@ func TestCatalogHasTheHistoryOfAListing(t *testing.T) {
 	g.createAs("new", 8, 7, ofClaim("db", "partial"))
 	g.createAs("other", 9, 8, ofClaim("other", ""))
 	damaged := testkit.Must(parseID(g.createAs("other", 10, 9, ofClaim("other", "")).ID))
+	g.dropSummary(damaged)
 	r := g.process(nil)
 	testkit.Check(t, r.store.put(t.Context(), damaged.record(manifestRecord), []byte("damaged")))
 

@@ -122,7 +122,7 @@ func TestFullTargetUsesAndKeepsTheSpareMarker(t *testing.T) {
 		}
 		g.check()
 	}
-	if len(g.objects) != 1 {
+	if len(g.leftovers()) > 0 {
 		t.Errorf("objects remain: %v", g.keys(""))
 	}
 }

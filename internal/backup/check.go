@@ -1,8 +1,8 @@
 package backup
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 
@@ -20,16 +20,14 @@ func (r *Repository) Check(ctx context.Context, id string, turn int) (Scrub, err
 	if err != nil {
 		return Scrub{}, err
 	}
-	if recorded, err := r.recordedDamage(ctx, k); err != nil {
-		return Scrub{}, err
-	} else if len(recorded) > 0 {
-		return Scrub{}, fmt.Errorf("%w: backup %s uses a damaged object", block.ErrCorrupt, k.id)
+	if suspect, err := exists(ctx, r.store, k.chain().record(suspectRecord)); suspect || err != nil {
+		return Scrub{}, cmp.Or(err, fmt.Errorf("%w: backup %s uses a damaged object", block.ErrCorrupt, k.id))
 	}
 	part := func(shards []uint32) []uint32 {
 		parts := slices.Collect(slices.Chunk(shards, checkedShards))
 		return parts[turn%len(parts)]
 	}
-	if err := r.check(ctx, k, part, nil); err != nil {
+	if _, err := r.check(ctx, k, part, nil); err != nil {
 		return Scrub{}, err
 	}
 	return r.readScrub(ctx, k)
@@ -38,54 +36,51 @@ func (r *Repository) Check(ctx context.Context, id string, turn int) (Scrub, err
 // CheckPresent returns ErrCorrupt unless a backup's index is intact, and all its objects exist.
 func (r *Repository) CheckPresent(ctx context.Context, id string, progress ProgressFunc) error {
 	k, err := r.loadFinished(ctx, id)
-	if err != nil {
-		return err
+	if err == nil {
+		_, err = r.check(ctx, k, slices.Clone, progress)
 	}
-	return r.check(ctx, k, slices.Clone, progress)
+	return err
 }
 
-// check looks for the objects of some of a backup's shards. choose gets at least one shard.
-func (r *Repository) check(ctx context.Context, k known, choose func([]uint32) []uint32, progress ProgressFunc) error {
-	s := scan{r: r, known: k, notify: progress}
+// check returns the root of a backup, after it has looked for the objects of some shards. choose gets
+// at least one shard.
+func (r *Repository) check(ctx context.Context, k known, choose func([]uint32) []uint32, progress ProgressFunc) (table, error) {
+	s := scan{r: r, known: k, notify: progress, badSectors: true}
 	root, err := s.readRoot(ctx)
 	if len(root) > 0 {
-		s.found, err = r.findAbsent(ctx, k, root, choose(root.slots()), func() error { return s.report(0) })
+		err = s.findAbsent(ctx, root, choose(root.slots()))
 	}
 	if err != nil {
-		return err
+		return nil, err
 	}
-	return s.verdict(ctx)
+	return root, s.verdict(ctx)
 }
 
-// findAbsent returns the objects of some shards that cannot be read, as far as listings tell. It
-// calls checked after each shard.
-func (r *Repository) findAbsent(ctx context.Context, k known, root table, shards []uint32, checked func() error) (damageSet, error) {
-	work, found := newPipeline(ctx, r.workers), damageSet{}
+// findAbsent finds the objects of some shards that cannot be read, as far as listings tell.
+func (s *scan) findAbsent(ctx context.Context, root table, shards []uint32) error {
+	work := newPipeline(ctx, s.r.workers)
 	defer work.stop()
 	for _, shard := range shards {
-		if found[anyObject] {
-			break
-		}
 		var absent []string
 		err := work.add(func(ctx context.Context) (err error) {
-			absent, err = r.absentInShard(ctx, k, shard, root[shard].ref)
+			absent, err = s.absentInShard(ctx, shard, root[shard].ref)
 			return err
 		}, func() error {
-			found.add(absent...)
-			return checked()
+			s.found.add(absent...)
+			return s.report(0)
 		})
-		if err != nil {
-			return nil, err
+		if err != nil || s.found[anyObject] {
+			return err
 		}
 	}
-	return found, work.drain()
+	return work.drain()
 }
 
-func (r *Repository) absentInShard(ctx context.Context, k known, shard uint32, at ref) (absent []string, _ error) {
-	g := k.id.group
-	x, err := r.readShard(ctx, g, shard, at, k.Size)
-	if d, ok := errors.AsType[*damageError](err); ok {
-		return []string{d.key}, nil
+func (s *scan) absentInShard(ctx context.Context, shard uint32, at ref) (absent []string, _ error) {
+	r, g := s.r, s.id.group
+	x, err := s.readShard(ctx, shard, at)
+	if isDamage(err) {
+		return []string{g.key(place(shard), at)}, nil
 	} else if err != nil {
 		return nil, err
 	}

@@ -23,6 +23,7 @@ func newCollectionCase(t *testing.T) collectionCase {
 		return testkit.Must(g.process(nil).load(t.Context(), testkit.Must(parseID(b.ID))))
 	}
 	deleted, second := load(g.create(0)), g.create(1)
+	g.dropSummary(deleted.id)
 	delete(g.objects, load(second).id.record(manifestRecord))
 	delete(g.objects, load(second).id.record(checkpointRecord))
 	whole := &sparseSource{history: history(), n: 2, incomparable: true} // so that it patches no chunk

@@ -117,7 +117,9 @@ func (c config) write(ctx context.Context, s store, put func(context.Context, st
 		return err
 	}
 	data = append(data, '\n')
-	if c.Encryption != nil { // without the salt, the key would decrypt nothing
+	// Without the salt, the key would decrypt nothing. The copy of an upgraded repository must not stay
+	// behind. Any other waits for the first backup, because no key would expose the copy of a lost race.
+	if c.Encryption != nil || c.ID != "" {
 		if err := s.put(ctx, c.copyKey(data), data); err != nil {
 			return err
 		}

@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"strings"
@@ -26,41 +25,57 @@ func (r *Repository) renewCopy(ctx context.Context) error {
 	return r.store.put(ctx, c.copyKey(r.config), r.config)
 }
 
-// openCopy opens a repository with a spare copy, in place of the stored configuration. It returns nil
-// unless a copy has the id, which may be empty, and opens one of the backups. A configuration that
-// equals a copy is intact, and belongs to another repository.
-func openCopy(ctx context.Context, s store, secret, stored []byte, id string) (found *Repository, _ error) {
+// openCopy opens a repository with a spare copy that has the id, which may be empty, and that opens one
+// of the backups. It returns nil if there is none. If the stored configuration is valid, the copy must
+// resemble it. Otherwise the copy may be all that is left of another repository.
+func openCopy(ctx context.Context, s store, secret, valid []byte, id string) (found *Repository, _ error) {
 	for o, err := range s.list(ctx, copyRoot) {
-		if err != nil {
+		var data []byte
+		var c config
+		if err == nil && !strings.Contains(o.key, temporaryMark) {
+			data, err = getSmall(ctx, s, o.key)
+		}
+		if err == nil {
+			c, err = parseConfig(data)
+		}
+		if err != nil && !isDamage(err) { // also a newer format
 			return nil, err
 		}
-		if strings.Contains(o.key, temporaryMark) {
+		if err != nil || c.copyKey(data) != o.key || valid != nil && !resembles(valid, data) {
 			continue
 		}
-		data, err := getSmall(ctx, s, o.key)
-		if err != nil && !isDamage(err) {
-			return nil, err
-		}
-		if c, err := parseConfig(data); err != nil || c.copyKey(data) != o.key {
-			continue
-		}
-		if bytes.Equal(data, stored) {
-			return nil, nil
-		}
-		if r, err := openWith(s, data, secret); err == nil && (id == "" || id == r.id) && r.opensBackup(ctx) {
-			found = r
+		if r, err := openWith(s, data, secret); err == nil && (id == "" || id == r.id) {
+			if fits, err := r.opensBackup(ctx); err != nil {
+				return nil, err
+			} else if fits {
+				found = r
+			}
 		}
 	}
 	return found, nil
 }
 
-func (r *Repository) opensBackup(ctx context.Context) bool {
-	for o, err := range r.store.list(ctx, recordRoot) {
-		if n, _ := parseKey(o.key); err == nil && n.record == startRecord {
-			if _, err := r.readRecord(ctx, n.id, startRecord); err == nil {
-				return true
-			}
+// resembles reports whether few bytes differ. The nonces of two repositories differ in about 22.
+func resembles(a, b []byte) bool {
+	differing := 0
+	for i := range min(len(a), len(b)) {
+		if a[i] != b[i] {
+			differing++
 		}
 	}
-	return false
+	return len(a) == len(b) && differing <= 8
+}
+
+func (r *Repository) opensBackup(ctx context.Context) (bool, error) {
+	for o, err := range r.store.list(ctx, recordRoot) {
+		if n, _ := parseKey(o.key); err == nil && n.record != startRecord {
+			continue
+		} else if err == nil {
+			_, err = r.readRecord(ctx, n.id, startRecord)
+		}
+		if !isDamage(err) {
+			return err == nil, err
+		}
+	}
+	return false, nil
 }

@@ -251,7 +251,7 @@ func TestRacingFirstBackupsAgreeOnOneKey(t *testing.T) {
 	testkit.Check(t, initialize(t.Context(), memoryStore{m, func(verb, key string, apply func()) (err error) {
 		if verb == "put" && key == configKey {
 			testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4, formatOf(t)))
-			winner, err = open(t.Context(), memoryStore{memory: m}, secret)
+			winner, err = open(t.Context(), memoryStore{memory: m}, secret, "")
 		}
 		apply()
 		return err

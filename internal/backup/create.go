@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -57,7 +56,7 @@ func (r *Repository) Create(ctx context.Context, snapshot Snapshot, source Sourc
 			case isDamage(err):
 				err = errAgain
 			case errors.Is(err, errDiffers): // the source has omitted a change, so no base can be trusted
-				c.options.Full, err = true, cmp.Or(r.markSuspect(ctx, k, anyObject), errAgain)
+				c.options.Full, err = true, cmp.Or(r.markSuspect(ctx, k.chain(), anyObject), errAgain)
 			}
 		}
 		if err == nil {
@@ -129,33 +128,27 @@ func (c creation) reuse(ctx context.Context, k known) error {
 		return errAgain
 	}
 	if err == nil {
-		err = c.r.check(ctx, k, slices.Clone, c.options.Progress)
+		_, err = c.r.check(ctx, k, slices.Clone, c.options.Progress)
+	}
+	if err == nil { // the process that wrote the manifest may have died before this step
+		err = c.checkInherited(ctx, k)
 	}
 	if err == nil {
 		err = c.r.checkAlive(ctx, k.id)
 	}
-	if errors.Is(err, block.ErrCorrupt) || errors.Is(err, block.ErrNotFound) {
-		return errAgain
-	} else if err != nil {
-		return err
+	if err != nil {
+		return againIfLost(err)
 	}
 	return c.options.Progress.Report(Progress{ID: k.ID, Offset: k.Size, Size: k.Size})
 }
 
-// abandon returns errAgain if the cause means that the backup k was deleted or is damaged, so that
-// the next attempt does without it.
-func (c creation) abandon(ctx context.Context, k known, cause error) error {
-	if isDamage(cause) {
-		now, err := c.r.load(ctx, k.id)
-		if err == nil && now.state == k.state {
-			err = c.r.markSuspect(ctx, k, anyObject)
-		}
-		cause = err
-	}
-	if cause == nil || errors.Is(cause, block.ErrNotFound) {
+// againIfLost returns errAgain if an error means that a backup was deleted, or that its damage was
+// recorded. The next attempt then does without it.
+func againIfLost(err error) error {
+	if isDamage(err) || errors.Is(err, block.ErrNotFound) {
 		return errAgain
 	}
-	return cause
+	return err
 }
 
 // chooseBase prefers the newest backup that the source can compare with. Any other still saves the
@@ -167,9 +160,10 @@ func (c creation) chooseBase(ctx context.Context, newestFirst []known) (*known, 
 			continue
 		}
 		if k.suspect {
-			if recorded, err := c.r.recordedDamage(ctx, k); err != nil {
-				return nil, err
-			} else if recorded[anyObject] {
+			// Older backups may share damage that the record does not list.
+			if recorded, err := c.r.recordedDamage(ctx, k.chain()); err != nil || recorded[anyObject] {
+				return newest, err
+			} else if recorded[k.id.group.key(rootPlace, *k.Root)] {
 				continue
 			}
 		}
@@ -188,11 +182,8 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 		Format: c.r.format, ID: id.String(), Snapshot: c.snapshot, StartedAt: c.r.now().UTC(), Chain: id.String(),
 	}}
 	if base != nil {
-		k.Base, k.BaseSnapshotID, k.Root = base.ID, base.SnapshotID, base.Root
+		k.Base, k.BaseSnapshotID, k.Root, k.BaseRoot = base.ID, base.SnapshotID, base.Root, base.Root
 		k.Format = max(k.Format, base.Format) // an older configuration may have been restored
-		if k.mayPatch() {
-			k.BaseRoot = base.Root
-		}
 	}
 	saved := checkpoint{root: table{}}
 	_, err := c.r.writeRecord(ctx, id, startRecord, k.record)
@@ -201,11 +192,9 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 	}
 	if err == nil && base != nil {
 		if err = c.r.checkAlive(ctx, base.id); err == nil {
-			saved.root, err = c.r.readRoot(ctx, id.group, *base.Root, base.Size)
+			saved.root, err = c.r.check(ctx, *base, func([]uint32) []uint32 { return nil }, nil) // repair checks the shards
 		}
-		if err != nil {
-			err = c.abandon(ctx, *base, err)
-		}
+		err = againIfLost(err)
 	}
 	if err != nil {
 		// No other process resumes a backup before its first checkpoint, so removing it is safe.
@@ -216,119 +205,4 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 	}
 	_, err = c.r.writeCheckpoint(ctx, k, saved)
 	return k, saved, err
-}
-
-// run uploads the rest of an unfinished backup, and finishes it.
-func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, error) {
-	if err := c.r.link(ctx, c.r.linksOf(k)); err != nil {
-		return known{}, err
-	}
-	inherited, err := c.inherit(ctx, k)
-	if err != nil {
-		return known{}, err
-	}
-	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: saved.read, damaged: inherited}
-	root, err := b.build(ctx, k.BaseSnapshotID)
-	var missing Ranges
-	if c.options.AllowIncomplete && LostIn(err) != nil {
-		b, root, missing, err = c.buildAround(ctx, k, inherited)
-	}
-	if isDamage(err) {
-		// Another process may have finished this backup, after which its base was collected. Only a
-		// deletion of the backup itself ends the call.
-		if err := c.r.checkAlive(ctx, k.id); err != nil {
-			return known{}, err
-		}
-		return known{}, c.abandon(ctx, k, err)
-	}
-	if err == nil {
-		err = c.r.checkConfig(ctx)
-	}
-	if err == nil {
-		_ = c.r.renewCopy(ctx) // otherwise the next backup does
-	}
-	if err != nil {
-		return known{}, err
-	}
-	k.state, k.Root, k.FinishedAt = Finished, &root, c.r.now().UTC()
-	k.Data, k.Read, k.Uploaded = b.root.bytes(), b.read, b.uploaded
-	if missing != nil {
-		return c.finishIncomplete(ctx, k, missing)
-	}
-	if k, err = c.publish(ctx, k); err != nil {
-		return known{}, err
-	}
-	_ = c.r.summarize(ctx, k.id.group, append(c.catalog, k)) // otherwise the next backup does
-	if err := c.r.checkAlive(ctx, k.id); err != nil {
-		return known{}, err
-	}
-	_ = c.r.store.remove(ctx, k.id.record(checkpointRecord)) // otherwise it goes with the backup
-	if err := c.checkInherited(ctx, k, b.damaged); err != nil {
-		return known{}, err
-	}
-	return k, b.report(k.Size)
-}
-
-// baseOf returns the base of a backup, unless the backup has none or the base was deleted.
-func (c creation) baseOf(k known) (known, bool) {
-	i := slices.IndexFunc(c.catalog, func(base known) bool { return base.state == Finished && base.ID == k.Base })
-	if i < 0 {
-		return known{}, false
-	}
-	return c.catalog[i], true
-}
-
-// inherit gives a backup the scrub record of its base, and returns the base's recorded damage.
-func (c creation) inherit(ctx context.Context, k known) (damageSet, error) {
-	base, ok := c.baseOf(k)
-	if !ok {
-		return damageSet{}, nil
-	}
-	state, err := c.r.readScrub(ctx, base)
-	if err == nil {
-		err = c.r.writeScrub(ctx, k, state)
-	}
-	if err != nil || !base.suspect {
-		return damageSet{}, err
-	}
-	return c.r.recordedDamage(ctx, base)
-}
-
-// checkInherited passes the damage that was recorded for the base during the build on to the finished
-// backup. The process that recorded it may not have seen the manifest.
-func (c creation) checkInherited(ctx context.Context, k known, repaired damageSet) error {
-	base, ok := c.baseOf(k)
-	if !ok {
-		return nil
-	}
-	recorded, err := c.r.recordedDamage(ctx, base)
-	if maps.DeleteFunc(recorded, func(key string, _ bool) bool { return repaired[key] }); len(recorded) == 0 {
-		return err
-	}
-	used := []string{anyObject}
-	if !recorded[anyObject] {
-		used, err = c.r.damageIn(ctx, k, recorded)
-	}
-	if err != nil || len(used) == 0 {
-		return err
-	}
-	return cmp.Or(c.r.markSuspect(ctx, k, used...), errAgain)
-}
-
-// publish writes the manifest, unless another process has finished the backup. With patches, the two
-// indexes may need different objects of the base, and a collection may have kept only the other's.
-func (c creation) publish(ctx context.Context, k known) (known, error) {
-	if k.mayPatch() {
-		first, err := c.r.readRecord(ctx, k.id, manifestRecord)
-		if isDamage(err) && !isMissing(err) {
-			return known{}, errAgain
-		}
-		if !isMissing(err) {
-			k.record = first
-			return k, err
-		}
-	}
-	manifest, err := c.r.writeRecord(ctx, k.id, manifestRecord, k.record)
-	k.copy = summarized{ID: k.ID, Manifest: manifest}
-	return k, err
 }

@@ -4,8 +4,12 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"maps"
 	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // This file records damage. See "Damage" in FORMAT.md.
@@ -21,12 +25,15 @@ const (
 // damageSet holds the keys of damaged objects.
 type damageSet map[string]bool
 
-func (d damageSet) add(keys ...string) {
+func (d *damageSet) add(keys ...string) {
+	if *d == nil {
+		*d = damageSet{}
+	}
 	for _, key := range keys {
-		if len(d) >= maxDamaged && !d[key] {
+		if len(*d) >= maxDamaged && !(*d)[key] {
 			key = anyObject
 		}
-		d[key] = true
+		(*d)[key] = true
 	}
 }
 
@@ -43,73 +50,78 @@ func (d damageSet) shards(root table) []uint32 {
 	return slices.DeleteFunc(root.slots(), func(shard uint32) bool { return !places[place(shard)] })
 }
 
-// recordedDamage reads the suspect record of a backup. The set is empty if there is no record.
-func (r *Repository) recordedDamage(ctx context.Context, k known) (damageSet, error) {
-	data, _, err := r.read(ctx, k.chain().record(suspectRecord), maxSuspectRecord)
-	recorded := damageSet{}
+// parseSuspect reads a suspect record. An empty or invalid one names no object, so any may be damaged.
+func parseSuspect(data []byte) (recorded damageSet) {
 	var keys []string
-	switch {
-	case isMissing(err):
-	case err != nil && !isDamage(err):
-		return nil, err
-	case json.Unmarshal(data, &keys) != nil || len(keys) == 0:
-		recorded.add(anyObject)
+	if json.Unmarshal(data, &keys) != nil || len(keys) == 0 {
+		keys = []string{anyObject}
 	}
 	recorded.add(keys...)
-	return recorded, nil
+	return recorded
 }
 
-// markSuspect adds keys to the suspect record of a backup.
-func (r *Repository) markSuspect(ctx context.Context, k known, keys ...string) error {
-	if len(keys) == 0 {
-		return nil
+// recordedDamage reads the suspect record with an id. The set is empty if there is no record.
+func (r *Repository) recordedDamage(ctx context.Context, id backupID) (damageSet, error) {
+	data, _, err := r.read(ctx, id.record(suspectRecord), maxSuspectRecord)
+	if isMissing(err) {
+		return nil, nil
+	} else if err != nil && !isDamage(err) {
+		return nil, err
 	}
-	recorded, err := r.recordedDamage(ctx, k)
-	before := len(recorded)
-	if err != nil || recorded[anyObject] {
+	return parseSuspect(data), nil
+}
+
+// markSuspect adds keys to the suspect record with an id.
+func (r *Repository) markSuspect(ctx context.Context, id backupID, keys ...string) error {
+	recorded, err := r.recordedDamage(ctx, id)
+	before, unknown := len(recorded), recorded[anyObject]
+	if recorded.add(keys...); err != nil || unknown || len(recorded) == before {
 		return err
-	}
-	if recorded.add(keys...); len(recorded) == before {
-		return nil
 	}
 	var data []byte
 	if !recorded[anyObject] {
 		data, _ = json.Marshal(recorded.keys()) // strings always have an encoding
 	}
-	_, err = r.write(ctx, k.chain().record(suspectRecord), data)
+	_, err = r.write(ctx, id.record(suspectRecord), data)
 	return err
 }
 
-// recordFor records the damage that an operation on a backup has found. The objects of a deleted
-// backup or of a replaced repository are missing too, but that is no damage.
-func (r *Repository) recordFor(ctx context.Context, k known, found damageSet) error {
-	if len(found) == 0 {
-		return nil
-	}
-	if err := cmp.Or(r.checkConfig(ctx), r.checkAlive(ctx, k.id)); err != nil {
+// verdict records the damage that the scan has found, and returns it as an error. The damage counts
+// even if the target is full or read-only.
+func (s *scan) verdict(ctx context.Context) error {
+	err := s.record(ctx)
+	if len(s.found) == 0 || err != nil && !errors.Is(err, block.ErrNoSpace) && !errors.Is(err, block.ErrPermission) {
 		return err
 	}
-	return r.recordDamage(ctx, k.id.group, found)
+	return fmt.Errorf("backup %s: %w", s.id, damaged(slices.Max(s.found.keys()), "is missing or damaged"))
 }
 
-// recordDamage marks every backup of a group that uses a damaged object. It lists the backups again
-// afterwards, because a backup that finished meanwhile may have inherited the damage.
-func (r *Repository) recordDamage(ctx context.Context, g group, found damageSet) error {
-	work := newPipeline(ctx, r.workers)
+// record marks every backup of the group that uses an object which the scan has found damaged. It lists
+// the backups again afterwards, because one that finished meanwhile may have inherited the damage.
+func (s *scan) record(ctx context.Context) error {
+	if len(s.found) == 0 {
+		return nil
+	}
+	// The objects of a deleted backup or of a replaced repository are missing too, but that is no damage.
+	if err := cmp.Or(s.r.checkConfig(ctx), s.r.checkAlive(ctx, s.id)); err != nil {
+		return err
+	}
+	work := newPipeline(ctx, s.r.workers)
 	defer work.stop()
-	for seen := map[backupID]bool{}; ; {
-		all, err := r.catalog(ctx, g.records())
-		all = slices.DeleteFunc(all, func(k known) bool { return seen[k.id] || k.state != Finished && k.salvage == nil })
+	for seen := map[backupID]State{}; ; {
+		all, err := s.r.catalog(ctx, s.id.group.records())
+		all = slices.DeleteFunc(all, func(k known) bool { return seen[k.id] == k.salvaged().state || k.salvaged().Root == nil })
 		if err != nil || len(all) == 0 {
 			return err
 		}
-		for _, k := range all {
-			seen[k.id] = true
+		for _, k := range slices.Backward(all) { // the newest matters most, if this process dies
+			k = k.salvaged()
+			seen[k.id] = k.state
 			var used []string
 			err := work.add(func(ctx context.Context) (err error) {
-				used, err = r.damageIn(ctx, k.salvaged(), found)
+				used, err = s.r.damageIn(ctx, k, s.found)
 				return err
-			}, func() error { return r.markSuspect(ctx, k, used...) })
+			}, func() error { return s.r.markUser(ctx, k, used) })
 			if err != nil {
 				return err
 			}
@@ -120,14 +132,29 @@ func (r *Repository) recordDamage(ctx context.Context, g group, found damageSet)
 	}
 }
 
+// markUser records the damage in the index that a backup keeps alive. For an unfinished backup that
+// index is the base's, even if the base was deleted.
+func (r *Repository) markUser(ctx context.Context, k known, used []string) error {
+	if len(used) == 0 {
+		return nil
+	}
+	if alive, err := exists(ctx, r.store, k.id.record(startRecord)); !alive { // so its index was collected
+		return err
+	}
+	if k.state == Unfinished {
+		return r.markSuspect(ctx, k.baseID(), used...)
+	}
+	return r.markSuspect(ctx, k.chain(), used...)
+}
+
 // damageIn returns the keys of the damaged objects that a backup uses.
 func (r *Repository) damageIn(ctx context.Context, k known, found damageSet) (used []string, err error) {
 	g := k.id.group
 	root, err := r.readRoot(ctx, g, *k.Root, k.Size)
-	if isDamage(err) || found[g.key(rootPlace, *k.Root)] {
-		return []string{anyObject}, nil
+	if key := g.key(rootPlace, *k.Root); isDamage(err) || found[key] {
+		used, err = []string{key}, nil
 	}
-	if key := k.id.record(startRecord); found[key] {
+	if key := k.id.record(startRecord); found[key] && k.state != Unfinished {
 		used = append(used, key)
 	}
 	for _, shard := range found.shards(root) {

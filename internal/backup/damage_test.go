@@ -21,6 +21,7 @@ func TestEveryDamagedObjectIsNamed(t *testing.T) {
 	for _, secret := range [][]byte{nil, []byte(testSecret)} {
 		g := newRig(t, secret)
 		b := g.create(0)
+		g.dropSummary(testkit.Must(parseID(b.ID)))
 		keys := slices.Concat(g.keys(dataRoot), g.keys(recordRoot))
 		for i, key := range keys {
 			for name, damage := range map[string]func(*memory){
@@ -107,8 +108,9 @@ func TestDeleteKeepsWhatADamagedIndexMayNeed(t *testing.T) {
 	first := g.create(0)
 	before := g.keys("")
 	second := g.create(1)
+	g.dropSummary(testkit.Must(parseID(second.ID)))
 	for _, key := range slices.Concat(g.keys(dataRoot), g.keys(recordRoot)) {
-		if slices.Contains(before, key) || key == g.chunkKey("B") || key == groupOf("volume").summary() || strings.HasSuffix(key, startRecord) {
+		if slices.Contains(before, key) || key == g.chunkKey("B") || strings.HasSuffix(key, scrubRecord) || strings.HasSuffix(key, startRecord) {
 			continue
 		}
 		g := g.fork()
@@ -131,7 +133,7 @@ func TestNewerFormatIsRefused(t *testing.T) {
 	g.objects[configKey] = []byte(`{"format":3,"encryption":7}`)
 	before := g.keys("")
 
-	_, err = open(t.Context(), memoryStore{memory: g.memory}, nil)
+	_, err = open(t.Context(), memoryStore{memory: g.memory}, nil, "")
 	expectError(t, err, block.ErrFormat, "newer")
 	expectError(t, g.process(nil).Restore(t.Context(), b.ID, sparse{}.sink(), RestoreOptions{}), block.ErrFormat)
 	_, err = g.process(nil).Delete(t.Context(), b.ID, nil)
@@ -153,7 +155,7 @@ func TestEncryption(t *testing.T) {
 	}
 	reopen := func(m *memory, secret []byte) error {
 		testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4, formatOf(t)))
-		_, err := open(t.Context(), memoryStore{memory: m}, secret)
+		_, err := open(t.Context(), memoryStore{memory: m}, secret, "")
 		return err
 	}
 	plain := newRig(t, nil)
@@ -165,12 +167,15 @@ func TestEncryption(t *testing.T) {
 	downgraded.objects[key] = plain.template.codec.seal(key, []byte(text))
 	expectError(t, downgraded.process(nil).Restore(t.Context(), b.ID, sparse{}.sink(), RestoreOptions{}), block.ErrCorrupt, key)
 
+	copyKey := g.keys(copyRoot)[0]
+	spare := g.objects[copyKey]
+	delete(g.objects, copyKey)
 	g.objects[configKey] = bytes.Replace(g.objects[configKey], []byte(`_n":4`), []byte(`_n":5`), 1)
 	expectError(t, reopen(g.memory, []byte(testSecret)), block.ErrCorrupt, configKey)
 	delete(g.objects, configKey)
 	expectError(t, reopen(g.memory, []byte(testSecret)), block.ErrCorrupt, configKey, "config-copies")
-	g.objects[configKey] = g.objects[g.keys("config-copies/")[0]]
-	r, err := open(t.Context(), memoryStore{memory: g.memory}, []byte(testSecret))
+	g.objects[configKey] = spare
+	r, err := open(t.Context(), memoryStore{memory: g.memory}, []byte(testSecret), "")
 	testkit.Check(t, err)
 	expectContent(t, r, b.ID, sparse{0: text})
 }

@@ -102,8 +102,9 @@ func TestNewRepositoryInAPublicPlaceIsPrivate(t *testing.T) {
 	public := t.TempDir()
 	testkit.Check(t, os.Chmod(public, 0o777|fs.ModeSticky))
 	d, err := openDir(t.Context(), public+"/backups", true, true)
-	if testkit.Check(t, err); d.identity.Mode().Perm() != 0o700 {
-		t.Errorf("it has mode %v", d.identity.Mode())
+	testkit.Check(t, err)
+	if mode := testkit.Must(os.Stat(d.root)).Mode(); mode.Perm() != 0o700 {
+		t.Errorf("it has mode %v", mode)
 	}
 }
 

@@ -58,15 +58,15 @@ func (k known) missing() Ranges {
 // buildAround continues from the checkpoint of a build that met a lost block, and stores zeros for
 // all such blocks. It writes no checkpoint, because a process that resumed from one would finish a
 // backup that it takes for whole.
-func (c creation) buildAround(ctx context.Context, k known, inherited damageSet) (*builder, ref, Ranges, error) {
+func (c creation) buildAround(ctx context.Context, k known) (*builder, ref, Ranges, error) {
 	saved, err := c.r.readCheckpoint(ctx, k)
 	if err != nil {
 		return nil, ref{}, nil, err
 	}
 	source := &lossySource{Source: c.source}
 	c.source = source
-	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: math.MaxInt64, damaged: inherited}
-	root, err := b.build(ctx, k.BaseSnapshotID)
+	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: math.MaxInt64}
+	root, err := b.build(ctx)
 	return b, root, source.Lost, err
 }
 

@@ -39,6 +39,8 @@ func newMarking(r *Repository, g group, live []known, batch []candidate, roots m
 		alive[k.id], chains[k.chain()] = true, true
 		if k.state == Finished {
 			m.finished[k.ID] = *k.Root
+		} else {
+			chains[k.baseID()] = true // the backup has yet to read that suspect record
 		}
 	}
 	for _, o := range batch {

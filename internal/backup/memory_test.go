@@ -112,7 +112,7 @@ func (s memoryStore) list(ctx context.Context, prefix string) iter.Seq2[object, 
 			err := s.request(ctx, "page", prefix, func() {
 				for _, key := range keys {
 					if data, found := s.objects[key]; found {
-						page = append(page, object{key, int64(len(data)), versionOf(data)})
+						page = append(page, object{key: key, size: int64(len(data)), version: versionOf(data)})
 					}
 				}
 			})

@@ -22,13 +22,13 @@ func (r *Repository) hasLookup() bool { return r.format >= patchFormat }
 // allLinked reports whether a search can rely on the links.
 func (c config) allLinked() bool { return c.Format >= patchFormat && !c.Upgrading }
 
-// mayPatch reports whether a backup may store patches. Without patches, every process that runs a
-// backup builds the same index, and the record has no BaseRoot.
+// mayPatch reports whether a backup may store patches.
 func (rec record) mayPatch() bool { return rec.Format >= patchFormat }
 
-// builtOn reports whether a backup has built on this index of its base.
+// builtOn reports whether a backup has built on this index of its base. Earlier releases record no
+// BaseRoot in the first format, because all their processes build the same index there.
 func (rec record) builtOn(baseRoot ref) bool {
-	return !rec.mayPatch() || rec.BaseRoot != nil && *rec.BaseRoot == baseRoot
+	return rec.BaseRoot == nil && !rec.mayPatch() || rec.BaseRoot != nil && *rec.BaseRoot == baseRoot
 }
 
 // checkpointUnit returns the unit in which a checkpoint states the size of the open shard's index.

@@ -232,7 +232,7 @@ func TestCollectionReadsASuccessorOfAReplacedIndex(t *testing.T) {
 	second := testkit.Must(g.process(func(verb, key string, apply func()) error {
 		if verb == "put" && strings.HasSuffix(key, manifestRecord) {
 			late = apply
-		} else {
+		} else if verb != "put" || key != groupOf("volume").summary() { // which follows the manifest
 			apply()
 		}
 		return nil

@@ -29,7 +29,7 @@ type record struct {
 	// Root is the index that the record keeps alive: the backup's own in a manifest, and the base's
 	// in a start record.
 	Root *ref `json:"root,omitempty"`
-	// BaseRoot is the index that a backup with patches has built on. Its base may have had two.
+	// BaseRoot is the index that the backup has built on. Its base may have had two.
 	BaseRoot *ref `json:"base_root,omitempty"`
 
 	FinishedAt time.Time `json:"finished_at,omitzero"`
@@ -135,6 +135,12 @@ func (k known) public() Backup {
 // chain returns the id whose suspect record covers a readable backup.
 func (k known) chain() backupID {
 	id, _ := parseID(k.Chain) // checked by parseRecord
+	return id
+}
+
+// baseID returns the id of the base, or zero.
+func (k known) baseID() backupID {
+	id, _ := parseID(k.Base)
 	return id
 }
 

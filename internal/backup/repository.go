@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"time"
@@ -22,6 +23,7 @@ type Repository struct {
 	store    store
 	codec    *codec
 	config   []byte // as it was when the repository was opened
+	damaged  []byte // what a copy stands in for, if fromCopy is set
 	fromCopy bool   // the stored configuration is damaged, and could not be replaced
 	id       string
 	format   int
@@ -114,10 +116,14 @@ func open(ctx context.Context, s store, secret []byte, id string) (r *Repository
 		r, err = openWith(s, data, secret)
 	}
 	if isDamage(err) || err == nil && id != "" && id != r.id {
-		if spare, err := openCopy(ctx, s, secret, data, id); err != nil {
+		var valid []byte
+		if err == nil {
+			valid = data
+		}
+		if spare, err := openCopy(ctx, s, secret, valid, id); err != nil {
 			return nil, err
 		} else if spare != nil {
-			spare.fromCopy = s.put(ctx, configKey, spare.config) != nil // the credentials may be read-only
+			spare.damaged, spare.fromCopy = data, s.put(ctx, configKey, spare.config) != nil // the credentials may be read-only
 			return spare, nil
 		}
 	}
@@ -162,7 +168,7 @@ func (r *Repository) checkConfig(ctx context.Context) error {
 	if err != nil && !isDamage(err) {
 		return err
 	}
-	if r.fromCopy {
+	if r.fromCopy && bytes.Equal(data, r.damaged) {
 		data = r.config
 	}
 	if c, err := parseConfig(data); err != nil || c.identify(data) != r.id || c.Format != r.format {

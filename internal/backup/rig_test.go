@@ -146,7 +146,7 @@ func newRigOf(t *testing.T, secret []byte, format int) *rig {
 	t.Helper()
 	m := &memory{objects: map[string][]byte{}}
 	testkit.Check(t, initialize(t.Context(), memoryStore{memory: m}, secret, 4, format))
-	r, err := open(t.Context(), memoryStore{memory: m}, secret)
+	r, err := open(t.Context(), memoryStore{memory: m}, secret, "")
 	testkit.Check(t, err)
 	r.workers, r.checkpointEvery, r.upkeep.leastWeight = 1, blockSize, 1
 	return &rig{m, t, *r}
@@ -209,10 +209,18 @@ func (g *rig) deleteAll() {
 		g.delete(b.ID)
 	}
 	g.delete(newID(groupOf("volume")).String())
-	if left := slices.Concat(g.keys(dataRoot), g.keys(recordRoot), g.keys(markerRoot), g.keys(lookupRoot)); len(left) > 0 {
+	if left := g.leftovers(); len(left) > 0 {
 		g.t.Fatalf("objects remain: %v", left)
 	}
 }
+
+// leftovers returns all keys but those of the configuration and its copy.
+func (g *rig) leftovers() []string {
+	return slices.DeleteFunc(g.keys(""), func(key string) bool { return key == configKey || strings.HasPrefix(key, copyRoot) })
+}
+
+// dropSummary keeps a manifest that the test removes or damages from being repaired.
+func (g *rig) dropSummary(id backupID) { delete(g.objects, id.group.summary()) }
 
 // textAt returns the text of a stored chunk or patch, and something else for other objects.
 func (g *rig) textAt(key string) string {

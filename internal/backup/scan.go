@@ -5,13 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"syscall"
-
-	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// scan reads and verifies the objects of a finished backup, for Restore and Verify.
+// scan reads and verifies the objects of a finished backup, and collects the damaged ones.
 type scan struct {
 	known
 	r        *Repository
@@ -168,9 +165,6 @@ func (s *scan) check(err error, ranges ...Range) error {
 	if !ok {
 		return err
 	}
-	if s.found == nil {
-		s.found = damageSet{}
-	}
 	if s.found.add(d.key); s.damage == nil {
 		return nil
 	}
@@ -179,19 +173,6 @@ func (s *scan) check(err error, ranges ...Range) error {
 		all = span(ranges[0], ranges[len(ranges)-1])
 	}
 	return s.damage(Damage{Object: d.key, Offset: all.Offset, Length: all.Length, Problem: d.problem, Lost: Ranges(ranges).bytes()}, ranges)
-}
-
-// record records the damage that the scan has found.
-func (s *scan) record(ctx context.Context) error { return s.r.recordFor(ctx, s.known, s.found) }
-
-// verdict records the damage that the scan has found, and returns it as an error. The damage counts
-// even if the target is full or read-only.
-func (s *scan) verdict(ctx context.Context) error {
-	err := s.record(ctx)
-	if len(s.found) == 0 || err != nil && !errors.Is(err, block.ErrNoSpace) && !errors.Is(err, block.ErrPermission) {
-		return err
-	}
-	return fmt.Errorf("backup %s: %w", s.id, damaged(slices.Max(s.found.keys()), "is missing or damaged"))
 }
 
 func (s *scan) report(offset int64) error {

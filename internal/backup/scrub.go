@@ -37,7 +37,7 @@ func (s Scrub) dueUntil(size int64, interval time.Duration, now time.Time) int64
 	if left <= 0 || left > interval { // the latter follows a wrong clock
 		return size
 	}
-	share := int64(float64(size-s.Offset) * float64(passed) / float64(passed+left))
+	share := int64(float64(size-s.Offset) * float64(passed) / (float64(passed) + float64(left)))
 	return s.Offset + share/segmentSize*segmentSize // a smaller part would download patches repeatedly
 }
 

@@ -65,9 +65,13 @@ func isDamage(err error) bool {
 }
 
 // askTwice repeats a read that found an object missing or damaged. One such answer may come from a
-// gateway or a share in trouble, and proves nothing.
+// gateway or a share in trouble, and proves nothing. If the two answers disagree, a third decides.
 func askTwice(read func() ([]byte, error)) ([]byte, error) {
-	if data, err := read(); !isDamage(err) {
+	data, first := read()
+	if !isDamage(first) {
+		return data, first
+	}
+	if data, err := read(); !isDamage(err) || isMissing(err) == isMissing(first) {
 		return data, err
 	}
 	return read()

@@ -33,7 +33,7 @@ func checkStore(t *testing.T, s store) {
 	_, err = s.get(ctx, "a/b/one", 5)
 	expectError(t, err, block.ErrCorrupt, "a/b/one", "larger")
 	got := listAll(t, s, "a/")
-	if len(got) != 2 || !slices.Equal(got, []object{{"a/b/one", 6, got[0].version}, {"a/two", 0, got[1].version}}) {
+	if len(got) != 2 || !slices.Equal(got, []object{{"a/b/one", 6, got[0].version, false}, {"a/two", 0, got[1].version, false}}) {
 		t.Fatalf("listed %v", got)
 	}
 	testkit.Check(t, s.put(ctx, "a/two", []byte("x")))
@@ -108,7 +108,7 @@ func TestDirectoryRepository(t *testing.T) {
 	expectContent(t, again, second.ID, history()[2])
 	_, err = again.Delete(t.Context(), second.ID, nil)
 	testkit.Check(t, err)
-	if left, err := filepath.Glob(moved.URL + "/*/*"); err != nil || len(left) > 0 {
+	if left, err := filepath.Glob(moved.URL + "/*/*"); err != nil || len(left) != 1 || !strings.Contains(left[0], copyRoot) {
 		t.Fatalf("files remain: %v, %v", left, err)
 	}
 }
@@ -142,22 +142,19 @@ func TestConcurrentUseOfADirectory(t *testing.T) {
 	testkit.Check(t, processes.Wait())
 }
 
-func TestBareMountPointDoesNotBecomeARepository(t *testing.T) {
-	mountPoint := t.TempDir()
-	for _, dir := range []string{mountPoint, mountPoint + "/gabion", mountPoint + "/a/b"} {
-		_, err := OpenOrCreate(t.Context(), Target{URL: dir})
-		expectError(t, err, block.ErrPrecondition, "--init")
+func TestOnlyInitMakesTheParentsOfARepository(t *testing.T) {
+	top := t.TempDir()
+	_, err := OpenOrCreate(t.Context(), Target{URL: top + "/a/b"})
+	expectError(t, err, block.ErrPrecondition, "--init")
+	for _, dir := range []string{top, top + "/gabion", top + "/a/b"} {
 		_, err = Open(t.Context(), Target{URL: dir, Init: true})
 		expectError(t, err, block.ErrNotFound, "mounted")
 	}
-	if entries, err := os.ReadDir(mountPoint); err != nil || len(entries) > 0 {
-		t.Fatalf("the mount point holds %v, %v", entries, err)
+	if entries, err := os.ReadDir(top); err != nil || len(entries) > 0 {
+		t.Fatalf("the directory holds %v, %v", entries, err)
 	}
-	_, err := OpenOrCreate(t.Context(), Target{URL: mountPoint + "/a/b", Init: true})
-	testkit.Check(t, err)
-	for _, dir := range []string{"/a/b", "/new"} { // an existing repository, and a new one beside other files
-		_, err = OpenOrCreate(t.Context(), Target{URL: mountPoint + dir})
-		testkit.Check(t, err)
+	for _, target := range []Target{{URL: top + "/a/b", Init: true}, {URL: top + "/a/b"}, {URL: top + "/new"}} {
+		testkit.Must(OpenOrCreate(t.Context(), target))
 	}
 	_, err = OpenOrCreate(t.Context(), Target{URL: writeFile(t, "")})
 	expectError(t, err, block.ErrInvalid, "not a directory")

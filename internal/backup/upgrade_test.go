@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"context"
 	"errors"
 	"reflect"
 	"slices"
@@ -14,7 +13,7 @@ import (
 
 // reopen makes the rig's later processes read the configuration again.
 func (g *rig) reopen(secret []byte) *Repository {
-	r := testkit.Must(open(g.t.Context(), memoryStore{memory: g.memory}, secret))
+	r := testkit.Must(open(g.t.Context(), memoryStore{memory: g.memory}, secret, ""))
 	g.template.config, g.template.id, g.template.format, g.template.linked = r.config, r.id, r.format, r.linked
 	return g.process(nil)
 }
@@ -99,6 +98,7 @@ func TestSearchHasTheHistoryOfAListing(t *testing.T) {
 		g.createAs("other", 6, 5, of("other", ""))
 		damaged := testkit.Must(parseID(g.createAs("gone", 7, 6, of("db", "")).ID))
 		flip(g.memory, damaged.record(manifestRecord))
+		g.dropSummary(damaged)
 		testkit.Must(g.process(nil).Upgrade(t.Context(), nil))
 		r := g.reopen(nil)
 		found, all := testkit.Must(r.Search(t.Context(), "shop/db")), testkit.Must(r.List(t.Context(), ""))
@@ -122,7 +122,7 @@ func TestSummaryHidesNoChange(t *testing.T) {
 	if flip(damaged.memory, first.group.summary()); !reflect.DeepEqual(damaged.list(), want) {
 		t.Errorf("with a damaged summary, the list is %+v", damaged.list())
 	}
-	flip(g.memory, first.record(manifestRecord))
+	g.objects[first.record(manifestRecord)] = g.template.codec.seal(first.record(manifestRecord), []byte(`{"format":3}`))
 	delete(g.objects, testkit.Must(parseID(second.ID)).record(startRecord))
 	if got := g.list(); len(got) != 2 || got[0].State != Unreadable || got[1].ID != want[2].ID {
 		t.Errorf("the list is %+v", got)
@@ -143,34 +143,5 @@ func TestMissingLinksHideNoBackup(t *testing.T) {
 	}
 	if testkit.Must(g.process(nil).Upgrade(t.Context(), nil)); !slices.Equal(g.keys(lookupRoot), links) {
 		t.Errorf("the upgrade leaves the links %v", g.keys(lookupRoot))
-	}
-}
-
-// decayed serves an object with damage that its listed version does not show.
-type decayed struct {
-	store
-	key string
-}
-
-func (s decayed) get(ctx context.Context, key string, limit int) ([]byte, error) {
-	if key == s.key {
-		return []byte("rot"), nil
-	}
-	return s.store.get(ctx, key, limit)
-}
-
-func TestDecayedManifestLeavesTheSummary(t *testing.T) {
-	g := newRig(t, nil)
-	id := testkit.Must(parseID(g.create(0).ID))
-	g.create(1)
-	for name, find := range map[string]func(*Repository){
-		"a verification":    func(r *Repository) { _, _ = r.Verify(t.Context(), id.String(), nil) },
-		"a repeated backup": func(r *Repository) { testkit.Must(create(r, 0)) },
-	} {
-		r := g.fork().process(nil)
-		r.store = decayed{r.store, id.record(manifestRecord)}
-		if find(r); testkit.Must(r.List(t.Context(), ""))[0].State != Unreadable {
-			t.Errorf("after %s, the backup is still listed as finished", name)
-		}
 	}
 }

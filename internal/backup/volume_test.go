@@ -187,7 +187,7 @@ type meter struct {
 // metered returns a process with the settings of production.
 func (g *rig) metered() (*Repository, *meter) {
 	m := &meter{store: memoryStore{memory: g.memory}}
-	r := testkit.Must(open(g.t.Context(), m.store, nil))
+	r := testkit.Must(open(g.t.Context(), m.store, nil, ""))
 	r.store, r.checkpointPause = m, s3CheckpointPause
 	return r, m
 }
