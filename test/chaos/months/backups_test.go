@@ -143,8 +143,7 @@ func (w *world) changeBackupPolicy() {
 
 // startOldRepository gives the target the format of earlier releases.
 func (w *world) startOldRepository() {
-	w.Must(os.Mkdir(w.memory("backups"), 0o700))
-	w.Must(os.WriteFile(filepath.Join(w.memory("backups"), "gabion-backup.json"), []byte(`{"format":1}`), 0o600))
+	w.Must(os.WriteFile(filepath.Join(w.memory("backups"), configFile), []byte(`{"format":1}`), 0o600))
 }
 
 // upgradeRepository leaves two thirds of the run to the old format.

@@ -86,13 +86,12 @@ func (w *world) memory(name string) string { return filepath.Join(w.Dir, "memory
 func (w *world) startCluster() {
 	w.Must(os.Mkdir(w.memory(""), 0o700))
 	w.Must(unix.Mount("tmpfs", w.memory(""), "tmpfs", 0, "mode=700"))
-	targets := fmt.Sprintf("targets: {default: {url: %q, init: true, min-age: 0}}", w.memory("backups"))
-	w.Must(os.WriteFile(w.memory("targets.yaml"), []byte(targets), 0o600))
+	w.Must(os.Mkdir(w.memory("backups"), 0o700))
 	if *seedFlag%2 == 1 {
 		w.startOldRepository()
 	}
 	w.rig = rig.New(rig.Spec{TLS: true, BootstrapFlags: []string{fmt.Sprint("--extent-size=", extentSize)}, Flags: []string{
-		"--backup-targets=" + w.memory("targets.yaml"), "--fault-injection", // for schedules of seconds
+		"--fault-injection", // for schedules of seconds
 		fmt.Sprint("--delete-retention=", retention), fmt.Sprint("--rebuild-after=", rebuildAfter),
 	}})
 	w.Servers = w.rig.Addresses
@@ -102,7 +101,7 @@ func (w *world) startCluster() {
 		w.Must(os.Symlink(filepath.Join(w.Dir, name+".log"), w.memory(name+"/server.log")))
 		var err error
 		n.Server, err = w.rig.Join(w.Ctx, cluster.Options{
-			Dir: w.memory(name), Disks: []string{w.newDisk(n, fs).path},
+			Dir: w.memory(name), Disks: []string{w.newDisk(n, fs).path}, Flags: []string{"--backup-targets=" + w.writeTargets(name)},
 			Ports: &cluster.Ports{Metadata: port, Raft: port + 1, Replica: port + 2, NBD: port + 3, HTTP: port + 4},
 		})
 		w.Must(err)

@@ -78,6 +78,9 @@ func operations() []operation {
 		{"dead disk", 1, alone, (*world).deadDisk, "disk replace"},
 		{"dead machine", 1, alone, (*world).deadMachine, "node drain, node remove"},
 		{"stale replica", 1, alone, (*world).staleReplica, "volume declare-lost"},
+		{"target: damaged objects", 1, alone, withTarget((*world).damageObjects), ""},
+		{"target: lost repository", 1, alone, withTarget((*world).loseRepository), "backup init"},
+		{"target: missing share", 1, alone, withTarget((*world).loseShare), ""},
 		{"audit", 3, alone, (*world).audit, ""},
 	}
 }

@@ -17,16 +17,18 @@ import (
 type rule string
 
 const (
-	exact      rule = "the data equals the model"
-	serversRun rule = "no server ends"
-	unblocked  rule = "only live data blocks a write"
-	finishes   rule = "an accepted operation finishes"
-	justified  rule = "a refusal has a reason"
-	harmless   rule = "a refusal changes nothing"
-	helpful    rule = "advice works"
-	frugal     rule = "space in use stays near the model's"
-	undoable   rule = "a deleted volume stays until its space is needed"
-	truthful   rule = `"All is well" is true`
+	exact         rule = "the data equals the model"
+	serversRun    rule = "no server ends"
+	unblocked     rule = "only live data blocks a write"
+	finishes      rule = "an accepted operation finishes"
+	justified     rule = "a refusal has a reason"
+	harmless      rule = "a refusal changes nothing"
+	helpful       rule = "advice works"
+	frugal        rule = "space in use stays near the model's"
+	undoable      rule = "a deleted volume stays until its space is needed"
+	truthful      rule = `"All is well" is true`
+	vouched       rule = "a volume that is called restorable restores"
+	oneRepository rule = "a target has one repository"
 )
 
 const (
@@ -304,6 +306,7 @@ func (w *world) audit() {
 	if v := w.pick(isLive); v != nil {
 		w.await(exact, func() error { return w.replicasMatch(v) })
 	}
+	on(isVolume, func(w *world, v *volume) { w.expectRestorable(v) })(w)
 }
 
 // finalAudit checks all data. Once the disks have room, the status must also become clean.
@@ -312,6 +315,7 @@ func (w *world) finalAudit() {
 	for _, v := range w.usable(isLive) {
 		w.await(exact, func() error { return w.replicasMatch(v) })
 	}
+	w.expectRestorable(w.usable(isVolume)...)
 	w.heal()
 	w.await(finishes, func() error {
 		w.keepBelow(roomy)
