@@ -133,6 +133,8 @@ type option struct {
 	set     []Elector
 	losses  Losses
 	changes int
+	// leaving omits the dead servers, which already count as failures.
+	leaving, unhealthy int
 	// collapses means that it leaves one of three or more voters. The return of a failed voter would
 	// then restore no fault tolerance.
 	collapses bool
@@ -170,6 +172,14 @@ func newOption(voters []Elector, kept uint32, spare map[string][]Elector, size i
 		taken[rack]++
 		racks[rack]++
 	}
+	for _, e := range o.set {
+		if e.Leaving && e.Alive {
+			o.leaving++
+		}
+		if !e.Healthy {
+			o.unhealthy++
+		}
+	}
 	o.losses = LossesOf(o.set)
 	return o
 }
@@ -196,25 +206,6 @@ func (o *option) names() []string {
 	return names
 }
 
-// leaving counts the live servers that are leaving. The dead ones already count as failures.
-func (o *option) leaving() (n int) {
-	for _, e := range o.set {
-		if e.Leaving && e.Alive {
-			n++
-		}
-	}
-	return n
-}
-
-func (o *option) unhealthy() (n int) {
-	for _, e := range o.set {
-		if !e.Healthy {
-			n++
-		}
-	}
-	return n
-}
-
 func (o *option) better(than *option) bool {
 	switch {
 	case o.losses.Servers != than.losses.Servers:
@@ -223,12 +214,12 @@ func (o *option) better(than *option) bool {
 		return o.losses.survives()
 	case o.collapses != than.collapses:
 		return than.collapses
-	case o.leaving() != than.leaving():
-		return o.leaving() < than.leaving()
+	case o.leaving != than.leaving:
+		return o.leaving < than.leaving
 	case o.changes != than.changes:
 		return o.changes < than.changes
-	case o.unhealthy() != than.unhealthy():
-		return o.unhealthy() < than.unhealthy()
+	case o.unhealthy != than.unhealthy:
+		return o.unhealthy < than.unhealthy
 	}
 	return slices.Compare(o.names(), than.names()) < 0
 }
