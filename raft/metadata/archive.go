@@ -21,8 +21,13 @@ const (
 	topics
 )
 
-func topicOf(e *metapb.Event) topic {
+// topicOf takes the level of the state, because a snapshot does not store the topics.
+func topicOf(e *metapb.Event, level rules) topic {
 	switch e.GetType() {
+	case "BlocksUnverified":
+		if level.archivesDoubtAsLoss() {
+			return topicLoss
+		}
 	case BlocksLost, ReplicasDisagree, LossDeclared, replicaRolledBack, CacheEpochRaised, "BlocksOutvoted", "ExtentsLost":
 		return topicLoss
 	case ConsumerRegistered: // an autoscaler adds consumers all day
@@ -43,12 +48,21 @@ func topicOf(e *metapb.Event) topic {
 // list is replaced and never modified.
 type archive [topics][]*metapb.EventGroup
 
-func (a archive) with(e *metapb.Event) archive {
-	t := topicOf(e)
+func (a archive) with(e *metapb.Event, level rules) archive {
+	t := topicOf(e, level)
 	list := append(make([]*metapb.EventGroup, 0, len(a[t])+1), a[t]...)
 	list = eventlog.Add(list, e)
 	a[t] = list[max(0, len(list)-archivedPerTopic):]
 	return a
+}
+
+// refiled returns the archive by the topics of another level.
+func (a archive) refiled(level rules) (next archive) {
+	for _, g := range slices.SortedFunc(slices.Values(a.groups()), func(g, h *metapb.EventGroup) int { return eventlog.Compare(g.First, h.First) }) {
+		t := topicOf(g.First, level)
+		next[t] = append(next[t][max(0, len(next[t])+1-archivedPerTopic):], g)
+	}
+	return next
 }
 
 func (a archive) groups() []*metapb.EventGroup { return slices.Concat(a[:]...) }

@@ -189,7 +189,7 @@ func (l *loader) add(record *metapb.SnapshotRecord) error {
 		l.v.consumers = l.v.consumers.Set(k.Consumer.Name, k.Consumer)
 		return l.enter(stageConsumers)
 	case *metapb.SnapshotRecord_Archived:
-		topic := topicOf(k.Archived.First)
+		topic := topicOf(k.Archived.First, l.v.level)
 		l.v.archive[topic] = append(l.v.archive[topic], k.Archived)
 		return l.enter(stageArchive)
 	case *metapb.SnapshotRecord_Outage:

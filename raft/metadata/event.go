@@ -127,7 +127,7 @@ func (d *draft) emit(e *metapb.Event, format string, args ...any) {
 	e.Routine = d.rules.marksRoutineEvents() && d.isRoutine(e)
 	d.emitted = append(d.emitted, e)
 	if len(d.events.kept) == EventsKept && max(d.rules, d.level).archivesEvents() && !d.events.kept[0].Routine {
-		d.archive = d.archive.with(d.events.kept[0])
+		d.archive = d.archive.with(d.events.kept[0], d.level)
 	}
 	d.events = d.events.with(e)
 }

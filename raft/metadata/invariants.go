@@ -45,6 +45,11 @@ func checkCluster(v *View) error {
 	if v.rebalance.GetRate() < 0 {
 		return broken("the rebalance settings are %v", v.rebalance)
 	}
+	for _, r := range v.settings.GetRepositories() {
+		if !validRepository(r.Target, r.RepositoryId) || v.Repository(r.Target) != r.RepositoryId || v.level < RepositoryLevel {
+			return broken("a state of level %d knows the repository %v", v.level, r)
+		}
+	}
 	for name, n := range entries(v.nodes) {
 		if err := checkNode(n); err != nil || n.Name != name || n.Up || n.SeenAt != 0 || n.Role != metapb.Node_ROLE_UNSPECIFIED {
 			return broken("node %q is stored as %q, up %t, seen at %d: %v", n.Name, name, n.Up, n.SeenAt, err)

@@ -35,6 +35,23 @@ func (v *View) Level() uint32 {
 // below Level until a server registers.
 func (v *View) StoredLevel() uint32 { return uint32(v.level) }
 
+// AtOldestLevel returns the state without what the last release cannot read. It is only for encoding.
+func (v *View) AtOldestLevel() *View {
+	d := &draft{View: *v}
+	d.level = min(v.level, OldestLevel)
+	if d.archive = v.archive.refiled(d.level); v.settings != nil {
+		d.editSettings().Repositories = nil
+	}
+	for vol := range values(v.volumes) {
+		if vol.Schedules.GetBackup().GetLast().GetReplace() {
+			vol = vol.annotated()
+			vol.Schedules.Backup.Last.Replace = false
+			d.store(vol)
+		}
+	}
+	return &d.View
+}
+
 // ErrNewer reports a command or a snapshot of a newer feature level. It wraps block.ErrFormat.
 // Nothing was applied and the entry must not be skipped, so the server has to halt.
 var ErrNewer = fmt.Errorf("%w: from a newer release", block.ErrFormat)

@@ -1,6 +1,6 @@
 package metadata
 
-// This file has every rule that depends on a level up to OldestLevel. A clean stop takes no
+// This file has every rule that depends on a level. A clean stop takes no
 // snapshot, so a server may replay entries of any release. Servers replay different ranges of the
 // log, and agree only if each entry keeps the effect that it had in its release. That includes its
 // refusal, because a command can pass its dry run and then lose a race.
@@ -73,13 +73,19 @@ func (r rules) scrubsAfterRestore() bool { return r >= 12 }
 // leave their group in the record of their backup. So an expired snapshot may stay for a resync.
 func (r rules) reclaimsSnapshots() bool { return r >= 12 }
 
-// raise raises the state's level to the command's, and migrates the volumes of an older state. Only
+// archivesDoubtAsLoss: the archive keeps BlocksUnverified with the losses.
+func (r rules) archivesDoubtAsLoss() bool { return r >= 13 }
+
+// raise raises the state's level to the command's, and migrates an older state. Only
 // a command that changes the state may call it, because a voter of 0.5.0 does not raise its level
 // for any other.
 func (d *draft) raise(from rules) {
 	d.level = max(d.level, d.rules)
 	if !from.keepsChecksums() && d.level.keepsChecksums() {
 		d.enableChecksums()
+	}
+	if !from.archivesDoubtAsLoss() && d.level.archivesDoubtAsLoss() {
+		d.archive = d.archive.refiled(d.level)
 	}
 }
 

@@ -45,9 +45,13 @@ func (v *View) HasBackedUpTo(target string) bool {
 	return false
 }
 
+func validRepository(target, id string) bool {
+	hash, isDirectory := strings.CutPrefix(target, DirectoryPrefix)
+	return hexID.MatchString(id) && (isDirectory && hexID.MatchString(hash) || metapb.ValidateBackupTarget(target) == nil)
+}
+
 func (d *draft) recordRepository(c *metapb.RecordRepositoryRequest) error {
-	hash, isDirectory := strings.CutPrefix(c.GetTarget(), DirectoryPrefix)
-	if !hexID.MatchString(c.GetRepositoryId()) || isDirectory && !hexID.MatchString(hash) || !isDirectory && metapb.ValidateBackupTarget(c.Target) != nil {
+	if !validRepository(c.GetTarget(), c.GetRepositoryId()) {
 		return fmt.Errorf("%w: %.40q is not the id of a repository in a target %.40q", block.ErrInvalid, c.GetRepositoryId(), c.GetTarget())
 	}
 	was := d.Repository(c.Target)
@@ -64,7 +68,7 @@ func (d *draft) recordRepository(c *metapb.RecordRepositoryRequest) error {
 			}
 		}
 	}
-	if was != "" && !isDirectory {
+	if was != "" && !strings.HasPrefix(c.Target, DirectoryPrefix) {
 		d.emit(&metapb.Event{Type: repositoryReplaced}, "backup target %q now uses the repository %s in place of %s", c.Target, c.RepositoryId, was)
 	}
 	return nil

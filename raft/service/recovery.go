@@ -172,6 +172,8 @@ func (s *recoveryAPI) ExportMetadata(in *metapb.ExportMetadataRequest, stream gr
 	}
 	if v.Cluster() == nil {
 		return fmt.Errorf("%w: node %q has no metadata yet: ask another server", block.ErrUnavailable, header.Node)
+	} else if in.GetFeatureLevel() < metadata.Level { // the CLI decodes a backup to verify it
+		v = v.AtOldestLevel()
 	}
 	return metadata.EncodeBackup(exportWriter{stream}, header, v)
 }

@@ -73,7 +73,7 @@ func (s *nodeAPI) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 // checkLevel refuses a binary that could not apply the log. A known node may return with the
 // previous release, which undoes an upgrade until the first command of a newer level.
 func checkLevel(v *metadata.View, n *metapb.Node) error {
-	needed := uint32(metadata.OldestLevel)
+	needed := max(metadata.OldestLevel, v.StoredLevel())
 	if old := v.Node(n.GetName()); old == nil || query.AwaitsServer(old) {
 		needed = v.Level()
 	}
