@@ -984,20 +984,20 @@ const file_health_proto_rawDesc = "" +
 	"\bverified\x18\x05 \x01(\bR\bverified\x12$\n" +
 	"\x0elost_backup_id\x18\x06 \x01(\tR\flostBackupId\x12$\n" +
 	"\x0elast_backup_id\x18\a \x01(\tR\flastBackupId\x12\x14\n" +
-	"\x05error\x18\b \x01(\tR\x05error\"\xa5\x02\n" +
+	"\x05error\x18\b \x01(\tR\x05error\"\xab\x02\n" +
 	"\rBackupFinding\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x121\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1d.gabion.v1.BackupFinding.KindR\x04kind\x12\x16\n" +
 	"\x06target\x18\x03 \x01(\tR\x06target\x12\x1b\n" +
 	"\tbackup_id\x18\x04 \x01(\tR\bbackupId\x12\x19\n" +
 	"\btaken_at\x18\x05 \x01(\x03R\atakenAt\x12\x18\n" +
-	"\arefusal\x18\x06 \x01(\tR\arefusal\"Z\n" +
+	"\arefusal\x18\x06 \x01(\tR\arefusal\"`\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vDROPPED_OUT\x10\x02\x12\v\n" +
 	"\aREFUSED\x10\x03\x12\x10\n" +
 	"\fOTHER_VOLUME\x10\x04\x12\f\n" +
-	"\bMISDATED\x10\x05B.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\bMISDATED\x10\x05\"\x04\b\x01\x10\x01B.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_health_proto_rawDescOnce sync.Once

@@ -114,7 +114,7 @@ func withStubs(c Config) Config {
 	c.ListImages = func(context.Context, *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error) { return nil, none }
 	c.RunBackupJob = func(context.Context, *metapb.BackupJob, func(*metapb.BackupJobUpdate) error) error { return none }
 	c.BackupPolicies = func() []*metapb.SetBackupPolicyRequest { return nil }
-	c.BackupFindings = func() []*metapb.BackupFinding { return nil }
+	c.Surveys = func() []*metapb.TargetSurvey { return nil }
 	return c
 }
 

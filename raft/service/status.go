@@ -136,8 +136,8 @@ func (s *statusAPI) Restorability() func(*metapb.Volume) *metapb.Restorability {
 	return s.observer.observe(s.store.view()).Restorability
 }
 
-// awaitReports waits for the first heartbeat of every node that counts as up. Until then a new
-// leader knows none of the problems that servers report, and a joining server has no disks.
+// awaitReports waits for the first heartbeat of every node that counts as up, and the first survey of
+// every target. Until then a new leader knows none of their problems, and a joining server has no disks.
 func (s *statusAPI) awaitReports(ctx context.Context) {
 	if s.started == nil {
 		return
@@ -150,7 +150,9 @@ func (s *statusAPI) awaitReports(ctx context.Context) {
 }
 
 func (s *statusAPI) expectsReport(v *metadata.View) bool {
-	return slices.ContainsFunc(v.Nodes(), func(n *metapb.Node) bool {
+	return slices.ContainsFunc(s.observer.surveys(), func(t *metapb.TargetSurvey) bool {
+		return t.GetSurveyedAt() == 0 && time.Since(time.Unix(0, t.GetWatchedSince())) < reportTimeout
+	}) || slices.ContainsFunc(v.Nodes(), func(n *metapb.Node) bool {
 		reported, recently := s.nodes.Reported(n.GetName(), reportTimeout)
 		restarted := s.serving.Health(n).Process != n.GetProcess()
 		return (!reported || restarted) && recently && s.nodes.ShownUp(v, n.GetName())

@@ -82,17 +82,22 @@ func (p *controlPlane) scheduleMetrics(m process.Scrape) {
 func (p *controlPlane) restoreMetrics(m process.Scrape) {
 	of := p.service.Restorability()
 	for _, v := range p.volumesIfLeader() {
-		r := of(v)
-		restorable := r.GetState() == metapb.Restorability_RESTORABLE
-		if r.GetWanted() && (restorable || r.GetProblem() != "") {
-			m.Gauge("volume_restorable", "1 if the volume can be restored from its last backup, otherwise 0; absent if it needs none, or awaits its first."+leaderOnly, "volume_id").Set(boolValue(r.GetProblem() == ""), v.GetId())
-		}
-		if r.GetBackupId() != "" || r.GetState() == metapb.Restorability_LOST {
-			m.Gauge("volume_last_backup_timestamp_seconds", "The moment of the volume's newest good backup; 0 if all are lost, and absent before the first."+leaderOnly, "volume_id").Set(time.Duration(r.GetTakenAt()).Seconds(), v.GetId())
-		}
-		if r.GetVerifiedAt() != 0 {
-			m.Gauge("volume_backup_verified_timestamp_seconds", "When a scrub last finished reading the volume's backups; absent before the first."+leaderOnly, "volume_id").Set(time.Duration(r.GetVerifiedAt()).Seconds(), v.GetId())
-		}
+		restorabilityMetrics(m, v.GetId(), of(v))
+	}
+}
+
+func restorabilityMetrics(m process.Scrape, volumeID string, r *metapb.Restorability) {
+	if !r.GetWanted() {
+		return
+	}
+	if r.GetState() == metapb.Restorability_RESTORABLE || r.GetProblem() != "" {
+		m.Gauge("volume_restorable", "1 if the volume can be restored from its last backup, otherwise 0; absent if it needs none, awaits its first, or a new leader is checking it."+leaderOnly, "volume_id").Set(boolValue(r.GetProblem() == ""), volumeID)
+	}
+	if r.GetBackupId() != "" || r.GetState() == metapb.Restorability_LOST {
+		m.Gauge("volume_last_backup_timestamp_seconds", "The moment of the volume's newest good backup; 0 if all are lost; absent before the first, or if it needs none."+leaderOnly, "volume_id").Set(time.Duration(r.GetTakenAt()).Seconds(), volumeID)
+	}
+	if r.GetVerifiedAt() != 0 {
+		m.Gauge("volume_backup_verified_timestamp_seconds", "When a scrub last finished reading the volume's backups; absent before the first."+leaderOnly, "volume_id").Set(time.Duration(r.GetVerifiedAt()).Seconds(), volumeID)
 	}
 }
 

@@ -47,21 +47,27 @@ func redundancyOf(v *metapb.Volume, health *metapb.VolumeHealth) finding {
 
 // backupsOf needs the last warning, because a changed schedule ends a problem without a backup.
 func backupsOf(state *metapb.ScheduleState, r *metapb.Restorability, told finding, now time.Time) finding {
-	last := "None has succeeded yet."
-	if r.GetBackupId() != "" {
-		last = "The last good one began at " + time.Unix(0, r.GetTakenAt()).UTC().Format(time.RFC3339) + "."
-	} else if r.GetState() == metapb.Restorability_LOST {
+	last, began := "None has succeeded yet.", r.GetTakenAt()
+	if r == nil { // a leader of 0.5.0 has no evidence
+		began = state.GetLast().GetStartedAt()
+	}
+	if began != 0 {
+		last = "The last good one began at " + time.Unix(0, began).UTC().Format(time.RFC3339) + "."
+	} else if state.GetLast() != nil {
 		last = "The earlier ones are lost."
 	}
+	// A volume that has never had a backup has lost none. Only a good backup or a new schedule ends a warning.
+	had := began != 0 || state.GetLast() != nil || r.GetState() == metapb.Restorability_LOST
+	lasts := told.reason == notRestorable && r.GetState() != metapb.Restorability_RESTORABLE && r.GetState() != metapb.Restorability_AWAITS_FIRST
 	backup := fmt.Sprintf("scheduled backup to target %q. %s", state.GetTarget(), last)
 	switch {
 	case state.GetFailure() != nil:
 		return finding{true, "BackupFailed", "failed its " + backup + " See `gabion status`."}
 	case state.Overdue(now):
 		return finding{true, "BackupOverdue", "is late for its " + backup + " See `gabion status`."}
-	case r.GetWanted() && r.GetProblem() != "" && r.GetState() != metapb.Restorability_NO_BACKUP:
+	case r.GetWanted() && (had && r.GetProblem() != "" || lasts):
 		return finding{true, notRestorable, "cannot be restored from its last backup, which is missing or damaged, or cannot be checked. See `gabion status`."}
-	case told.reason == notRestorable && r.GetState() == metapb.Restorability_RESTORABLE:
+	case told.reason == notRestorable && r.GetState() == metapb.Restorability_RESTORABLE && r.GetProblem() == "":
 		return finding{false, "BackupRecovered", "can be restored again. " + last}
 	case state.GetLast() == nil || strings.Contains(told.message, last):
 		return finding{false, "BackupScheduleChanged", "has no new backup, but its schedule was changed or removed."}

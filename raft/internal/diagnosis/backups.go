@@ -1,30 +1,46 @@
 package diagnosis
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 const similarBackupProblems = "Resolve the listed ones first: the others usually have the same cause."
 
-// restoreConditions reports the volumes that lack a current, verified backup.
+// restoreConditions reports the volumes that lack a current, verified backup. It also counts those
+// that should have one.
 func (d *diagnoser) restoreConditions() []*metapb.Condition {
 	var list namedList
-	for vol, r := range d.wantedBackups() {
+	for _, vol := range d.View.Volumes(metadata.Position{}, 0) {
+		r := d.Restorability(vol)
+		if !r.GetWanted() {
+			continue
+		}
 		add := func(kind causeKind, group string, c *metapb.Condition) {
 			list.addVolume(d.ofVolumes(kind, group), vol, false, func() *metapb.Condition { return c })
 		}
-		switch c := d.restoreCondition(vol, r); {
-		case r.GetState() == metapb.Restorability_NO_BACKUP:
+		sum := cmp.Or(d.backups, &metapb.BackupSummary{})
+		switch d.backups, sum.Volumes = sum, sum.Volumes+1; r.GetState() {
+		case metapb.Restorability_RESTORABLE:
+			sum.Restorable, sum.OldestTakenAt = sum.Restorable+1, min(cmp.Or(sum.OldestTakenAt, r.GetTakenAt()), r.GetTakenAt())
+		case metapb.Restorability_CHECKING:
+			sum.Checking++
+		case metapb.Restorability_AWAITS_FIRST:
+			sum.AwaitingFirst++
+		case metapb.Restorability_NO_BACKUP:
 			add(notBackedUp, "", volumeCondition(metapb.Condition_WARNING, vol, r.GetProblem(), scheduleAdvice(vol)))
-		case c != nil:
+		}
+		s := d.surveyOf(r.GetTarget())
+		if c, began := restoreCondition(vol, r), s.GetVolumes()[vol.GetId()].GetScrubBeganAt(); c != nil {
 			add(backupLost, r.GetState().String()+r.GetTarget(), c)
-		case d.scrubIsLate(vol, r):
+		} else if s.GetScrubInterval() > 0 && began != 0 && (d.Now.UnixNano()-began)/2 > s.GetScrubInterval() {
 			add(backupUnverified, "", volumeCondition(metapb.Condition_WARNING, vol,
 				fmt.Sprintf("Its backups in target %q have not been read back for twice the target's scrub-interval.", r.GetTarget()),
 				fmt.Sprintf("The servers read one such backup at a time. To see what keeps them from it, run `gabion backup verify %s --target %s`.", r.GetBackupId(), r.GetTarget())))
@@ -35,25 +51,17 @@ func (d *diagnoser) restoreConditions() []*metapb.Condition {
 
 // restoreCondition returns nil unless a volume's backup is lost or cannot be checked. A failed job
 // already reports a target that cannot be used.
-func (in *Input) restoreCondition(vol *metapb.Volume, r *metapb.Restorability) *metapb.Condition {
-	state := vol.GetSchedules().GetBackup()
-	remedy := fmt.Sprintf("Back it up again: `gabion backup create %s --target %s`.", vol.GetId(), r.GetTarget())
-	switch unknown := r.GetState() == metapb.Restorability_UNKNOWN; {
+func restoreCondition(vol *metapb.Volume, r *metapb.Restorability) *metapb.Condition {
+	remedy := "The cluster backs the volume up again as soon as it can use the target. Find out what removes or changes the target's objects."
+	switch state, unknown := vol.GetSchedules().GetBackup(), r.GetState() == metapb.Restorability_UNKNOWN; {
 	case !r.GetWanted() || r.GetProblem() == "" || r.GetState() == metapb.Restorability_NO_BACKUP || unknown && state.GetFailure() != nil:
 		return nil
 	case unknown:
 		remedy = "Remove the cause. The servers check the target again within a minute."
-	case state != nil:
-		remedy = "The cluster backs the volume up again as soon as it can use the target. Find out what removes or changes the target's objects."
+	case state.GetLast() == nil: // only a schedule that has made a backup replaces one
+		remedy = fmt.Sprintf("Back it up again: `gabion backup create %s --target %s`.", vol.GetId(), cmp.Or(state.GetTarget(), r.GetTarget()))
 	}
 	return volumeCondition(metapb.Condition_WARNING, vol, r.GetProblem(), remedy)
-}
-
-func (in *Input) scrubIsLate(vol *metapb.Volume, r *metapb.Restorability) bool {
-	return slices.ContainsFunc(in.Surveys, func(s *metapb.TargetSurvey) bool {
-		began := s.GetVolumes()[vol.GetId()].GetScrubBeganAt()
-		return s.GetTarget() == r.GetTarget() && s.GetScrubInterval() > 0 && began != 0 && (in.Now.UnixNano()-began)/2 > s.GetScrubInterval()
-	})
 }
 
 // repositoryConditions names the servers that cannot open a repository which others can.

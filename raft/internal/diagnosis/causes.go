@@ -69,6 +69,7 @@ type diagnoser struct {
 	downWithData map[string]bool     // the nodes that are down, and hold volume data
 	causes       []*cause
 	index        map[causeKey]*cause
+	backups      *metapb.BackupSummary // nil if no volume should have backups
 }
 
 type causeKey struct {

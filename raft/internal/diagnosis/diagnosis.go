@@ -80,7 +80,8 @@ func (in *Input) Status(q Quorum) *metapb.GetStatusResponse {
 	case q.Unconfirmed != nil: // only the leader knows which nodes are up
 		out.Conditions = append(d.leaderlessConditions(q), d.diskConditions(disks)...)
 	case v.Cluster() != nil:
-		out.Conditions, out.Backups = d.conditions(disks), in.backupSummary()
+		out.Conditions = d.conditions(disks)
+		out.Backups = d.backups
 		faultTolerance, quorum := d.quorumConditions(q)
 		out.FaultTolerance, out.Conditions = faultTolerance, append(out.Conditions, quorum...)
 		d.traceReplicas()
@@ -154,7 +155,7 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	list = append(list, in.moving(vol, id)...)
 	list = append(list, in.volumeIntegrity(vol)...)
 	list = append(list, in.volumeSchedules(vol)...)
-	list = append(list, in.restoreCondition(vol, in.Restorability(vol)))
+	list = append(list, restoreCondition(vol, in.Restorability(vol)))
 	list = append(list, in.loadCondition(vol), in.shareCondition(vol), in.localityCondition(vol), in.preallocationCondition(vol))
 	for _, c := range in.reportsOn(vol) {
 		if !in.repeatsOutage(id, c) {

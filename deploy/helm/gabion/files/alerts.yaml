@@ -289,7 +289,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Volumes cannot be restored from their last backup.
-          description: "Volumes whose backup is missing or damaged, or cannot be checked: {{ $value }}."
+          description: "Volumes that have no backup, or whose last one is missing or damaged, or cannot be checked: {{ $value }}."
           runbook_url: https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#not-restorable
 
       - alert: GabionBackupOverdue
