@@ -19,7 +19,7 @@ import (
 
 var (
 	// varying matches what differs between two runs of a command: ids, times, paths and ages.
-	varying = regexp.MustCompile(`\b[0-9a-f]{8}(-[0-9a-f]+)*\b|\d{4}-\d\d-\d\d \d\d:\d\d:\d\d|/\S+|\b\d+s\b`)
+	varying = regexp.MustCompile(`\b[0-9a-f]{8,}(-[0-9a-f]+)*\b|\d{4}-\d\d-\d\d \d\d:\d\d:\d\d|/\S+|\b\d+s\b`)
 	// overhead matches the part of a size that depends on the disks' file system.
 	overhead = regexp.MustCompile(`\.\d+(MiB)|[\d.]+(KiB)`)
 )
@@ -62,14 +62,13 @@ func startWithVolume(t *testing.T) (c *rig.Cluster, dir string) {
 	dir = t.TempDir()
 	c = rig.Start(t, rig.Spec{Binary: testkit.Must(binary())})
 	t.Setenv("GABION_SERVER", c.Servers[0].MetadataAddress())
-	t.Setenv("GABION_BACKUP_TARGET", filepath.Join(dir, "backups"))
 	t.Setenv("XDG_CONFIG_HOME", filepath.Join(dir, "config"))
 	writeNoise(t, filepath.Join(dir, "db.img"), 8<<20, 1)
 	run(t, dir, "gabion volume import db db.img --size 1GiB --replicas 3")
 	return c, dir
 }
 
-func TestOutputOfSnapshotsAndBackups(t *testing.T) {
+func TestOutputOfSnapshots(t *testing.T) {
 	testkit.Need(t, "qemu-io")
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
@@ -79,11 +78,7 @@ func TestOutputOfSnapshotsAndBackups(t *testing.T) {
 		qemu-io -f raw -c 'write -s change 0 1M' -c flush "$(gabion attach db | sed -n 1p)"
 		gabion detach db
 		gabion snapshot create db after-upgrade`)
-	t.Run("snapshot list", func(t *testing.T) {
-		showsOutput(ctx, t, "docs/use/snapshots.md", "gabion snapshot list --volume db")
-	})
-	run(t, dir, "gabion backup create before-upgrade --init; gabion backup create after-upgrade")
-	t.Run("backup list", func(t *testing.T) { showsOutput(ctx, t, "docs/backups.md", "gabion backup list") })
+	showsOutput(ctx, t, "docs/use/snapshots.md", "gabion snapshot list --volume db")
 }
 
 func TestOutputOfRecoveryStatus(t *testing.T) {

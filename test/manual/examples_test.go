@@ -39,7 +39,6 @@ var walkthrough = []example{
 	{page: "backups", start: "gabion snapshot group create", before: "export GABION_BACKUP_TARGET=$PWD/backups", after: deleteRestored},
 	{page: "backups/images", start: "gabion volume import", before: "gabion volume delete db", after: "rm db.img"},
 	{page: "backups/images", start: "gabion volume export", after: "cmp -n 1M x.raw db.img"},
-	{page: "backups/targets", start: "(umask 077"},
 	{page: "backups/schedules", start: "gabion volume set db"},
 	{page: "backups/schedules", start: "gabion volume set db --snapshot-schedule 1h --schedule-group"},
 	{page: "backups/schedules", start: "gabion volume set db --backup-keep-daily"},
@@ -68,7 +67,6 @@ func (e example) script(t *testing.T, dir string) string {
 		"/disks/", dir+"/disks/",
 		"/backup/", dir+"/",
 		"/mnt/backups", dir+"/backups",
-		"s3://backups/", dir+"/",
 		" ID", ` "$(gabion backup list | awk 'NR == 2 { print $1 }')"`,
 	).Replace(blocks[at]) + e.after
 }

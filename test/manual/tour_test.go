@@ -32,14 +32,20 @@ func parseTour(t *testing.T, page string) []step {
 	t.Helper()
 	_, section, _ := strings.Cut(page, "\n## A tour by hand\n")
 	section, _, _ = strings.Cut(section, "\n## ")
+	return parseSteps(t, captures(codeBlock, section))
+}
+
+// parseSteps splits code blocks at their prompts.
+func parseSteps(t *testing.T, blocks []string) []step {
+	t.Helper()
 	var steps []step
-	for line := range strings.Lines(strings.Join(captures(codeBlock, section), "")) {
+	for line := range strings.Lines(strings.Join(blocks, "")) {
 		if command, ok := strings.CutPrefix(line, "$ "); ok {
 			steps = append(steps, step{command: strings.TrimSpace(command)})
 		} else if len(steps) > 0 {
 			steps[len(steps)-1].output += line
 		} else {
-			t.Fatalf("the tour shows output before its first command: %s", line)
+			t.Fatalf("the page shows output before its first command: %s", line)
 		}
 	}
 	return steps
