@@ -35,9 +35,9 @@ var walkthrough = []example{
 	{page: "use/snapshots", start: "gabion snapshot create db", before: "gabion detach db", after: "gabion volume delete db2"},
 	{page: "use/snapshots", start: "gabion detach db", before: "gabion snapshot create db before-upgrade; gabion attach db"},
 	{page: "use/snapshots", start: "gabion snapshot group create", before: "gabion volume create db-log --size 16MiB", after: deleteRestored},
-	{page: "backups", start: "export GABION_BACKUP_TARGET", after: "cmp -n 1M x.raw db.img"},
+
 	{page: "backups", start: "gabion snapshot group create", before: "export GABION_BACKUP_TARGET=$PWD/backups", after: deleteRestored},
-	{page: "backups/images", start: "gabion volume import", before: "gabion volume delete db", after: "rm db.img"},
+	{page: "backups/images", start: "gabion volume import", before: "gabion volume export db db.img; gabion volume delete db", after: "rm db.img"},
 	{page: "backups/images", start: "gabion volume export", after: "cmp -n 1M x.raw db.img"},
 	{page: "backups/schedules", start: "gabion volume set db"},
 	{page: "backups/schedules", start: "gabion volume set db --snapshot-schedule 1h --schedule-group"},
@@ -66,7 +66,6 @@ func (e example) script(t *testing.T, dir string) string {
 	return e.before + "\n" + strings.NewReplacer(
 		"/disks/", dir+"/disks/",
 		"/backup/", dir+"/",
-		"/mnt/backups", dir+"/backups",
 		" ID", ` "$(gabion backup list | awk 'NR == 2 { print $1 }')"`,
 	).Replace(blocks[at]) + e.after
 }

@@ -25,10 +25,10 @@ func headings(table string) []string {
 	return strings.Fields(first)
 }
 
-// labels returns the first column of an output, without repetitions.
+// labels returns the first column of an output, without repetitions. A page may write those as "...".
 func labels(output string) (all []string) {
 	for line := range strings.Lines(output) {
-		if label, _, _ := strings.Cut(strings.TrimSuffix(line, "\n"), "  "); label != "" {
+		if label, _, _ := strings.Cut(strings.TrimSuffix(line, "\n"), "  "); label != "" && label != "..." {
 			all = append(all, label)
 		}
 	}
