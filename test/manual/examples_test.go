@@ -42,7 +42,7 @@ var walkthrough = []example{
 	{page: "backups/schedules", start: "gabion volume set db"},
 	{page: "backups/schedules", start: "gabion volume set db --snapshot-schedule 1h --schedule-group"},
 	{page: "backups/schedules", start: "gabion volume set db --backup-keep-daily"},
-	{page: "backups/policies", start: "gabion backup policy set", after: "gabion backup policy delete --yes cluster"},
+	{page: "backups/policies", start: "gabion backup policy set"},
 	{page: "operate/integrity", start: "gabion volume create scratch"},
 	{page: "use/attach", start: "gabion volume create vm-disk"},
 	{page: "operate/monitoring", start: "gabion volume list"},
