@@ -16,7 +16,8 @@ import (
 // bucket is an S3 service over a memory, without a network. It demands what Object Lock does.
 type bucket struct {
 	*memory
-	turn sync.Mutex
+	turn    sync.Mutex
+	classes map[string]string // the storage classes in listings, by key
 	// intercept may answer a request in place of the service. Calls do not overlap.
 	intercept func(w http.ResponseWriter, r *http.Request) bool
 }
@@ -77,7 +78,8 @@ func (b *bucket) serve(w http.ResponseWriter, r *http.Request) {
 func (b *bucket) writeListing(w http.ResponseWriter, keys []string) {
 	fmt.Fprint(w, "<ListBucketResult><IsTruncated>false</IsTruncated>")
 	for _, key := range keys {
-		fmt.Fprintf(w, "<Contents><Key>%s</Key><Size>%d</Size><ETag>%q</ETag></Contents>", key, len(b.objects[key]), versionOf(b.objects[key]))
+		fmt.Fprintf(w, "<Contents><Key>%s</Key><Size>%d</Size><ETag>%q</ETag><StorageClass>%s</StorageClass></Contents>",
+			key, len(b.objects[key]), versionOf(b.objects[key]), b.classes[key])
 	}
 	fmt.Fprint(w, "</ListBucketResult>")
 }

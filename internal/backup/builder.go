@@ -240,7 +240,7 @@ func (b *builder) openShard(ctx context.Context, shard uint32) (err error) {
 	}
 	x := shardIndex{chunks: table{}}
 	if e, ok := b.root[shard]; ok {
-		if x, err = b.scan().readShard(ctx, shard, e.ref); isDamage(err) && !b.isDamaged(shard, e.ref) {
+		if x, err = b.scan().readShard(ctx, shard, e.ref); isDamage(err) && !b.isDamaged(shard, e.ref) { // or else it was rebuilt
 			if err := b.rebuildShard(ctx, shard); err != nil {
 				return err
 			}

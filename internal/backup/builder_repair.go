@@ -64,16 +64,12 @@ func (b *builder) repairShard(ctx context.Context, shard uint32) error {
 		}
 	}
 	b.touched = nil
-	p := planner{size: b.snapshot.Size, relative: true, touch: b.touch, do: func(s step) error { return b.apply(ctx, s) }}
-	err := p.run(func(yield func(Change, error) bool) {
-		for _, r := range lost {
-			if !yield(Change{Offset: r.Offset, Length: r.Length}, nil) {
-				return
-			}
+	p := planner{size: b.snapshot.Size, relative: true, do: func(s step) error { return b.apply(ctx, s) }}
+	for _, r := range lost {
+		b.touch(r)
+		if err := p.change(r.Offset, min(r.end(), p.size), false); err != nil {
+			return err
 		}
-	})
-	if err != nil {
-		return err
 	}
 	return b.closeShard(ctx)
 }

@@ -17,10 +17,10 @@ const checkedShards = 64
 // more than 64 GiB of data, each turn covers the next 64 GiB.
 func (r *Repository) Check(ctx context.Context, id string, turn int) (Scrub, error) {
 	k, err := r.loadFinished(ctx, id)
-	if err != nil {
-		return Scrub{}, err
+	if err == nil {
+		k.suspect, err = exists(ctx, r.store, k.chain().record(suspectRecord))
 	}
-	if suspect, err := exists(ctx, r.store, k.chain().record(suspectRecord)); suspect || err != nil {
+	if err != nil || k.suspect {
 		return Scrub{}, cmp.Or(err, fmt.Errorf("%w: backup %s uses a damaged object", block.ErrCorrupt, k.id))
 	}
 	part := func(shards []uint32) []uint32 {

@@ -79,6 +79,38 @@ func TestCollectionMarks(t *testing.T) {
 	}
 }
 
+func TestCollectionKnowsWhatABackupHasBuiltOn(t *testing.T) {
+	root, other := ref{owner: owner{1}}, ref{owner: owner{2}}
+	for rec, want := range map[record]bool{
+		{Format: firstFormat}:                   true, // of release 0.5.0
+		{Format: firstFormat, BaseRoot: &root}:  true,
+		{Format: firstFormat, BaseRoot: &other}: false,
+		{Format: patchFormat}:                   false,
+		{Format: patchFormat, BaseRoot: &root}:  true,
+		{Format: patchFormat, BaseRoot: &other}: false,
+	} {
+		if rec.builtOn(root) != want {
+			t.Errorf("format %d with %v: want %t", rec.Format, rec.BaseRoot, want)
+		}
+	}
+}
+
+// Only a backup of release 0.5.0 has another's chain.
+func TestCollectionKeepsTheSuspectRecordsInUse(t *testing.T) {
+	c := newCollectionCase(t)
+	chained := c.finished
+	chained.Chain = c.deleted.ID
+	batch := candidates(c.deleted.id.record(suspectRecord))
+	for name, row := range map[string]struct {
+		live    known
+		garbage int
+	}{"a finished successor": {c.finished, 1}, "an unfinished one": {c.unfinished, 0}, "one of its chain": {chained, 0}} {
+		if got := newMarking(c.process(nil), c.deleted.id.group, []known{row.live}, batch, nil).garbage(batch); len(got) != row.garbage {
+			t.Errorf("with %s, the garbage is %v", name, got)
+		}
+	}
+}
+
 func TestCollectionMeetsAnUnreadableIndex(t *testing.T) {
 	base := newCollectionCase(t)
 	done, begun, damage := base.finished, base.unfinished, missing("index")

@@ -119,7 +119,10 @@ func (s *scan) record(ctx context.Context) error {
 			seen[k.id] = k.state
 			var used []string
 			err := work.add(func(ctx context.Context) (err error) {
-				used, err = s.r.damageIn(ctx, k, s.found)
+				// The scanned backup may use nothing but what the set lacks.
+				if used, err = s.r.damageIn(ctx, k, s.found); s.found[anyObject] && (len(used) > 0 || k.id == s.id) {
+					used = []string{anyObject}
+				}
 				return err
 			}, func() error { return s.r.markUser(ctx, k, used) })
 			if err != nil {
@@ -166,9 +169,6 @@ func (r *Repository) damageIn(ctx context.Context, k known, found damageSet) (us
 			return nil, err
 		}
 		used = append(used, slices.DeleteFunc(x.keys(g, shard), func(key string) bool { return !found[key] })...)
-	}
-	if len(used) > 0 && found[anyObject] {
-		used = append(used, anyObject)
 	}
 	return used, err
 }

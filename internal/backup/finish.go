@@ -11,7 +11,7 @@ func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, er
 	if err := c.r.link(ctx, c.r.linksOf(k)); err != nil {
 		return known{}, err
 	}
-	if err := c.inheritScrub(ctx, k); err != nil {
+	if err := c.r.inheritScrub(ctx, k, c.baseOf(k)); err != nil {
 		return known{}, err
 	}
 	b := &builder{creation: c, backup: k, checkpoint: saved, savedAt: saved.read}
@@ -29,7 +29,8 @@ func (c creation) run(ctx context.Context, k known, saved checkpoint) (known, er
 	if err != nil {
 		return known{}, err
 	}
-	_ = c.r.renewCopy(ctx) // otherwise the next backup does
+	// A rule that expires old objects must not remove both the configuration and its copy.
+	_ = c.r.store.put(ctx, c.r.copyKey, c.r.config) // otherwise the next backup does
 	k.state, k.Root, k.FinishedAt = Finished, &root, c.r.now().UTC()
 	k.Data, k.Read, k.Uploaded = b.root.bytes(), b.read, b.uploaded
 	if missing != nil {
@@ -66,19 +67,6 @@ func (c creation) baseOf(k known) known {
 	return known{}
 }
 
-// inheritScrub gives a backup the scrub record of its base.
-func (c creation) inheritScrub(ctx context.Context, k known) error {
-	base := c.baseOf(k)
-	if base.ID == "" {
-		return nil
-	}
-	state, err := c.r.readScrub(ctx, base)
-	if err != nil {
-		return err
-	}
-	return c.r.writeScrub(ctx, k, state)
-}
-
 // damageOfBase returns the recorded damage of a backup's base, even if the base was deleted. A base
 // of an earlier release has a second record, that of its chain.
 func (c creation) damageOfBase(ctx context.Context, k known) (all damageSet, err error) {
@@ -96,11 +84,11 @@ func (c creation) damageOfBase(ctx context.Context, k known) (all damageSet, err
 // that recorded the damage may not have seen the manifest.
 func (c creation) checkInherited(ctx context.Context, k known) error {
 	recorded, err := c.damageOfBase(ctx, k)
-	used := []string{anyObject}
-	if err == nil && len(recorded) > 0 && !recorded[anyObject] {
+	used := recorded.keys()
+	if err == nil && len(used) > 0 && !recorded[anyObject] {
 		used, err = c.r.damageIn(ctx, k, recorded)
 	}
-	if err != nil || len(recorded) == 0 || len(used) == 0 {
+	if err != nil || len(used) == 0 {
 		return err
 	}
 	return cmp.Or(c.r.markUser(ctx, k, used), errAgain)

@@ -4,8 +4,10 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
+	"maps"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
@@ -103,6 +105,34 @@ func FuzzRecords(f *testing.F) {
 			if err != nil && !isDamage(err) && !errors.Is(err, block.ErrFormat) {
 				t.Fatal(err)
 			}
+		}
+	})
+}
+
+func FuzzScrubRecord(f *testing.F) {
+	now := time.Unix(1<<31, 0).UTC()
+	f.Add(testkit.Must(json.Marshal(Scrub{BeganAt: now.Add(-9 * day), AdvancedAt: now.Add(-day), Offset: segmentSize})))
+	for _, text := range []string{`{"offset":-67108864}`, `{"offset":4096}`, `{"offset":4294967296}`} {
+		f.Add([]byte(text))
+	}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		s := parseScrub(data, record{Snapshot: snapshotOf(0), StartedAt: now})
+		end := s.dueUntil(testSize, DefaultScrubInterval, now)
+		if s.Offset < 0 || s.Offset >= testSize || s.Offset%segmentSize != 0 || end < s.Offset || end > testSize || end%segmentSize != 0 && end != testSize {
+			t.Fatalf("accepted %+v, which is due until %d", s, end)
+		}
+	})
+}
+
+func FuzzSuspectRecord(f *testing.F) {
+	for _, text := range []string{"", "[]", "null", `["x",7]`, `["` + groupOf("volume").key(1, ref{}) + `"]`} {
+		f.Add([]byte(text))
+	}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		recorded := parseSuspect(data)
+		again := parseSuspect(testkit.Must(json.Marshal(recorded.keys())))
+		if len(recorded) == 0 || len(recorded) > maxDamaged+1 || len(recorded.shards(table{1: {}})) > 1 || !recorded[anyObject] && !maps.Equal(again, recorded) {
+			t.Fatalf("accepted %v", recorded)
 		}
 	})
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-var firstSeed = flag.Uint64("seed", 1, "the first seed of TestInterleavedProcesses")
+var firstSeed = flag.Uint64("seed", 1, "the first seed of the seeded tests")
 
 // waiting is a request that the scheduler has not let through yet.
 type waiting struct {

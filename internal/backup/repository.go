@@ -25,6 +25,7 @@ type Repository struct {
 	config   []byte // as it was when the repository was opened
 	damaged  []byte // what a copy stands in for, if fromCopy is set
 	fromCopy bool   // the stored configuration is damaged, and could not be replaced
+	copyKey  string // of the configuration's spare copy
 	id       string
 	format   int
 	linked   bool // every backup has its links
@@ -116,11 +117,7 @@ func open(ctx context.Context, s store, secret []byte, id string) (r *Repository
 		r, err = openWith(s, data, secret)
 	}
 	if isDamage(err) || err == nil && id != "" && id != r.id {
-		var valid []byte
-		if err == nil {
-			valid = data
-		}
-		if spare, err := openCopy(ctx, s, secret, valid, id); err != nil {
+		if spare, err := openCopy(ctx, s, secret, data, id); err != nil {
 			return nil, err
 		} else if spare != nil {
 			spare.damaged, spare.fromCopy = data, s.put(ctx, configKey, spare.config) != nil // the credentials may be read-only
@@ -151,7 +148,7 @@ func openWith(s store, data, secret []byte) (*Repository, error) {
 		return nil, err
 	}
 	r := &Repository{
-		store: s, config: data, id: c.identify(data), format: c.Format, linked: c.allLinked(),
+		store: s, config: data, copyKey: c.copyKey(data), id: c.identify(data), format: c.Format, linked: c.allLinked(),
 		upkeep: defaultUpkeep(), now: time.Now, workers: defaultWorkers, checkpointEvery: 16 << 20, collectBatch: 50_000,
 	}
 	r.codec, err = newCodec(k)

@@ -66,6 +66,18 @@ func (r *Repository) writeScrub(ctx context.Context, k known, s Scrub) error {
 	return err
 }
 
+// inheritScrub gives a backup the scrub record of its base, unless that is zero.
+func (r *Repository) inheritScrub(ctx context.Context, k, base known) error {
+	if base.ID == "" {
+		return nil
+	}
+	state, err := r.readScrub(ctx, base)
+	if err != nil {
+		return err
+	}
+	return r.writeScrub(ctx, k, state)
+}
+
 // FinishScrub reads the part of a finished backup that the present round of its scrub has not read.
 // It returns ErrCorrupt for damage. Repeating an interrupted call resumes it.
 func (r *Repository) FinishScrub(ctx context.Context, id string, progress ProgressFunc) error {

@@ -27,9 +27,7 @@ type summarized struct {
 // requests, so it is no error.
 func parseSummary(data []byte, listed recordSet) map[backupID]known {
 	var entries []summarized
-	if json.Unmarshal(data, &entries) != nil {
-		return nil
-	}
+	_ = json.Unmarshal(data, &entries) // the loop checks each entry
 	found := map[backupID]known{}
 	for _, e := range entries {
 		id, err := parseID(e.ID)
@@ -57,16 +55,13 @@ func (r *Repository) describeFromSummaries(ctx context.Context, listed recordSet
 		ofGroup, described := ids[first:end], all[first:end]
 		err := work.add(func(ctx context.Context) error {
 			data, err := r.readSummary(ctx, ofGroup[0].group)
-			if err != nil {
-				return err
-			}
 			found := parseSummary(data, listed)
 			for i, id := range ofGroup {
 				if described[i] = found[id]; len(ofGroup) < len(ids) {
 					described[i].copy = summarized{}
 				}
 			}
-			return nil
+			return err
 		}, nil)
 		if err != nil {
 			return err
@@ -102,18 +97,12 @@ func (r *Repository) summarize(ctx context.Context, g group, oldestFirst []known
 // restoreManifest replaces a missing or damaged manifest by its copy in the summary, and returns the
 // copy. Without a copy, it returns the damage.
 func (r *Repository) restoreManifest(ctx context.Context, id backupID, damage error) ([]byte, error) {
-	if !r.hasSummaries() {
-		return nil, damage
-	}
 	data, err := r.readSummary(ctx, id.group)
-	if err != nil {
-		return nil, err
-	}
 	var entries []summarized
 	_ = json.Unmarshal(data, &entries) // a damaged summary has no entries
 	i := slices.IndexFunc(entries, func(e summarized) bool { return e.ID == id.String() })
 	if i < 0 {
-		return nil, damage
+		return nil, cmp.Or(err, damage)
 	}
 	if alive, err := exists(ctx, r.store, id.record(startRecord)); !alive {
 		return nil, cmp.Or(err, damage)
@@ -124,6 +113,9 @@ func (r *Repository) restoreManifest(ctx context.Context, id backupID, damage er
 
 // readSummary returns nil if the summary is missing or damaged.
 func (r *Repository) readSummary(ctx context.Context, g group) ([]byte, error) {
+	if !r.hasSummaries() {
+		return nil, nil
+	}
 	data, _, err := r.read(ctx, g.summary(), maxSummary)
 	if isDamage(err) || isBadSector(err) {
 		return nil, nil

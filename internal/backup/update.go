@@ -52,31 +52,24 @@ type update struct {
 	baseRoot table // nil: unknown
 }
 
-func (r *Repository) newUpdate(ctx context.Context, id string, progress ProgressFunc) (_ *update, root table, _ error) {
-	k, err := r.loadFinished(ctx, id)
-	if err != nil {
-		return nil, nil, err
-	}
-	if k.state != Finished {
-		return nil, nil, fmt.Errorf("%w: backup %s is incomplete: it lacks %v", block.ErrCorrupt, id, k.missing())
-	}
-	u := &update{scan: scan{r: r, known: k, notify: progress}, size: k.Size}
-	u.damage = func(d Damage, _ Ranges) error {
-		_ = u.record(ctx) // the credentials may be read-only
-		return fmt.Errorf("%w: backup %s: object %s %s (%s); back the volume up again",
-			block.ErrCorrupt, id, d.Object, d.Problem, d.extent())
-	}
-	root, err = u.readRoot(ctx)
-	return u, root, err
-}
-
 func (r *Repository) update(ctx context.Context, id string, m Mirror, o UpdateOptions, e *Estimate) error {
-	u, root, err := r.newUpdate(ctx, id, o.Progress)
+	k, err := r.loadFinished(ctx, id)
 	if err != nil {
 		return err
 	}
-	u.mirror, u.from, u.estimate, u.work = m, o.From, e, newPipeline(ctx, r.workers)
+	if k.state != Finished {
+		return fmt.Errorf("%w: backup %s is incomplete: it lacks %v", block.ErrCorrupt, id, k.missing())
+	}
+	u := &update{scan: scan{r: r, known: k, from: o.From, notify: o.Progress}, mirror: m, size: k.Size, estimate: e, work: newPipeline(ctx, r.workers)}
 	defer u.work.stop()
+	u.damage = func(d Damage, _ Ranges) error {
+		_ = u.record(ctx) // the credentials may be read-only
+		return fmt.Errorf("%w: backup %s: object %s %s (%s); back the volume up again", block.ErrCorrupt, id, d.Object, d.Problem, d.extent())
+	}
+	root, err := u.readRoot(ctx)
+	if err != nil {
+		return err
+	}
 	if m != nil {
 		u.size = m.Size()
 	}

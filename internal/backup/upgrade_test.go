@@ -15,6 +15,7 @@ import (
 func (g *rig) reopen(secret []byte) *Repository {
 	r := testkit.Must(open(g.t.Context(), memoryStore{memory: g.memory}, secret, ""))
 	g.template.config, g.template.id, g.template.format, g.template.linked = r.config, r.id, r.format, r.linked
+	g.template.copyKey = r.copyKey
 	return g.process(nil)
 }
 
