@@ -62,7 +62,7 @@ func TestDeletionRules(t *testing.T) {
 		"a client restores another":       {cluster: ours, load: &metapb.Load{Origin: "backup other"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			target := testkit.Must(Open(t.Context(), fileWith(t.TempDir()), "offsite", backup.OpenOrCreate))
+			target := openIn(t, t.TempDir())
 			about := backup.Snapshot{ClusterID: c.cluster, VolumeID: "v", SnapshotID: "s", SnapshotName: c.snapshot + "s", Size: 4096, BlockSize: 4096}
 			id := testkit.Must(target.Create(t.Context(), about, ones{}, backup.CreateOptions{})).ID
 			if c.load != nil {
@@ -114,6 +114,7 @@ func TestDeletionOfAnUnfinishedBackup(t *testing.T) {
 		about := backup.Snapshot{ClusterID: "c", VolumeID: "v", SnapshotID: "later", TakenAt: time.Unix(1e9, 0), Size: 4096, BlockSize: 4096}
 		id := testkit.Must(direct.Create(t.Context(), about, ones{}, backup.CreateOptions{})).ID
 		manifest := "backups/" + strings.Replace(id, "-", "/", 1) + ".manifest"
+		testkit.Check(t, os.Remove(filepath.Join(dir, filepath.Dir(manifest), "summary"))) // its copy would repair the manifest
 		testkit.Check(t, c.change(filepath.Join(dir, manifest)))
 		guarded := Target{MinAge: time.Hour, Repository: asBucket(t, dir, func(key string) bool { return key == manifest })}
 		err := quietServer().execute(t.Context(), guarded, deletion(id), discard)

@@ -24,7 +24,7 @@ func deletion(id string) *metapb.BackupJob {
 
 // backUpInto starts a repository with the backup of a VolumeSnapshot.
 func backUpInto(t *testing.T, dir, cluster string) (Target, string) {
-	target := testkit.Must(Open(t.Context(), fileWith(dir), "offsite", backup.OpenOrCreate))
+	target := openIn(t, dir)
 	about := backup.Snapshot{ClusterID: cluster, VolumeID: "v", SnapshotID: "s", SnapshotName: csiSnapshotPrefix + "s", Size: 4096, BlockSize: 4096}
 	return target, testkit.Must(target.Create(t.Context(), about, ones{}, backup.CreateOptions{})).ID
 }

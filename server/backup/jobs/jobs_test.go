@@ -25,6 +25,11 @@ func fileWith(dir string) func() (targets.Set, error) {
 	}
 }
 
+// openIn opens or starts a repository, which no cluster records.
+func openIn(t *testing.T, dir string) Target {
+	return Target{Repository: testkit.Must(backup.OpenOrCreate(t.Context(), backup.Target{URL: dir})), Name: "offsite", Location: dir}
+}
+
 func TestJobsShareTheRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, began := NewServer(Config{Rate: 2 << 20}), time.Now()
@@ -49,11 +54,13 @@ func TestJobsShareTheRate(t *testing.T) {
 
 func TestMuteTargetFailsWithItsName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, err := Open(t.Context(), fileWith("/mnt/share"), "offsite", func(ctx context.Context, _ backup.Target) (*backup.Repository, error) {
+		dir := t.TempDir()
+		r := Repositories{fileWith(dir), metadata.New().View, func(ctx context.Context, _ *metapb.RecordRepositoryRequest) (string, error) {
 			<-ctx.Done()
-			return nil, ctx.Err()
-		})
-		if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), `target "offsite"`) || !strings.Contains(err.Error(), "/mnt/share") {
+			return "", ctx.Err()
+		}}
+		_, err := r.Open(t.Context(), "offsite", Write)
+		if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), `target "offsite"`) || !strings.Contains(err.Error(), dir) {
 			t.Error(err)
 		}
 	})
@@ -61,14 +68,14 @@ func TestMuteTargetFailsWithItsName(t *testing.T) {
 
 func TestWorkerRefusesAnotherRepository(t *testing.T) {
 	dir := t.TempDir()
-	s := NewServer(Config{Node: "n2", Targets: fileWith(dir)})
+	s := NewServer(Config{Node: "n2", Targets: fileWith(dir), View: metadata.New().View})
 	defer s.Close(t.Context())
 	job := &metapb.BackupJob{Target: "offsite", Relayed: true, RepositoryId: "other", Kind: &metapb.BackupJob_Create_{Create: &metapb.BackupJob_Create{}}}
 	started := func(*metapb.BackupJobUpdate) error { return errors.New("it has started") }
 	if err := s.Serve(t.Context(), job, started); !errors.Is(err, block.ErrNotFound) || backup.IsRepository(dir) {
 		t.Errorf("without a repository: %v", err)
 	}
-	testkit.Must(Open(t.Context(), s.Targets, "offsite", backup.OpenOrCreate))
+	openIn(t, dir)
 	if err := s.Serve(t.Context(), job, started); !errors.Is(err, block.ErrPrecondition) {
 		t.Errorf("with another repository: %v", err)
 	}

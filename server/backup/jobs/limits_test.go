@@ -18,7 +18,7 @@ import (
 )
 
 func quietServer() *Server {
-	return NewServer(Config{Node: "n1", Targets: fileWith("/mnt/share"), View: metadata.New().View, Log: slog.New(slog.DiscardHandler)})
+	return NewServer(Config{Node: "n1", Targets: fileWith("/mnt/share"), View: metadata.New().View, Leader: func() string { return "" }, Log: slog.New(slog.DiscardHandler)})
 }
 
 // ones is a backup.Source of 4 KiB.
@@ -36,7 +36,7 @@ func (ones) Changes(context.Context, string, int64) iter.Seq2[backup.Change, err
 }
 
 func TestDeleteByNameKeepsYoungBackups(t *testing.T) {
-	s, target := quietServer(), testkit.Must(Open(t.Context(), fileWith(t.TempDir()), "offsite", backup.OpenOrCreate))
+	s, target := quietServer(), openIn(t, t.TempDir())
 	about := backup.Snapshot{ClusterID: "c", VolumeID: "v", VolumeName: "v", SnapshotID: "s", SnapshotName: "s", TakenAt: time.Now(), Size: 4096, BlockSize: 4096}
 	b := testkit.Must(target.Create(t.Context(), about, ones{}, backup.CreateOptions{}))
 	job := &metapb.BackupJob{Kind: &metapb.BackupJob_Delete_{Delete: &metapb.BackupJob_Delete{BackupId: b.ID}}}
@@ -108,6 +108,16 @@ func TestCancelledJobsOfTheLeaderAreFenced(t *testing.T) {
 		if (termOf(ctx, job).Err() != nil) != fenced {
 			t.Errorf("%v: want fenced %t", job, fenced)
 		}
+	}
+}
+
+func TestBusyServerAnswersProbes(t *testing.T) {
+	s := quietServer()
+	for range callsPerPool {
+		testkit.Must(s.enter(poolOf(deletion("b"))))
+	}
+	if _, err := s.enter(poolOf(&metapb.BackupJob{Kind: &metapb.BackupJob_Open_{Open: &metapb.BackupJob_Open{}}})); err != nil {
+		t.Error(err)
 	}
 }
 

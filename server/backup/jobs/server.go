@@ -78,6 +78,8 @@ func poolOf(job *metapb.BackupJob) pool {
 		kind = "lookups of backups"
 	case job.GetLocate() != nil:
 		kind = "lookups of the location"
+	case job.GetOpen() != nil: // or else a busy server would seem to lack the repository
+		kind = "probes"
 	}
 	return pool{job.GetTarget(), kind}
 }

@@ -71,37 +71,54 @@ func (r Repositories) Open(ctx context.Context, name string, use Use) (Target, e
 	return Target{repository, name, t.String(), t.MinAge, t.ScrubInterval}, nil
 }
 
+// InUse reports whether a target has had a repository, even if an earlier release has not recorded it.
+func InUse(v *metadata.View, target string) bool {
+	return v.Repository(target) != "" || v.HasBackedUpTo(target)
+}
+
 func (r Repositories) open(ctx context.Context, name string, t backup.Target, use Use) (*backup.Repository, error) {
 	v := r.View()
-	known := v.Repository(name)
+	known, records := v.Repository(name), v.Level() >= metadata.RepositoryLevel
 	repository, err := backup.OpenKnown(ctx, t, known)
 	absent := errors.Is(err, block.ErrNotFound)
-	if err != nil && !absent || err == nil && repository.ID() == known {
-		return repository, err
-	}
-	used := known != "" || v.HasBackedUpTo(name)
-	if !used && use == Read {
+	if err != nil && !absent || !absent && repository.ID() == known || use == Read && (!InUse(v, name) || !absent && !records) {
 		return repository, err
 	}
 	request := &metapb.RecordRepositoryRequest{Target: name, Replace: use == Init}
-	if absent {
-		if !used { // this server's view may be stale
-			if known, err = r.Record(ctx, request); err != nil {
-				return nil, err
-			}
-		}
-		if use != Init && (used || known != "") {
-			return nil, otherRepository(name, t, "no repository")
-		}
-		if repository, err = backup.OpenOrCreate(ctx, t); err != nil {
+	if !absent || use == Init || !InUse(v, name) { // this server's view may be stale
+		if known, err = r.Record(ctx, request); err != nil {
 			return nil, err
 		}
 	}
-	request.RepositoryId = repository.ID()
-	if known, err = r.Record(ctx, request); err == nil && known != "" && known != repository.ID() {
+	switch {
+	case absent && use != Init && (known != "" || InUse(v, name)):
+		err = otherRepository(name, t, "no repository")
+	case absent:
+		repository, err = backup.OpenOrCreate(ctx, t)
+	case use != Init && known == "" && records:
+		err = recognize(ctx, v, name, t, repository)
+	}
+	if err == nil && (known == "" || use == Init) {
+		request.RepositoryId = repository.ID()
+		known, err = r.Record(ctx, request)
+	}
+	if err == nil && known != "" && known != repository.ID() {
 		err = otherRepository(name, t, "the repository "+repository.ID()+" in place of "+known)
 	}
 	return repository, err
+}
+
+// recognize refuses a repository that has none of the volumes which an earlier release backed up to the target.
+func recognize(ctx context.Context, v *metadata.View, name string, t backup.Target, repository *backup.Repository) (refusal error) {
+	for vol := range v.Scheduled() {
+		if state := vol.GetSchedules().GetBackup(); state.GetLast() != nil && state.GetTarget() == name {
+			if list, err := repository.List(ctx, vol.GetId()); err != nil || len(list) > 0 {
+				return err
+			}
+			refusal = otherRepository(name, t, "a repository without them")
+		}
+	}
+	return refusal
 }
 
 func otherRepository(name string, t backup.Target, holds string) error {

@@ -13,7 +13,7 @@ import (
 func TestRepositoryKeepsItsFormatUntilAnUpgrade(t *testing.T) {
 	dir := t.TempDir()
 	testkit.Check(t, os.WriteFile(filepath.Join(dir, "gabion-backup.json"), []byte(`{"format":1}`), 0o600))
-	open := func() Target { return testkit.Must(Open(t.Context(), fileWith(dir), "offsite", backup.OpenOrCreate)) }
+	open := func() Target { return openIn(t, dir) }
 	formatOfNext := func(snapshotID string) int {
 		about := backup.Snapshot{ClusterID: "c", VolumeID: "v", SnapshotID: snapshotID, Size: 4096, BlockSize: 4096}
 		return testkit.Must(open().Create(t.Context(), about, ones{}, backup.CreateOptions{Full: true})).Format

@@ -152,7 +152,7 @@ func TestStandbyFollowsPositions(t *testing.T) {
 	for i, offset := range []time.Duration{0, month, 0, -month, 0} {
 		s := backup.Snapshot{VolumeID: "source", SnapshotID: fmt.Sprint(i), TakenAt: w.now.Add(offset), Size: 1 << 20}
 		s.Position = succession.Position{Index: uint64(i)}
-		b := testkit.Must(repository.Create(t.Context(), s, emptySource{}, backup.CreateOptions{}))
+		b := testkit.Must(repository.Create(t.Context(), s, oneBlock{}, backup.CreateOptions{}))
 		w.passHours(2)
 		l := volumeOf(w.state.View(), vol.GetId()).GetLoad()
 		if l.GetStandby().GetApplied().GetBackup() != b.ID || strings.Contains(l.GetFailure(), "in the future") != (offset > 0) {

@@ -19,41 +19,50 @@ import (
 
 const volumesCheckedAtOnce = 4
 
-// examination finds the newest good backup of each volume in one target.
+// examination is one survey. It finds the newest good backup of each volume in the target.
 type examination struct {
-	target   jobs.Target
-	catalog  *backup.Catalog
-	previous map[string]*metapb.BackupEvidence // by volume id
-	check    bool                              // also look again for the objects of the previous backups
-	turn     int                               // see backup.Repository.Check
-	clock    func() time.Time
+	*watch
+	view   *metadata.View
+	target jobs.Target
+	list   bool // refresh the catalog
+	check  bool // also look again for the objects of the backups that the last survey found
+}
+
+// survey returns the evidence and the findings. A target that awaits its first backup has none.
+func (x *examination) survey(ctx context.Context) (*metapb.TargetSurvey, error) {
+	s := new(metapb.TargetSurvey)
+	return s, jobs.Watch(ctx, x.name, func(ctx context.Context, progress func()) (err error) {
+		if x.target, err = x.Open(ctx, x.name, jobs.Read); errors.Is(err, block.ErrNotFound) && x.defined.URL != "" {
+			x.listedAt = time.Time{}
+			return nil
+		}
+		if err == nil && x.list {
+			x.listedAt, err = x.Clock(), x.catalog.Refresh(ctx, x.target.Repository, progress)
+		}
+		if err == nil {
+			s.Findings = inspection{x.view, x.name, &x.catalog, x.Clock(), x.last.GetFindings()}.findings()
+			s.Volumes, err = x.ofAll(ctx, progress)
+		}
+		return err
+	})
 }
 
 // ofAll returns the evidence by volume id. It omits the volumes that have never had a backup in the target.
-func (x examination) ofAll(ctx context.Context, v *metadata.View, progress func()) (map[string]*metapb.BackupEvidence, error) {
+func (x *examination) ofAll(ctx context.Context, progress func()) (map[string]*metapb.BackupEvidence, error) {
 	var mu sync.Mutex
 	all := map[string]*metapb.BackupEvidence{}
 	work, ctx := errgroup.WithContext(ctx)
 	work.SetLimit(volumesCheckedAtOnce)
-	for _, vol := range v.Volumes(metadata.Position{}, 0) {
+	for _, vol := range x.view.Volumes(metadata.Position{}, 0) {
 		if vol.GetSnapshot() || vol.GetDeletion() != nil {
 			continue
 		}
-		own := slices.DeleteFunc(x.catalog.OfVolume(vol.GetId()), func(b backup.Backup) bool {
-			return b.State != backup.Finished && (b.State != backup.Unreadable || !backup.IsOfVolume(b.ID, vol.GetId()))
-		})
-		var last *metapb.ScheduledJob
-		if state := vol.GetSchedules().GetBackup(); state.GetTarget() == x.target.Name {
-			last = state.GetLast()
-		}
-		if len(own) == 0 && last.GetBackupId() == "" {
-			continue
-		}
+		listed := x.catalog.OfVolume(vol.GetId())
 		work.Go(func() error {
-			e, err := x.ofVolume(ctx, own, last, x.previous[vol.GetId()])
+			e, err := x.confirmed(ctx, vol, listed)
 			mu.Lock()
 			defer mu.Unlock()
-			if progress(); e != nil {
+			if progress(); e.GetBackupId() != "" || e.GetLostBackupId() != "" {
 				all[vol.GetId()] = e
 			}
 			return err
@@ -62,44 +71,67 @@ func (x examination) ofAll(ctx context.Context, v *metadata.View, progress func(
 	return all, work.Wait()
 }
 
+// confirmed believes that a backup is gone or unusable only after a new listing. Since the catalog's listing, a
+// job may have stored a backup and deleted its predecessor.
+func (x *examination) confirmed(ctx context.Context, vol *metapb.Volume, listed []backup.Backup) (*metapb.BackupEvidence, error) {
+	previous := x.last.GetVolumes()[vol.GetId()]
+	e, err := x.ofVolume(ctx, vol, listed, previous)
+	if err == nil && (e.Error != "" || e.BackupId == "" && previous != nil || e.LostBackupId != "" && e.LostBackupId == e.LastBackupId) {
+		if listed, err = x.target.List(ctx, vol.GetId()); err == nil {
+			e, err = x.ofVolume(ctx, vol, listed, previous)
+		}
+	}
+	if err == nil && e.LostBackupId != "" && previous.GetLostBackupId() == "" {
+		x.outdated.Store(true) // the catalog may still have it as a good one
+	}
+	return e, err
+}
+
 // ofVolume fails only if the target is unavailable. Any other error may concern this volume alone.
-func (x examination) ofVolume(ctx context.Context, oldestFirst []backup.Backup, last *metapb.ScheduledJob, previous *metapb.BackupEvidence) (*metapb.BackupEvidence, error) {
-	e := &metapb.BackupEvidence{LastBackupId: last.GetBackupId()}
+func (x *examination) ofVolume(ctx context.Context, vol *metapb.Volume, oldestFirst []backup.Backup, previous *metapb.BackupEvidence) (*metapb.BackupEvidence, error) {
+	var last *metapb.ScheduledJob
+	if state := vol.GetSchedules().GetBackup(); state.GetTarget() == x.name {
+		last = state.GetLast()
+	}
+	e, lost := &metapb.BackupEvidence{LastBackupId: last.GetBackupId()}, backup.Backup{}
+	hasLast := slices.ContainsFunc(oldestFirst, func(b backup.Backup) bool { return b.ID == e.LastBackupId && b.Good() })
 	for _, b := range slices.Backward(oldestFirst) {
-		err := block.ErrCorrupt
+		err := block.ErrNotFound
 		if b.Good() {
 			err = x.look(ctx, b.ID, e, previous)
+		} else if b.State == backup.Finished || b.State == backup.Unreadable && backup.IsOfVolume(b.ID, vol.GetId()) {
+			err = block.ErrCorrupt
 		}
 		switch {
-		case errors.Is(err, block.ErrCorrupt):
-			e.LostBackupId = cmp.Or(e.LostBackupId, b.ID)
+		case errors.Is(err, block.ErrCorrupt) && lost.ID == "":
+			lost = b
 			continue
-		case errors.Is(err, block.ErrNotFound): // it was deleted after the listing
+		case errors.Is(err, block.ErrCorrupt), errors.Is(err, block.ErrNotFound):
+			hasLast = hasLast && b.ID != e.LastBackupId
 			continue
 		case errors.Is(err, block.ErrUnavailable), ctx.Err() != nil:
 			return nil, cmp.Or(err, ctx.Err())
 		case err != nil:
 			e.Error = message(err)
 		}
-		e.BackupId, e.TakenAt = b.ID, b.TakenAt.UnixNano()
+		if e.BackupId, e.TakenAt = b.ID, b.TakenAt.UnixNano(); b.TakenAt.Equal(lost.TakenAt) { // its job has stored the snapshot again
+			lost = backup.Backup{}
+		}
 		break
 	}
-	if e.BackupId != e.LastBackupId && e.TakenAt <= last.GetStartedAt() {
-		e.LostBackupId = cmp.Or(e.LostBackupId, e.LastBackupId)
-	}
-	if e.BackupId == "" && e.LostBackupId == "" {
-		return nil, nil
+	if e.LostBackupId = lost.ID; !hasLast && e.TakenAt <= last.GetStartedAt() {
+		e.LostBackupId = cmp.Or(lost.ID, e.LastBackupId)
 	}
 	return e, nil
 }
 
 // look records in e when the target has shown a backup's objects, and the state of the backup's scrub.
-func (x examination) look(ctx context.Context, id string, e, previous *metapb.BackupEvidence) error {
+func (x *examination) look(ctx context.Context, id string, e, previous *metapb.BackupEvidence) error {
 	if !x.check && previous.GetBackupId() == id && previous.GetError() == "" {
 		e.SeenAt, e.ScrubBeganAt, e.Verified = previous.GetSeenAt(), previous.GetScrubBeganAt(), previous.GetVerified()
 		return nil
 	}
-	began := x.clock()
+	began := x.Clock()
 	scrub, err := x.target.Check(ctx, id, x.turn)
 	if err == nil {
 		e.SeenAt, e.ScrubBeganAt, e.Verified = began.UnixNano(), scrub.BeganAt.UnixNano(), scrub.Verified

@@ -178,7 +178,7 @@ func (c *expiryCase) backUp(vol *metapb.Volume, hour int) backup.Backup {
 	about := backupAt(time.Unix(int64(hour)*3600, 0)).Snapshot
 	about.ClusterID, about.VolumeID, about.SnapshotID, about.GroupID = "c", vol.Id, fmt.Sprint(hour), fmt.Sprint(hour)
 	about.Size, about.BlockSize = 4096, 4096
-	return testkit.Must(c.target.Create(c.Context(), about, emptySource{}, backup.CreateOptions{}))
+	return testkit.Must(c.target.Create(c.Context(), about, oneBlock{}, backup.CreateOptions{}))
 }
 
 // obstruct makes calls fail in a directory of a backup's volume, until the job has ended.

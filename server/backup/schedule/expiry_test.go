@@ -32,7 +32,7 @@ func retain(stored []backup.Backup, b backup.Backup, p metapb.SchedulePolicy) []
 
 func goodIDs(list []backup.Backup) (ids []string) {
 	for _, b := range list {
-		if isGood(&b) {
+		if b.Good() {
 			ids = append(ids, b.ID)
 		}
 	}

@@ -131,8 +131,8 @@ func (r *runner) oneBeginnerPerGroup(v *metadata.View, kind metapb.ScheduleKind,
 }
 
 // beginner chooses the job that begins a group's snapshot, and so gives the others its timing. A
-// volume that has failed waits for one whose last job succeeded. If that job left it out, the other
-// volume runs early, so that the group is whole again without becoming overdue.
+// volume that has failed waits for one whose last job succeeded, unless its own backup is lost. If
+// that job left it out, the other volume runs early, so that the group is soon whole again.
 func beginner(v *metadata.View, kind metapb.ScheduleKind, present []*metapb.Volume, due []dueJob) (dueJob, bool) {
 	healthy := slices.DeleteFunc(slices.Clone(present), func(vol *metapb.Volume) bool {
 		state := vol.GetSchedules().Of(kind)
@@ -144,7 +144,7 @@ func beginner(v *metadata.View, kind metapb.ScheduleKind, present []*metapb.Volu
 				return dueJob{other, d.since}, true
 			}
 		}
-		if len(healthy) == 0 || d.vol.GetSchedules().Of(kind).GetFailure() == nil {
+		if len(healthy) == 0 || d.vol.GetSchedules().Of(kind).GetFailure() == nil || d.vol.GetSchedules().Of(kind).GetLast().GetReplace() {
 			return d, true
 		}
 	}

@@ -29,6 +29,7 @@ type world struct {
 	// intercept runs at the start of each backup and restore, which fails with its error.
 	intercept func(context.Context, *metapb.Volume) error
 	unchecked bool   // skip the invariants
+	level     uint32 // of the servers
 	down      string // the id of an unavailable volume
 
 	mu    sync.Mutex
@@ -36,19 +37,23 @@ type world struct {
 	now   time.Time
 }
 
-func newWorld(t testing.TB) *world {
+func newWorld(t testing.TB) *world { return newWorldAt(t, metadata.Level) }
+
+func newWorldAt(t testing.TB, level uint32) *world {
 	// The repository stamps backups with the real time, which the fake clock must not be behind.
-	w := &world{TB: t, state: metadata.New(), now: time.Now().Add(24 * time.Hour).Truncate(24 * time.Hour)}
+	w := &world{TB: t, level: level, state: metadata.New(), now: time.Now().Add(24 * time.Hour).Truncate(24 * time.Hour)}
 	w.targets = targets.Set{"default": w.newTarget()}
 	w.must(&metapb.Command{Kind: &metapb.Command_InitCluster{InitCluster: &metapb.InitCluster{
 		ClusterId: block.NewUUID().String(), ExtentSize: block.DefaultExtentSize, DefaultReplicas: 1,
 	}}})
-	w.must(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{
-		Node:  &metapb.Node{Name: "n1", Rack: "r1", Process: block.NewUUID().String(), FeatureLevel: metadata.Level},
-		Disks: []*metapb.Disk{{Id: block.NewUUID().String(), Capacity: 1 << 48, State: metapb.Disk_ONLINE, Reflink: true}},
-	}}})
+	w.putNode("n1", &metapb.Disk{Id: block.NewUUID().String(), Capacity: 1 << 48, State: metapb.Disk_ONLINE, Reflink: true})
 	w.newLeader()
 	return w
+}
+
+func (w *world) putNode(name string, disks ...*metapb.Disk) {
+	node := &metapb.Node{Name: name, Rack: "r1", Process: block.NewUUID().String(), FeatureLevel: w.level}
+	w.must(&metapb.Command{Kind: &metapb.Command_PutNode{PutNode: &metapb.PutNode{Node: node, Disks: disks}}})
 }
 
 func (w *world) newTarget() targets.Target {
@@ -57,9 +62,17 @@ func (w *world) newTarget() targets.Target {
 
 func (w *world) newLeader() {
 	w.runner = newRunner(Config{
-		View: w.state.View, Metadata: w, Transfers: w, Clock: w.clock, Log: slog.New(slog.DiscardHandler),
-		Targets: func() (targets.Set, error) { return w.targets, nil },
+		Repositories: jobs.Repositories{Targets: func() (targets.Set, error) { return w.targets, nil }, View: w.state.View, Record: w.recordRepository},
+		Metadata:     w, Transfers: w, Clock: w.clock, Log: slog.New(slog.DiscardHandler),
 	})
+}
+
+// recordRepository does what the service does.
+func (w *world) recordRepository(_ context.Context, in *metapb.RecordRepositoryRequest) (known string, err error) {
+	if in.GetRepositoryId() != "" && w.state.View().Level() >= metadata.RepositoryLevel {
+		_, err = w.apply(&metapb.Command{Kind: &metapb.Command_RecordRepository{RecordRepository: in}})
+	}
+	return w.state.View().Repository(in.GetTarget()), err
 }
 
 func (w *world) clock() time.Time {
@@ -87,7 +100,7 @@ func (w *world) apply(c *metapb.Command) (*metapb.Volume, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	before := w.state.View()
-	c.Level, c.Time = metadata.Level, w.now.UnixNano()
+	c.Level, c.Time = w.level, w.now.UnixNano()
 	r := w.state.Apply(before.Index()+1, c)
 	if !w.unchecked {
 		for _, err := range []error{metadata.Check(w.state.View()), metadatatest.CheckTransition(before, w.state.View())} {
@@ -217,7 +230,7 @@ func (w *world) BackUp(ctx context.Context, to jobs.Target, s *metapb.Volume, la
 		SnapshotID: s.GetId(), TakenAt: time.Unix(0, s.GetCreatedAt()), Size: s.GetSize(), BlockSize: 4096, Schedule: label,
 		GroupID: s.GetSource().GetGroup().GetId(), GroupName: s.GetSource().GetGroup().GetName(), GroupSize: int(s.GetSource().GetGroup().GetSize()),
 		GroupOmitted: len(s.GetSource().GetGroup().GetOmitted()),
-	}, emptySource{}, backup.CreateOptions{Progress: func(backup.Progress) error { progress(); return nil }})
+	}, oneBlock{}, backup.CreateOptions{Progress: func(backup.Progress) error { progress(); return nil }})
 }
 
 func (w *world) Restore(ctx context.Context, _ jobs.Target, vol *metapb.Volume, _ func()) error {
@@ -248,11 +261,18 @@ func (w *world) Detach(_ context.Context, a *metapb.Attachment) error {
 	return err
 }
 
-// emptySource is a snapshot of zeros.
-type emptySource struct{}
+// oneBlock is a snapshot with one block of data. It is comparable with no other, so its backup shares
+// no object.
+type oneBlock struct{}
 
-func (emptySource) ReadAt(_ context.Context, p []byte, _ int64) error { clear(p); return nil }
-func (emptySource) Comparable(context.Context, string) (bool, error)  { return true, nil }
-func (emptySource) Changes(context.Context, string, int64) iter.Seq2[backup.Change, error] {
-	return func(func(backup.Change, error) bool) {}
+func (oneBlock) ReadAt(_ context.Context, p []byte, offset int64) error {
+	if clear(p); offset == 0 {
+		p[0] = 1
+	}
+	return nil
+}
+
+func (oneBlock) Comparable(context.Context, string) (bool, error) { return false, nil }
+func (oneBlock) Changes(context.Context, string, int64) iter.Seq2[backup.Change, error] {
+	return func(yield func(backup.Change, error) bool) { yield(backup.Change{Length: 4096}, nil) }
 }

@@ -93,13 +93,20 @@ func (e purgedExpiry) next(ctx context.Context, volume string, now time.Time) (s
 		return "", nil
 	}
 	own := slices.DeleteFunc(e.catalog.OfVolume(volume), func(b backup.Backup) bool { return b.State == backup.Unreadable })
-	age, cluster, claims := jobs.AgeIn(e.view, now), e.view.Cluster().GetClusterId(), claimsIn(own)
-	i := slices.IndexFunc(own, func(b backup.Backup) bool {
+	age, cluster := jobs.AgeIn(e.view, now), e.view.Cluster().GetClusterId()
+	expired := func(b backup.Backup) bool {
 		period, covered := e.periods[b.Schedule]
 		return covered && b.ClusterID == cluster && age(own[len(own)-1]) >= period
-	})
-	if i < 0 || slices.ContainsFunc(claims, func(claim string) bool { return e.needs(claim, own[i]) }) {
+	}
+	i := slices.IndexFunc(own, expired)
+	if i < 0 || slices.ContainsFunc(claimsIn(own), func(claim string) bool { return e.needs(claim, own[i]) }) {
 		return "", nil
+	}
+	// The damaged backups that follow the last good one go before it.
+	if j := slices.IndexFunc(own[i:], func(b backup.Backup) bool { return b.Suspect }); j > 0 && own[i].Good() && !slices.ContainsFunc(own[i+1:], backup.Backup.Good) {
+		if i += j; !expired(own[i]) {
+			return "", nil
+		}
 	}
 	b, err := e.target.Get(ctx, own[i].ID) // the catalog has only a part of the record
 	if err != nil || b.State == backup.Unreadable || age(b) < e.target.MinAge || beingRestored(e.view, b.ID) || inLastGroup(e.view, b, e.reclaimed) {
@@ -119,11 +126,8 @@ func claimsIn(list []backup.Backup) (claims []string) {
 
 // needs reports whether a restore of a claim by name still depends on a purged volume's backup.
 func (e purgedExpiry) needs(claim string, b backup.Backup) bool {
-	history := e.catalog.History(claim)
-	for _, holder := range e.holders()[claim] {
-		if !slices.ContainsFunc(history, func(h succession.Backup) bool { return h.Volume == holder && h.Finished }) {
-			return true
-		}
+	lacksOwn := func(holder string) bool {
+		return !slices.ContainsFunc(e.catalog.OfVolume(holder), func(own backup.Backup) bool { return own.Good() && own.Claim() == claim })
 	}
-	return succession.Decisive(history, b.ID)
+	return slices.ContainsFunc(e.holders()[claim], lacksOwn) || succession.Decisive(e.catalog.History(claim), b.ID)
 }

@@ -2,11 +2,13 @@ package schedule
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/backup/succession"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/jobs"
@@ -102,6 +104,15 @@ func beingRestored(v *metadata.View, id string) bool {
 // each deletion, because deletions take long and the policy may change meanwhile.
 func (a *attempt) expireBackups(ctx context.Context, target jobs.Target, newest backup.Backup) error {
 	list, err := a.listForRetention(ctx, target)
+	// No backup has just shown its objects, and a full target may lack the room to record damage.
+	for i := len(list) - 1; i >= 0 && newest.ID == "" && err == nil; i-- {
+		if b := &list[i]; b.Good() && b.VolumeID == newest.VolumeID {
+			if err = target.CheckPresent(ctx, b.ID, func(backup.Progress) error { a.progress(); return nil }); !errors.Is(err, block.ErrCorrupt) {
+				break
+			}
+			b.Suspect, err = true, nil
+		}
+	}
 	for err == nil {
 		v := a.View()
 		vol := volumeOf(v, a.vol.GetId())
@@ -115,12 +126,15 @@ func (a *attempt) expireBackups(ctx context.Context, target jobs.Target, newest 
 		if len(expired) == 0 {
 			return nil
 		}
-		oldest := expired[len(expired)-1]
-		if _, err = target.Delete(ctx, oldest, func(backup.Freed) { a.progress() }); err == nil {
-			a.Log.Info("deleted an expired backup", "volume_id", vol.GetId(), "target", p.Target, "backup_id", oldest)
+		next := expired[len(expired)-1] // the oldest, unless a damaged one could keep its space from being freed
+		if i := slices.IndexFunc(list, func(b backup.Backup) bool { return b.Suspect && slices.Contains(expired, b.ID) }); i >= 0 {
+			next = list[i].ID
+		}
+		if _, err = target.Delete(ctx, next, func(backup.Freed) { a.progress() }); err == nil {
+			a.Log.Info("deleted an expired backup", "volume_id", vol.GetId(), "target", p.Target, "backup_id", next)
 		}
 		a.progress()
-		list = slices.DeleteFunc(list, func(b backup.Backup) bool { return b.ID == oldest })
+		list = slices.DeleteFunc(list, func(b backup.Backup) bool { return b.ID == next })
 	}
 	return err
 }

@@ -76,6 +76,7 @@ type runner struct {
 	retries   map[string]retry      // of failed restores, by volume id
 	followers map[string]*follower  // by volume id
 	histories map[string]*histories // by target, for its standbys
+	failedIn  map[failure]string    // the repository that the cluster knew when a scan first saw the failure
 	sweepAt   time.Time
 	quiet     quiet // of the last scan
 }

@@ -1,6 +1,7 @@
 package schedule
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -43,6 +44,12 @@ func (q quiet) lasts(v *metadata.View, now time.Time, defined func(target string
 	return true
 }
 
+// failure identifies a failed attempt at a backup.
+type failure struct {
+	volume string
+	number uint64
+}
+
 // scan adopts changed schedules, reports missed jobs, and returns the due ones by kind. For a
 // volume that needs none of this, it only compares a few fields.
 func (r *runner) scan(ctx context.Context, v *metadata.View, now time.Time) map[metapb.ScheduleKind][]dueJob {
@@ -52,7 +59,7 @@ func (r *runner) scan(ctx context.Context, v *metadata.View, now time.Time) map[
 	}
 	r.quiet = quiet{index: v.Index(), from: now.UnixNano(), until: math.MaxInt64, targets: map[string]bool{}}
 	var steps []*metapb.ScheduleCommand
-	horizon := horizon{now, map[string]int64{}}
+	horizon, failedIn := horizon{now, map[string]int64{}}, map[failure]string{}
 	for vol := range v.Scheduled() {
 		if !metadata.Schedulable(vol) {
 			continue
@@ -76,6 +83,12 @@ func (r *runner) scan(ctx context.Context, v *metadata.View, now time.Time) map[
 				steps = append(steps, &metapb.ScheduleCommand{VolumeId: vol.GetId(), Kind: kind, Step: &metapb.ScheduleCommand_Miss_{Miss: &metapb.ScheduleCommand_Miss{}}})
 			}
 			since := dueSince(state, now)
+			if f := (failure{vol.GetId(), state.GetFailures()}); kind == backups && state.GetFailure() != nil {
+				known := "id " + v.Repository(p.Target)
+				if failedIn[f] = cmp.Or(r.failedIn[f], known); failedIn[f] != known { // `backup init` ends the pause
+					since = 0
+				}
+			}
 			if kind == backups && state.GetLast() == nil && state.GetFailure() == nil {
 				if r.quiet.targets[p.Target] = true; !defined(p.Target) {
 					since = 0 // the attempt fails, which reports a mistyped name long before the first backup
@@ -89,7 +102,7 @@ func (r *runner) scan(ctx context.Context, v *metadata.View, now time.Time) map[
 			}
 		}
 	}
-	if len(steps) > 0 {
+	if r.failedIn = failedIn; len(steps) > 0 {
 		r.quiet = quiet{}
 	}
 	r.commitAll(ctx, steps)

@@ -45,7 +45,7 @@ func TestStandbyFollowsTheNewestBackup(t *testing.T) {
 	w.check(err)
 	backUp := func(moment int64) string {
 		s := backup.Snapshot{VolumeID: "source", SnapshotID: block.NewUUID().String(), TakenAt: time.Unix(moment, 0), Size: 1 << 20}
-		b, err := repository.Create(t.Context(), s, emptySource{}, backup.CreateOptions{})
+		b, err := repository.Create(t.Context(), s, oneBlock{}, backup.CreateOptions{})
 		w.check(err)
 		return b.ID
 	}
@@ -111,7 +111,7 @@ func TestStandbyReportsTheVolumeThatHasTakenOverItsClaim(t *testing.T) {
 		b, err := repository.Create(t.Context(), backup.Snapshot{
 			VolumeID: volume, SnapshotID: block.NewUUID().String(), TakenAt: time.Unix(takenAt, 0), Size: 1 << 20,
 			ClaimNamespace: "shop", ClaimName: claim, Origin: succession.Origin{CreatedAt: time.Unix(createdAt, 0)},
-		}, emptySource{}, backup.CreateOptions{})
+		}, oneBlock{}, backup.CreateOptions{})
 		w.check(err)
 		return b.ID
 	}

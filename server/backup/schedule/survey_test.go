@@ -3,7 +3,6 @@ package schedule
 import (
 	"errors"
 	"fmt"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -19,41 +18,24 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// surveyed is a world with a Surveyor.
-type surveyed struct {
-	*world
-	surveyor *Surveyor
-	log      *strings.Builder
-}
-
-func newSurveyed(t *testing.T) surveyed {
-	w, log := newWorld(t), new(strings.Builder)
-	return surveyed{w, &Surveyor{View: w.state.View, Targets: w.runner.Targets, Clock: w.clock, Log: slog.New(slog.NewTextHandler(log, nil))}, log}
-}
-
 // wantFailure checks whether a survey has logged that it cannot delete a backup, and why.
-func (w surveyed) wantFailure(reason string) {
+func (w *surveyed) wantFailure(reason string) {
 	w.Helper()
 	if _, why, failed := strings.Cut(w.log.String(), "cannot delete"); failed != (reason != "") || !strings.Contains(why, reason) {
 		w.Errorf("want the failure %q in the log: %s", reason, w.log)
 	}
 }
 
-func (w surveyed) survey() {
-	w.skip(idleSurveyPause)
-	w.surveyor.round(w.Context())
-}
-
 // wantFindings compares the findings of a new survey, each as "VOLUME KIND".
-func (w surveyed) wantFindings(want ...string) {
+func (w *surveyed) wantFindings(want ...string) {
 	w.Helper()
 	w.survey()
 	var got []string
-	for _, f := range w.surveyor.Findings() {
+	for _, f := range w.report().GetFindings() {
 		got = append(got, fmt.Sprint(volumeOf(w.state.View(), f.GetVolumeId()).GetName(), " ", f.GetKind()))
 	}
 	if slices.Sort(got); !slices.Equal(got, want) {
-		w.Fatalf("the findings are %q, want %q: %v", got, want, w.surveyor.Findings())
+		w.Fatalf("the findings are %q, want %q: %v", got, want, w.report().GetFindings())
 	}
 }
 
@@ -73,23 +55,16 @@ func (w *world) store(vol *metapb.Volume, change func(*backup.Snapshot)) backup.
 	if change != nil {
 		change(&s)
 	}
-	return testkit.Must(testkit.Must(backup.OpenOrCreate(w.Context(), w.targets["default"].Target)).Create(w.Context(), s, emptySource{}, backup.CreateOptions{}))
+	return testkit.Must(testkit.Must(backup.OpenOrCreate(w.Context(), w.targets["default"].Target)).Create(w.Context(), s, oneBlock{}, backup.CreateOptions{}))
 }
 
-func TestSurveyFindsVolumesWithoutBackups(t *testing.T) {
+func TestSurveyFindsVolumesThatDroppedOut(t *testing.T) {
 	w := newSurveyed(t)
-	w.setPolicy("ci", metapb.NoSchedule, 0)
-	w.addClaim("ci", "of a namespace that opted out", nil)
 	w.create("opted out", &metapb.Policy{BackupPolicy: metapb.Policy_NO_BACKUP_POLICY})
 	w.create("scheduled", &metapb.Policy{BackupSchedule: "@monthly"})
-	w.add(&metapb.CreateVolume{Name: "loading", Load: &metapb.Load{Origin: "an image"}})
-	w.addClaim("shop", "temporary", nil).ClaimState = &metapb.ClaimState{Temporary: true}
-	w.unchecked = true
-	db, manual := w.addClaim("shop", "db", nil), w.create("manual", nil)
+	db := w.addClaim("shop", "db", nil)
 	w.add(&metapb.CreateVolume{Name: "snapshot", Source: db.GetId(), Snapshot: true})
-	w.wantFindings("db NO_BACKUP", "manual NO_BACKUP")
-
-	w.store(manual, nil)
+	w.store(w.create("manual", nil), nil)
 	w.setPolicy("shop", "1h", 0)
 	w.wantFindings()
 	w.passHours(1)
@@ -98,8 +73,6 @@ func TestSurveyFindsVolumesWithoutBackups(t *testing.T) {
 
 	w.check(os.Rename(w.targets["default"].URL, w.targets["default"].URL+".unmounted"))
 	w.wantFindings("db DROPPED_OUT")
-	clear(w.targets)
-	w.wantFindings()
 }
 
 func TestSurveyTriesTheRestoreByName(t *testing.T) {
@@ -116,7 +89,7 @@ func TestSurveyTriesTheRestoreByName(t *testing.T) {
 	w.wantFindings("empty OTHER_VOLUME")
 	w.passHours(1)
 	w.wantFindings("empty REFUSED")
-	if refusal := w.surveyor.Findings()[0].GetRefusal(); !strings.Contains(refusal, old.GetId()) || !strings.Contains(refusal, "restoreIgnore") {
+	if refusal := w.report().GetFindings()[0].GetRefusal(); !strings.Contains(refusal, old.GetId()) || !strings.Contains(refusal, "restoreIgnore") {
 		t.Errorf("the refusal is %q", refusal)
 	}
 	w.changePolicy(&metapb.SetBackupPolicyRequest{ExpirePurged: new(int64(time.Hour))})
@@ -131,17 +104,18 @@ func TestSurveyPauses(t *testing.T) {
 	w := newSurveyed(t)
 	surveysAfter := func(d time.Duration, want bool) {
 		t.Helper()
-		w.skip(d)
-		if w.surveyor.round(t.Context()); w.surveyor.endedAt.Equal(w.now) != want {
+		if w.wait(d); (w.report().GetSurveyedAt() == w.now.UnixNano()) != want {
 			t.Fatalf("after %v, a survey is %t", d, !want)
 		}
 	}
 	surveysAfter(0, true)
-	surveysAfter(idleSurveyPause-time.Second, false)
+	surveysAfter(checkEvery-time.Second, false)
 	surveysAfter(time.Second, true)
 	w.create("db", nil)
 	surveysAfter(minSurveyPause-time.Second, false)
 	surveysAfter(time.Second, true)
+	w.tick()
+	surveysAfter(minSurveyPause, false)
 }
 
 func TestPolicySkipsTemporaryClaimsOnlyOnRequest(t *testing.T) {
@@ -163,7 +137,7 @@ func TestPolicySkipsTemporaryClaimsOnlyOnRequest(t *testing.T) {
 // purgedCase is a volume with three backups of a policy that expires those of purged volumes after
 // a day. Unless a row says otherwise, the volume is then purged, and two days pass.
 type purgedCase struct {
-	surveyed
+	*surveyed
 	db    *metapb.Volume
 	list  []backup.Backup
 	purge func()
@@ -173,7 +147,7 @@ type purgedCase struct {
 
 // untilLastIs returns the wait after which the next survey finds the last backup at an age.
 func (c *purgedCase) untilLastIs(age time.Duration) time.Duration {
-	return c.list[2].TakenAt.Add(age - idleSurveyPause).Sub(c.now)
+	return c.list[2].TakenAt.Add(age - checkEvery).Sub(c.now)
 }
 
 func (c *purgedCase) setMinAge(age time.Duration) {
@@ -182,7 +156,7 @@ func (c *purgedCase) setMinAge(age time.Duration) {
 	c.targets["default"] = guarded
 }
 
-func (w surveyed) beforeView(do func()) {
+func (w *surveyed) beforeView(do func()) {
 	w.surveyor.View = func() *metadata.View { do(); return w.state.View() }
 }
 
@@ -192,6 +166,7 @@ func (w *world) record(b backup.Backup, kind string) string {
 }
 
 func (w *world) damage(b backup.Backup) {
+	w.removeSummary(b)
 	w.check(errors.Join(os.WriteFile(w.record(b, "manifest"), []byte("x"), 0o600), os.WriteFile(w.record(b, "start"), []byte("x"), 0o600)))
 }
 
@@ -241,8 +216,9 @@ func TestExpiryOfPurgedVolumes(t *testing.T) {
 		}, 2},
 		"one is deleted during the survey": {func(c *purgedCase) {
 			c.fails = "not found"
+			watch := c.watch("default")
 			c.beforeView(func() {
-				if c.surveyor.catalogs != nil {
+				if len(watch.catalog.Volumes()) > 0 {
 					c.check(os.RemoveAll(c.record(c.list[0], "start")))
 				}
 			})
@@ -264,9 +240,17 @@ func TestExpiryOfPurgedVolumes(t *testing.T) {
 			c.store(c.db, func(s *backup.Snapshot) { s.ClusterID, s.Schedule, s.ClaimName = "other", c.list[0].Schedule, "other" })
 		}, 1},
 		"the claim's new volume has no backup": {func(c *purgedCase) { c.addOrders("new") }, 3},
-		"its backup is unfinished": {func(c *purgedCase) {
-			c.check(os.Remove(c.record(c.store(c.addOrders("new"), nil), "manifest")))
+		"its backup is unfinished":             {func(c *purgedCase) { c.unfinish(c.store(c.addOrders("new"), nil)) }, 3},
+		"its backup is suspect":                {func(c *purgedCase) { c.skip(time.Minute); c.suspect(c.store(c.addOrders("new"), nil)) }, 3},
+		"its backup lacks an object": {func(c *purgedCase) {
+			c.skip(time.Minute)
+			c.removeObjects(c.store(c.addOrders("new"), nil))
 		}, 3},
+		"the last is suspect": {func(c *purgedCase) { c.check(os.WriteFile(c.record(c.list[2], "suspect"), nil, 0o600)) }, 0},
+		"a later one made by hand is suspect": {func(c *purgedCase) {
+			c.skip(time.Minute)
+			c.check(os.WriteFile(c.record(c.store(c.db, nil), "suspect"), nil, 0o600))
+		}, 2},
 		"the claim's new volume is temporary": {func(c *purgedCase) {
 			c.changePolicy(&metapb.SetBackupPolicyRequest{SkipTemporary: new(true)})
 			vol := c.addOrders("new")

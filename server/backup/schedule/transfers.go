@@ -40,10 +40,11 @@ func (t *ClusterTransfers) Restore(ctx context.Context, from jobs.Target, volume
 // Apply implements Transfers.
 func (t *ClusterTransfers) Apply(ctx context.Context, from jobs.Target, volume *metapb.Volume, backupID string, progress func()) error {
 	job := &metapb.BackupJob{Kind: &metapb.BackupJob_Fill_{Fill: &metapb.BackupJob_Fill{VolumeId: volume.GetId(), BackupId: backupID}}}
-	return t.server.Dispatch(ctx, from, job, func(*metapb.BackupJobUpdate) error {
-		progress()
-		return nil
-	})
+	return t.server.Dispatch(ctx, from, job, onUpdate(progress))
+}
+
+func onUpdate(do func()) jobs.Send {
+	return func(*metapb.BackupJobUpdate) error { do(); return nil }
 }
 
 // FailRestore implements Transfers.

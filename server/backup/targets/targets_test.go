@@ -29,6 +29,7 @@ targets:
     credentials-file: offsite.credentials
     key-file: keys/offsite
     min-age: 14d
+    scrub-interval: 0
 `
 
 func read(t *testing.T, dir, text string) (Set, error) {
@@ -41,11 +42,11 @@ func read(t *testing.T, dir, text string) (Set, error) {
 func TestRead(t *testing.T) {
 	dir := t.TempDir()
 	want := Set{
-		"default": {backup.Target{URL: "/mnt/backups", Init: true}, 7 * 24 * time.Hour},
+		"default": {backup.Target{URL: "/mnt/backups", Init: true}, 7 * 24 * time.Hour, backup.DefaultScrubInterval},
 		"offsite": {backup.Target{
 			URL: "s3://acme-backups/prod", Endpoint: "https://s3.example.com", Region: "eu-1", Addressing: "virtual",
 			CAFile: "/etc/ca.crt", CredentialsFile: filepath.Join(dir, "offsite.credentials"), KeyFile: filepath.Join(dir, "keys/offsite"),
-		}, 14 * 24 * time.Hour},
+		}, 14 * 24 * time.Hour, 0},
 	}
 	for name, text := range map[string]string{
 		"plain":            sample,
