@@ -136,7 +136,7 @@ func (s *primaryAPI) Propose(ctx context.Context, in *metapb.ProposeRequest) (*m
 	}
 	s.mover.Committed(v, f)
 	if markOut := f.GetMarkOut(); markOut != nil && !markOut.GetFull() {
-		s.nodes.MarkedOut(query.Disk(v, markOut.GetDiskId()).GetNode())
+		s.prober.MarkedOut(v.Node(query.Disk(v, markOut.GetDiskId()).GetNode()))
 	}
 	if f.GetTakeover() != nil || f.GetMarkOut() != nil {
 		s.events.endInheritedBlockages(ctx, vol.GetId())

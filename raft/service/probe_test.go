@@ -118,6 +118,26 @@ func TestDeadPrimaryIsNoticedAtOnce(t *testing.T) {
 	}
 }
 
+// The replicas of a dead node do not resync, though its last heartbeat is recent.
+func TestMarkOutRevealsADeadNode(t *testing.T) {
+	t.Parallel()
+	w, disks, all, v := mates(t, 3)
+	p := w.serve(v, "n2", disks...)
+	all[2].server.Stop()
+	testkit.Check(t, p.markOut(disks[2], false))
+	testkit.Succeeds(t, 10*time.Second, func() error {
+		for _, d := range testkit.Must(w.ListDisks(t.Context(), &metapb.ListDisksRequest{})).GetDisks() {
+			if (d.GetImpairment() == metapb.Disk_UNREACHABLE) != (d.GetNode() == "n3") {
+				return errors.New("only the disk of n3 should be unreachable")
+			}
+		}
+		return nil
+	})
+	w.wantCauses("NodeUnreachable 1/0")
+	w.beat(disks...)
+	w.wantCauses("Resync 1/0")
+}
+
 // A server that did not reach the primary need not wait until that counts as silent.
 func TestWhoDidNotReachThePrimaryTakesItsPlace(t *testing.T) {
 	t.Parallel()

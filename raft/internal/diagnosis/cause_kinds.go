@@ -7,6 +7,7 @@ const (
 	noQuorum causeKind = iota
 	rackDown
 	nodeDown
+	nodeMissing
 	diskAwaited
 	diskFailed
 	diskHung
@@ -69,6 +70,7 @@ func (k causeKind) about() (name, several string) {
 		noQuorum:         {"NoQuorum"},
 		rackDown:         {"RackDown", "racks are down"},
 		nodeDown:         {"NodeDown", "nodes are down"},
+		nodeMissing:      {"NodeUnreachable", "nodes do not answer"},
 		diskAwaited:      {"DiskFailed", "disks have not rejoined since the quorum recovery"},
 		diskFailed:       {"DiskFailed", "disks have failed"},
 		diskHung:         {"DiskHung", "disks are hung"},

@@ -143,6 +143,10 @@ func (d *diagnoser) leavingDisk(disk *metapb.Disk, x *metapb.Condition, empty bo
 func (d *diagnoser) root(r replica) *cause {
 	disk := d.disks[r.disk]
 	switch {
+	case r.resyncs && !disk.Impaired() && d.Nodes.Missing(disk.GetNode()):
+		c := d.ofNode(nodeMissing, disk.GetNode())
+		c.problem, c.nextStep = "The node is unreachable, so its replicas miss writes.", "Check that `gabion server` runs on it. Keep the other nodes running."
+		return c
 	case r.resyncs && !disk.Impaired():
 		return d.resync(disk.GetNode())
 	case !r.reachable || disk.Impaired() || placement.Leaves(disk):

@@ -168,13 +168,13 @@ func (in *Input) leftToMove() map[string]metadata.Content {
 }
 
 // ShownDisks adds derived fields to disks: the extent groups left to move, and the problem of a
-// disk whose node is down or that is impaired.
+// disk whose node is down or missing, or that is impaired.
 func (in *Input) ShownDisks(list []*metapb.Disk) []*metapb.Disk {
 	contents := in.leftToMove()
 	for i, d := range list {
 		node := d.GetNode()
 		down := node != "" && d.GetProblem() == "" && !in.Nodes.ShownUp(in.View, node)
-		if !down && !placement.Leaves(d) && !d.Impaired() {
+		if !down && !placement.Leaves(d) && !d.Impaired() && !in.Nodes.Missing(node) {
 			continue
 		}
 		d = proto.CloneOf(d)
@@ -182,6 +182,8 @@ func (in *Input) ShownDisks(list []*metapb.Disk) []*metapb.Disk {
 			d.Problem, d.Impairment = "node "+node+" is down", metapb.Disk_IMPAIRMENT_UNSPECIFIED
 		} else if d.Impaired() {
 			d.Problem = impairmentProblem(d)
+		} else if in.Nodes.Missing(node) {
+			d.Problem, d.Impairment = cmp.Or(d.GetProblem(), "node "+node+" does not answer"), metapb.Disk_UNREACHABLE
 		}
 		list[i] = d
 	}

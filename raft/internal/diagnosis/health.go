@@ -180,7 +180,7 @@ func (h *Health) redundancy(l metadata.Layout, replicas []replica) metapb.Volume
 	for _, r := range replicas {
 		switch {
 		case r.available():
-		case r.resyncs, moving && l.Move.GetFromDisk() == r.disk:
+		case r.resyncs && !h.Nodes.Missing(h.disks[r.disk].GetNode()), moving && l.Move.GetFromDisk() == r.disk:
 			state = metapb.VolumeHealth_RESYNCING
 		default:
 			return metapb.VolumeHealth_DEGRADED

@@ -45,6 +45,7 @@ type nodeRecord struct {
 	back   time.Time // when it last returned from being down; zero: never
 
 	markedOut bool // a replica on it was marked out since its last sign of life
+	missing   bool // and it then failed a probe
 	stopped   bool // it announced a clean stop, and has sent no heartbeat since
 	returns   interruptions
 	freezes   interruptions // as the node itself reports them
@@ -122,6 +123,9 @@ func (o *Observations) StillDown(v *metadata.View, node string) bool {
 func (o *Observations) ShownUp(v *metadata.View, node string) bool {
 	return o.Up(node) && (!o.StillDown(v, node) || node == o.self)
 }
+
+// Missing reports whether a node has failed the probe of Prober.MarkedOut. Only reports use it.
+func (o *Observations) Missing(node string) bool { return o.record(node).missing }
 
 // ShownNodes returns the registered nodes as reports show them.
 func (o *Observations) ShownNodes(v *metadata.View) []*metapb.Node {

@@ -76,7 +76,7 @@ func (t *Tracker) Heard(v *metadata.View, node string, disks []*metapb.Disk) {
 	if known && !rec.stopped && (!t.isUp(rec) || rec.markedOut && t.clock().Sub(rec.seen) >= missedBeat) {
 		rec.returns.add(t.clock())
 	}
-	rec.seen, rec.heard, rec.silent, rec.markedOut = t.clock(), true, false, false
+	rec.seen, rec.heard, rec.silent, rec.markedOut, rec.missing = t.clock(), true, false, false, false
 	t.records[node] = rec
 	for _, d := range disks {
 		if known := query.Disk(v, d.GetId()); known.GetNode() == node {
@@ -150,10 +150,6 @@ func (t *Tracker) probeAnswered(node string) {
 	t.update(node, func(r *nodeRecord) { r.probed = t.clock() })
 }
 
-// MarkedOut records that a primary gave up waiting for a replica on a node. If the node turns out
-// to have been silent, that was an interruption, even one too short to count as an outage.
-func (t *Tracker) MarkedOut(node string) { t.update(node, func(r *nodeRecord) { r.markedOut = true }) }
-
 // Stopped records that a node's server stops on request, so that its return is no interruption.
 func (t *Tracker) Stopped(node string) { t.update(node, func(r *nodeRecord) { r.stopped = true }) }
 
@@ -211,15 +207,8 @@ func (p *Prober) AnswersSince(ctx context.Context, v *metadata.View, node string
 		return p.Nodes.Up(node)
 	}
 	done := p.inFlight.DoChan(node, func() (any, error) {
-		ctx, cancel := context.WithTimeout(p.Lifetime, ProbeTimeout)
-		defer cancel()
-		began, halfway := p.Nodes.clock(), time.Now().Add(ProbeTimeout/2)
-		err := p.Probe(ctx, p.View().Node(node))
-		switch {
-		case err == nil:
-			p.Nodes.probeAnswered(node)
-		case p.LastRaftAnswer(node).After(halfway): // too busy for a new connection, but alive
-		case p.Lifetime.Err() == nil && p.Nodes.ProbeFailed(node, began):
+		began := p.Nodes.clock()
+		if err := p.fails(p.View().Node(node)); err != nil && p.Nodes.ProbeFailed(node, began) {
 			p.Log.Info("node did not answer a probe; other nodes may take over its volumes", "node", node, "err", err)
 		}
 		return nil, nil
@@ -229,6 +218,36 @@ func (p *Prober) AnswersSince(ctx context.Context, v *metadata.View, node string
 	case <-ctx.Done():
 	}
 	return p.Nodes.Up(node)
+}
+
+// fails probes a node, and returns an error unless there is a sign that the node is alive.
+func (p *Prober) fails(n *metapb.Node) error {
+	ctx, cancel := context.WithTimeout(p.Lifetime, ProbeTimeout)
+	defer cancel()
+	halfway := time.Now().Add(ProbeTimeout / 2)
+	switch err := p.Probe(ctx, n); {
+	case err == nil:
+		p.Nodes.probeAnswered(n.GetName())
+	case p.LastRaftAnswer(n.GetName()).After(halfway): // too busy for a new connection, but alive
+	case p.Lifetime.Err() == nil:
+		return err
+	}
+	return nil
+}
+
+// MarkedOut records that a primary gave up waiting for a replica on a node. If the node turns out
+// to have been silent, that was an interruption, even one too short to count as an outage.
+// It also probes the node, so that reports do not say that a dead node resyncs.
+func (p *Prober) MarkedOut(n *metapb.Node) {
+	node, first := n.GetName(), false
+	p.Nodes.update(node, func(r *nodeRecord) { first, r.markedOut = !r.markedOut, true })
+	if first && node != p.Nodes.self && n.GetMetadataAddress() != "" {
+		go func() {
+			if p.fails(n) != nil {
+				p.Nodes.update(node, func(r *nodeRecord) { r.missing = r.markedOut })
+			}
+		}()
+	}
 }
 
 // Probe returns nil if the registered server of a node answers.
