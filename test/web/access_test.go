@@ -42,6 +42,8 @@ func (p *tab) inspect(state string) {
 func testThemes(t *testing.T, s *site, b *browser) {
 	p := b.open(t, s, s.ui, "")
 	p.tour(s.id(t, "db"), p.inspect)
+	p.resize(360, 900)
+	p.checkTabsAreApart()
 	p.resize(420, 900)
 	p.tour(s.id(t, "db"), func(view string) { p.inspect("narrow-" + view) })
 }
@@ -101,7 +103,7 @@ func testKeyboard(t *testing.T, s *site, b *browser) {
 	p.await(focused(first))
 
 	p.press(kb.Enter)
-	p.await("dialog#volume[open]:focus-within #volume-name", first)
+	p.await("dialog#volume[open]:focus-within #volume-name", "mq/b")
 	p.checkTabOrder("#volume")
 	p.press(kb.Escape)
 	p.awaitCount("dialog#volume[open]", 0)

@@ -135,7 +135,7 @@ func (p *tab) click(selector string) {
 	at := call[[2]float64](p, `s => {
 		const element = document.querySelector(s);
 		element.scrollIntoView({block: "center", inline: "nearest", behavior: "instant"});
-		const box = element.getBoundingClientRect();
+		const [box] = element.getClientRects(); // a link may wrap
 		return [box.x + box.width / 2, box.y + box.height / 2];
 	}`, selector)
 	run(p, chromedp.MouseClickXY(at[0], at[1]))

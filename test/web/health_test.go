@@ -57,13 +57,16 @@ func testTopology(t *testing.T, s *site, b *browser) {
 	p.showVolume(db.GetVolume().GetId())
 	p.awaitCount("#replicas [data-replica]", 3)
 	for i, m := range db.GetReplicas() {
-		p.await(fmt.Sprintf("#replicas [data-replica=%q]", m.GetDiskId()), db.GetPlaces()[i].GetNode())
+		row := fmt.Sprintf("#replicas [data-replica=%q]", m.GetDiskId())
+		p.await(row, db.GetPlaces()[i].GetNode())
+		p.await(row+" td:nth-last-child(3)", "s") // the probe's latency, although the volume is idle
 	}
 }
 
 // One tab follows a server from its death through its resync to health.
 func testOutage(t *testing.T, s *site, b *browser) {
 	victim, id := s.Servers[2], s.id(t, "db")
+	s.createVolume(t, "unplaced", "shop", "unplaced")
 	p := b.open(t, s, s.ui, "")
 	p.await(healthy)
 
@@ -75,14 +78,30 @@ func testOutage(t *testing.T, s *site, b *browser) {
 			testkit.Check(t, victim.Launch())
 		}
 	})
+	// A write makes the primary mark the replica out, long before the heartbeats time out.
+	call[bool](p, `s => {
+		new MutationObserver(() => window.resynced ||= !!document.querySelector(s)).observe(document.body, {subtree: true, childList: true});
+		return true;
+	}`, "[data-server][data-state=resyncing], #causes [data-kind=Resync]")
+	s.fill(t, "db", "worker-1", mib)
 	p.await(serverIn("down", victim.Node))
 	p.await("#causes li:first-child[data-kind=NodeDown]", victim.Node, "shop/data-postgres-0")
+	if call[bool](p, `() => window.resynced === true`) {
+		t.Error("the page showed a resync of the dead server")
+	}
 	p.awaitCount(serverIn("down", victim.Node)+" [data-disk][data-state=unreachable]", 2)
 	p.awaitCount("#racks [data-server][data-state=up]", 2)
 	p.awaitCount(healthy, 0)
 	s.fill(t, "db", "worker-1", dbBytes)
 	p.inspect("down")
-	p.show("volumes")
+	p.click("#causes li[data-kind=NodeDown] [data-key=Affects] a")
+	p.await("#volumes-on", "node "+victim.Node)
+	p.await(volumeRow(id))
+	p.awaitCount(volumeRow(s.id(t, "unplaced")), 0)
+	p.click("#volumes-on a")
+	p.await(volumeRow(s.id(t, "unplaced")))
+	p.search("#search", victim.Node)
+	p.awaitCount(volumeRow(s.id(t, "unplaced")), 0)
 	p.click("#health-filter [data-health=degraded]")
 	p.await(volumeRow(id) + "[data-health=degraded]")
 	p.inspect("degraded")
@@ -142,11 +161,19 @@ func (s *site) faults(t *testing.T, server int, method, body string) {
 func testNoQuorum(t *testing.T, s *site, b *browser) {
 	p := b.open(t, s, s.ui, "")
 	p.awaitCount("#racks [data-key=role]", 1)
+	id := s.id(t, "db")
+	p.show("volumes")
+	p.await(volumeRow(id), "Healthy")
 	func() {
 		for i := range s.Servers {
 			s.faults(t, i, http.MethodPost, `{"point":"metadata.read","error":"unavailable"}`)
 			defer s.faults(t, i, http.MethodDelete, "")
 		}
+		p.await("#view-volumes .problem", "no leader", "This data is from")
+		p.await(volumeRow(id)+"[data-health=unknown]", "?/3")
+		p.await("#health-filter [data-health=blocked]", "?")
+		p.inspect("old-volumes")
+		p.show("overview")
 		p.await("#figures [data-key=Servers]", "Unknown")
 		p.await("#figures [data-key=Metadata]", "No leader")
 		p.awaitCount("#racks.stale .server[data-state=unknown]", len(s.Servers))

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"strings"
 	"testing"
 
@@ -47,8 +48,8 @@ func testMarkupStaysText(t *testing.T, s *site, b *browser) {
 	awaitText(volumeRow(id), scriptName, consumerName, claimName)
 	p.inspect("list")
 	p.showVolume(id)
-	awaitText("#volume-name", scriptName)
-	awaitText("#volume", consumerName, claimName)
+	awaitText("#volume-name", claimName)
+	awaitText("#volume", consumerName, scriptName)
 	awaitText("#snapshots", snapshotName)
 	awaitText("#backups [data-backup]")
 	p.inspect("details")
@@ -59,6 +60,30 @@ func testMarkupStaysText(t *testing.T, s *site, b *browser) {
 func testNoSecretsWithAdminCredentials(t *testing.T, s *site, b *browser) {
 	p := b.open(t, s, s.startUI(t, "admin:browser"), "")
 	p.tour(s.id(t, "db"), func(string) {})
+}
+
+func testNewPassword(t *testing.T, s *site, b *browser) {
+	file := s.path("password")
+	setPassword := func(password string) { testkit.Check(t, os.WriteFile(file, []byte(password), 0o600)) }
+	const first, second = "the-first-password", "the-second-password"
+	setPassword(first)
+	u := s.runUI(t, s.ui.credentials, "127.0.0.1:0", "--password-file", file)
+	// A headless browser has no prompt, but its tabs share the password that a URL gave one of them.
+	run(b.newTab(t), chromedp.Navigate(fmt.Sprintf("http://anyone:%s@%s/icon.svg", first, u.address())))
+	p := b.open(t, s, u, "#/volumes")
+	p.await(healthy)
+
+	p.expectFailedRequests()
+	setPassword(second)
+	p.await("#stale", "The password has changed")
+	p.inspect("login")
+	// The button reloads the page, which makes the browser prompt. The audit needs the first document.
+	call[bool](p, `() => {
+		navigation.onnavigate = e => { e.preventDefault(); document.body.dataset.navigation = e.navigationType; };
+		return true;
+	}`)
+	p.click("#stale button")
+	p.await("body[data-navigation=reload]")
 }
 
 // tour visits every view and the details of the volume db, and calls visit when each has loaded.

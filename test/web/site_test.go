@@ -16,6 +16,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
@@ -39,7 +40,13 @@ func newSite(t *testing.T, dir string, servers int, diskSize int64, flags ...str
 	key := rand.Text()
 	s.secrets[key] = "the backup key"
 	testkit.Check(t, os.WriteFile(s.path("key"), []byte(key), 0o600))
-	targets := fmt.Sprintf("targets:\n  default: {url: %q, init: true, key-file: key}\n", s.path("backups"))
+	testkit.Check(t, os.WriteFile(s.path("s3"), []byte("[default]\naws_access_key_id = a\naws_secret_access_key = b\n"), 0o600))
+	// The listener of the target hung never accepts a connection.
+	targets := fmt.Sprintf(`targets:
+  default: {url: %q, init: true, key-file: key}
+  spare: {url: %q, init: true}
+  hung: {url: "s3://bucket/prefix", endpoint: "http://%s", region: test, credentials-file: s3}
+`, s.path("backups"), s.path("spare"), loopback.Listen(t).Addr())
 	testkit.Check(t, os.WriteFile(s.path("targets.yaml"), []byte(targets), 0o600))
 
 	s.Cluster = rig.New(rig.Spec{

@@ -29,6 +29,8 @@ func testSpaceAndDeletedVolumes(t *testing.T, s *site, b *browser) {
 
 	p.await("#figures .kinds", "iB live", "3GiB reserved", "MiB reclaimable", "GiB free")
 	p.awaitCount("#figures [role=meter] > span", 3)
+	p.await("#figures [data-key=Space] b", "GiB") // the volumes use less than 1 GiB
+	p.awaitNumber("#figures [role=meter]", "aria-valuenow", 25, 50)
 	for _, m := range old.GetReplicas() {
 		p.await(fmt.Sprintf("[data-disk=%q]", m.GetDiskId()), "MiB live", "0B reserved", "100MiB reclaimable", "GiB free")
 	}
@@ -36,7 +38,15 @@ func testSpaceAndDeletedVolumes(t *testing.T, s *site, b *browser) {
 
 	p.click(`#figures a[href="#/deleted"]`)
 	row := fmt.Sprintf("[data-deleted=%q]", old.GetVolume().GetId())
-	p.await(row, name, "<i class=injected>/cart", "300MiB")
+	p.await(row, name, "<i class=injected>/cart", "1GiB", "300MiB", "24 h left")
+	p.await("#retention", "for 24 h")
+	off := call[string](p, `async () => {
+		(await import("./deleted.js")).drawRetention(0);
+		return document.querySelector("#retention").innerText;
+	}`)
+	if !strings.Contains(off, "--delete-retention is 0") {
+		t.Errorf("without retention, the view says %q", off)
+	}
 	p.awaitCount(row+" time", 2)
 	p.awaitCount(".injected", 0)
 	inspect("deleted")
@@ -49,4 +59,17 @@ func testSpaceAndDeletedVolumes(t *testing.T, s *site, b *browser) {
 	p.awaitCount(row, 0)
 	p.show("volumes")
 	p.await(volumeRow(old.GetVolume().GetId()), name)
+
+	// The command also works once another volume has the name.
+	s.cli(t, "volume", "delete", name)
+	s.createVolume(t, name, "shop", "successor")
+	p.show("deleted")
+	p.await(row+" code", "--name")
+	p.checkFlagsStayWhole(row + " .note:has(code)")
+	inspect("renamed")
+	command := strings.Fields(p.texts(row + " code")[0])
+	s.cli(t, command[1:]...)
+	p.awaitCount(row, 0)
+	s.cli(t, "volume", "delete", command[len(command)-1])
+	s.cli(t, "volume", "purge", command[len(command)-1])
 }

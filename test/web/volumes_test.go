@@ -192,8 +192,12 @@ func testTenThousandVolumes(t *testing.T, s *site, b *browser) {
 	awaitRows(volumes-1, -1, perPage)
 	p.await(volumeRow(s.id(t, name(volumes-1))), name(volumes-1))
 	p.inspect("list")
+	call[bool](p, `() => { scrollTo(0, document.body.scrollHeight); return true; }`)
 	p.click("#volumes-pager .next")
 	awaitRows(volumes-1-perPage, -1, perPage)
+	if y := call[float64](p, `() => scrollY`); y != 0 {
+		t.Errorf("the next page is scrolled by %v pixels", y)
+	}
 	p.await("#volumes-pager .range", "51–100 of 10,000")
 	p.click("#volumes-pager .previous")
 	awaitRows(volumes-1, -1, perPage)

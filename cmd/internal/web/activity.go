@@ -58,7 +58,7 @@ func (s *site) activity() reading[activityView] {
 			out.Resyncs = append(out.Resyncs, viewResync(server, causes))
 		}
 	}
-	return reading[activityView]{&out, servers.ReadAt, cmp.Or(servers.Error, moves.Error, scrubs.Error)}
+	return reading[activityView]{Data: &out, ReadAt: servers.ReadAt, Error: cmp.Or(servers.Error, moves.Error, scrubs.Error)}
 }
 
 func viewResync(server serverView, causes []view.Cause) taskView {

@@ -1,26 +1,24 @@
 package web
 
 import (
-	"context"
-	"errors"
+	"cmp"
 	"fmt"
+	"net/http"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
-	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/view"
 )
 
 const maxBackups = 100
 
 // backupsView has the backups of one volume.
 type backupsView struct {
-	Listed   bool         `json:"listed"`   // there are Targets
-	Targets  []string     `json:"targets"`  // that were listed
-	Problems []string     `json:"problems"` // of the others
-	Backups  []backupView `json:"backups"`  // the newest, newest first
+	Targets  []string     `json:"targets,omitempty"`  // that were listed
+	Awaited  []string     `json:"awaited,omitempty"`  // whose first listing is running
+	Problems []string     `json:"problems,omitempty"` // of the others
+	Backups  []backupView `json:"backups"`            // the newest, newest first
 	Count    int          `json:"count"`
 }
 
@@ -34,54 +32,31 @@ type backupView struct {
 	Unchecked bool `json:"unchecked,omitempty"` // the group may be partial
 }
 
-// backupsReader asks all targets at once, so that a broken one hides no other's backups.
-func (s *site) backupsReader(id string) reader[backupsView] {
-	return func(ctx context.Context) (backupsView, error) {
-		own, names, err := s.targetsFor(ctx, id)
-		if err != nil {
-			return backupsView{}, err
+// serveBackups waits only briefly for each target, so that a slow one hides no other's backups.
+func (s *site) serveBackups(r *http.Request) (reading[backupsView], error) {
+	details, err := s.details.get(r.PathValue("id"))
+	return derive(details, func(d detailsView) backupsView {
+		own, names := cmp.Or(s.targets.fixed(), d.target), s.targets.names(s.inventory.within(listingTimeout).value())
+		if own != "" && !slices.Contains(names, own) {
+			names = append(names, own)
 		}
-		lists, errs := make([][]backup.Backup, len(names)), make([]error, len(names))
-		var listing sync.WaitGroup
-		for i, name := range names {
-			listing.Go(func() { lists[i], errs[i] = s.targets.list(ctx, name, id) })
-		}
-		listing.Wait()
-		out := backupsView{Targets: []string{}, Problems: []string{}, Backups: []backupView{}}
-		for i, name := range names {
-			if errs[i] == nil {
+		out := backupsView{Backups: []backupView{}}
+		for _, name := range names {
+			switch l := s.backups.cacheOf(name + "/" + d.ID).within(briefTimeout); {
+			case l.gone && name != own: // another target may be undefined, or still without a repository
+			case l.Error != "":
+				out.Problems = append(out.Problems, fmt.Sprintf("Cannot read target %s: %s", name, l.Error))
+			case l.Data == nil:
+				out.Awaited = append(out.Awaited, name)
+			default:
 				out.Targets = append(out.Targets, name)
-			} else if name == own || !errors.Is(errs[i], block.ErrNotFound) { // another target may be undefined, or still without a repository
-				out.Problems, err = append(out.Problems, fmt.Sprintf("Cannot read target %s: %v", name, errs[i])), errs[i]
+				out.Backups = append(out.Backups, view.All(func(b catalogRow) backupView { return b.backupView }, l.Data.rows)...)
 			}
-			for _, b := range slices.Backward(lists[i]) {
-				out.Backups = append(out.Backups, viewBackup(name, b, nil))
-			}
-		}
-		if out.Listed = len(out.Targets) > 0; !out.Listed {
-			return out, err
 		}
 		slices.SortStableFunc(out.Backups, func(a, b backupView) int { return b.TakenAt.Compare(a.TakenAt) })
 		out.Backups, out.Count = head(out.Backups, maxBackups), len(out.Backups)
-		return out, nil
-	}
-}
-
-// targetsFor returns the target that must exist for a volume, if any, and all that may have its
-// backups.
-func (s *site) targetsFor(ctx context.Context, id string) (own string, names []string, err error) {
-	if own = s.targets.fixed(); own != "" {
-		return own, []string{own}, nil
-	}
-	r, err := s.cluster.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
-	if err != nil {
-		return "", nil, err
-	}
-	own, names = targetOf(r.GetVolume()), s.targets.names(s.inventory.within(listingTimeout).value())
-	if own != "" && !slices.Contains(names, own) {
-		names = append(names, own)
-	}
-	return own, names, nil
+		return out
+	}), err
 }
 
 // viewBackup takes the groups of the whole target, or nil if only one volume was listed.

@@ -19,6 +19,9 @@ type reading[T any] struct {
 	Data   *T        `json:"data"` // of the last successful read; nil: there was none
 	ReadAt time.Time `json:"read_at,omitzero"`
 	Error  string    `json:"error,omitempty"` // why the newest read failed
+
+	gone    bool // Error is block.ErrNotFound
+	pending bool // see within
 }
 
 // derive returns r with f applied to its data, if it has any.
@@ -44,10 +47,10 @@ type pace struct{ lifetime, timeout time.Duration }
 var (
 	paceLive      = pace{time.Second, 5 * time.Second}
 	paceListing   = pace{3 * time.Second, 20 * time.Second}
-	paceBackups   = pace{30 * time.Second, 20 * time.Second}
+	paceBackups   = pace{5 * time.Second, 20 * time.Second} // see listingReader
 	paceGroups    = pace{15 * time.Second, 20 * time.Second}
 	paceInventory = pace{10 * time.Second, 20 * time.Second}
-	paceCatalog   = pace{5 * time.Minute, 5 * time.Minute} // it reads every backup's record
+	paceCatalog   = pace{5 * time.Second, 5 * time.Minute} // likewise; it reads every backup's record
 )
 
 // Each read that fails after more than costlyRead doubles the pause, up to maxBackoff.
@@ -56,8 +59,8 @@ const (
 	maxBackoff = time.Hour
 )
 
-// listingTimeout is how long an endpoint waits for a listing that it can do without.
-const listingTimeout = 2 * time.Second
+// How long an endpoint waits for a listing that it can do without. A volume's panel waits briefly.
+const listingTimeout, briefTimeout = 2 * time.Second, 250 * time.Millisecond
 
 // reader reads one source. A cache never calls it concurrently, so it may keep state.
 type reader[T any] = func(context.Context) (T, error)
@@ -96,11 +99,11 @@ func (c *cache[T]) get() reading[T] {
 		c.last = reading[T]{Data: &data, ReadAt: time.Now()}
 		rest = max(rest, 2*time.Since(began)) // spare a busy leader
 	case errors.Is(err, block.ErrNotFound): // the old data describes something that is gone
-		c.last = reading[T]{Error: err.Error()}
+		c.last = reading[T]{Error: err.Error(), gone: true}
 	case errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, block.ErrUnavailable): // which names the servers
-		c.last.Error = fmt.Sprintf("no answer within %v", c.pace.timeout)
+		c.last.Error, c.last.gone = fmt.Sprintf("no answer within %v", c.pace.timeout), false
 	default:
-		c.last.Error = err.Error()
+		c.last.Error, c.last.gone = err.Error(), false
 	}
 	switch took := min(time.Since(began), c.pace.timeout); {
 	case err == nil:
@@ -108,8 +111,6 @@ func (c *cache[T]) get() reading[T] {
 	case took > costlyRead:
 		c.backoff = min(2*max(c.backoff, took), maxBackoff)
 		rest = c.backoff
-	default: // a repair should show soon
-		rest = min(rest, paceBackups.lifetime)
 	}
 	c.expires = time.Now().Add(rest)
 	c.published.Store(new(c.last))
@@ -126,20 +127,22 @@ func (c *cache[T]) start() <-chan reading[T] {
 	return result
 }
 
-// within is get, but falls back on the last reading if the read takes longer than timeout.
+// within is get, but if the read takes longer than timeout, it returns the last reading as pending.
 func (c *cache[T]) within(timeout time.Duration) reading[T] {
 	select {
 	case r := <-c.start():
 		return r
 	case <-time.After(timeout):
-		return c.peek()
+		r := c.peek()
+		r.pending = true
+		return r
 	}
 }
 
-// maxOpenVolumes bounds the volumes or targets for which a cacheSet keeps data.
+// maxOpenVolumes bounds the keys for which a cacheSet keeps data.
 const maxOpenVolumes = 64
 
-// cacheSet has one cache for each recently requested volume or target.
+// cacheSet has one cache for each recently requested volume or listing of backups.
 type cacheSet[T any] struct {
 	create func(id string) *cache[T]
 

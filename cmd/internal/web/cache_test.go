@@ -31,7 +31,7 @@ func TestTabsShareReadsAndNobodyPollsWithoutThem(t *testing.T) {
 		time.Sleep(time.Hour)
 		want := map[string]int{
 			"GetStatus": 1, "ListNodes": 1, "ListDisks": 1, "GetRebalance": 1, "ListEvents": 1,
-			"GetVolume":               2, // the details, and the target of the backups
+			"GetVolume":               1,
 			"GetTraffic":              2, // the cluster's and the volume's
 			"ListVolumes":             6, // the scrubs, the groups, the deleted, the volume's snapshots, the inventory's two
 			"ListBackupPolicies":      1,
@@ -68,7 +68,7 @@ func TestAListingThatTimesOutBacksOff(t *testing.T) {
 			ended = time.Now()
 			return 0, ctx.Err()
 		})
-		want := []int{0, 10, 20, 40, 60, 60, 5, 10} // the sixth read succeeds
+		want := []int{0, 10, 20, 40, 60, 60, 1, 10} // the sixth read succeeds
 		for ; len(pauses) < len(want); time.Sleep(time.Minute) {
 			c.get()
 		}

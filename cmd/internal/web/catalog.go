@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
@@ -19,6 +20,7 @@ type catalogView struct {
 	Target   string    `json:"target"`
 	Targets  []string  `json:"targets"`
 	ListedAt time.Time `json:"listed_at,omitzero"` // zero: no listing has succeeded yet
+	Listing  bool      `json:"listing"`            // a listing is running
 }
 
 type catalogRow struct {
@@ -31,17 +33,55 @@ type catalogRow struct {
 	text string // see searchable
 }
 
-func (s *site) catalogReader(target string) reader[[]catalogRow] {
-	return func(ctx context.Context) (rows []catalogRow, err error) {
-		all, err := s.targets.list(ctx, target, "")
-		groups := backup.GroupsIn(all)
+// listing has the backups in a target, newest first.
+type listing struct {
+	rows        []catalogRow
+	at, expires time.Time
+	job         time.Time // lastBackupJob, before the listing began
+}
+
+// A listing is reused for listingReuse times its duration, within these bounds.
+const (
+	listingReuse                 = 100
+	minListingAge, maxListingAge = 30 * time.Second, 5 * time.Minute
+)
+
+// listingReader takes TARGET, or TARGET/VOLUME-ID for the backups of one volume. It contacts the
+// target only after a backup job, after a failure, or when the last listing has expired.
+func (s *site) listingReader(key string) reader[listing] {
+	target, volumeID, _ := strings.Cut(key, "/")
+	var last listing
+	return func(ctx context.Context) (listing, error) {
+		job, began := s.lastBackupJob(), time.Now()
+		if job.Equal(last.job) && began.Before(last.expires) {
+			return last, nil
+		}
+		all, err := s.targets.list(ctx, target, volumeID)
+		if last = (listing{}); err != nil {
+			return last, err
+		}
+		var groups backup.Groups
+		if volumeID == "" {
+			groups = backup.GroupsIn(all)
+		}
+		last = listing{at: began, job: job, expires: time.Now().Add(min(max(listingReuse*time.Since(began), minListingAge), maxListingAge))}
 		for _, b := range slices.Backward(all) {
 			row := catalogRow{backupView: viewBackup(target, b, groups), VolumeID: b.VolumeID, Volume: b.VolumeName, Claim: b.Claim()}
 			row.text = searchable(row.Volume, row.Claim, row.Group, row.State)
-			rows = append(rows, row)
+			last.rows = append(last.rows, row)
 		}
-		return rows, err
+		return last, nil
 	}
+}
+
+// lastBackupJob returns the time of the newest event about a backup.
+func (s *site) lastBackupJob() (at time.Time) {
+	for _, e := range s.events.within(listingTimeout).value() {
+		if t := cmp.Or(e.LastTime, e.Time); strings.HasPrefix(e.Type, "Backup") && t.After(at) {
+			at = t
+		}
+	}
+	return at
 }
 
 // serveCatalog always has data, so that the user can leave a target that is slow or broken.
@@ -53,16 +93,16 @@ func (s *site) serveCatalog(r *http.Request) (reading[catalogView], error) {
 	known := s.inventory.within(listingTimeout).value()
 	out := catalogView{Targets: s.targets.names(known)}
 	out.Target = cmp.Or(r.URL.Query().Get("target"), out.Targets[0])
-	var listing reading[[]catalogRow]
+	var listed reading[listing]
 	if slices.Contains(out.Targets, out.Target) {
-		listing = s.catalogs.cacheOf(out.Target).within(listingTimeout)
+		listed = s.catalogs.cacheOf(out.Target).within(listingTimeout)
 	} else { // such as an old bookmark
-		listing.Error = fmt.Sprintf("%v: the page knows no target %.70q", block.ErrNotFound, out.Target)
+		listed.Error = fmt.Sprintf("%v: the page knows no target %.70q", block.ErrNotFound, out.Target)
 	}
-	out.ListedAt = listing.ReadAt
-	out.pageView = find(listing.value(), q.page, func(b catalogRow) bool { return q.matches(b.text, b.ID) })
+	out.ListedAt, out.Listing = listed.value().at, listed.pending
+	out.pageView = find(listed.value().rows, q.page, func(b catalogRow) bool { return q.matches(b.text, b.ID) })
 	for i, row := range out.Rows {
 		out.Rows[i].Exists = known.live[row.VolumeID]
 	}
-	return reading[catalogView]{Data: &out, ReadAt: listing.ReadAt, Error: listing.Error}, nil
+	return reading[catalogView]{Data: &out, ReadAt: listed.ReadAt, Error: listed.Error}, nil
 }

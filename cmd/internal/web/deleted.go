@@ -14,8 +14,10 @@ type deletedRow struct {
 	ID        string `json:"id"`
 	Name      string `json:"name"` // before the deletion
 	Claim     string `json:"claim"`
+	Size      int64  `json:"size"`
 	Used      int64  `json:"used"`
 	Exclusive *int64 `json:"exclusive,omitempty"` // absent until it is measured
+	Taken     bool   `json:"taken"`               // another volume has its name, or waits for its claim
 
 	text string // see searchable
 }
@@ -23,14 +25,24 @@ type deletedRow struct {
 // readDeleted returns the volumes that can be undeleted, the latest deletion first.
 func (s *site) readDeleted(ctx context.Context) ([]deletedRow, error) {
 	list, err := apiclient.ListDeleted(ctx, s.cluster, func(*metapb.Volume) bool { return true })
-	slices.Reverse(list)
-	return view.All(viewDeleted, list), err
-}
-
-func viewDeleted(volume *metapb.Volume) deletedRow {
-	v, claim := view.VolumeOf(volume), volume.GetClaim().Text()
-	return deletedRow{
-		Deletion: *v.Deletion, ID: v.ID, Name: v.Name, Claim: claim, Used: v.Used, Exclusive: v.Exclusive,
-		text: searchable(v.Name, claim),
+	if err != nil || len(list) == 0 {
+		return nil, err
 	}
+	names, awaited := map[string]bool{}, map[string]bool{}
+	for _, snapshots := range []bool{false, true} {
+		others, err := apiclient.ListVolumes(ctx, s.cluster, &metapb.ListVolumesRequest{Snapshots: snapshots, MaxEntries: listingPage})
+		if err != nil {
+			return nil, err
+		}
+		for _, v := range others {
+			if names[v.GetName()] = true; v.GetBinding() == metapb.Volume_AWAITS_CLAIM {
+				awaited[v.GetClaim().Text()] = true
+			}
+		}
+	}
+	slices.Reverse(list)
+	return view.All(func(volume *metapb.Volume) deletedRow {
+		v, claim := view.VolumeOf(volume), volume.GetClaim().Text()
+		return deletedRow{*v.Deletion, v.ID, v.Name, claim, v.Size, v.Used, v.Exclusive, names[v.Name] || awaited[claim], searchable(v.Name, claim)}
+	}, list), nil
 }

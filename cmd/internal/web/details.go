@@ -14,9 +14,7 @@ import (
 
 const (
 	maxSnapshots = 100
-
-	healthTimeout = 250 * time.Millisecond
-	maxHealthAge  = time.Minute
+	maxHealthAge = time.Minute
 )
 
 type detailsView struct {
@@ -39,6 +37,8 @@ type detailsView struct {
 
 	Scrub     *view.Scrub `json:"scrub"` // running
 	LastScrub *view.Scrub `json:"last_scrub"`
+
+	target string // see targetOf
 }
 
 type replicaView struct {
@@ -88,7 +88,7 @@ type scheduleView struct {
 func (s *site) serveDetails(r *http.Request) (reading[detailsView], error) {
 	details, err := s.details.get(r.PathValue("id"))
 	return derive(details, func(d detailsView) detailsView {
-		listing := s.volumes.within(healthTimeout)
+		listing := s.volumes.within(briefTimeout)
 		if listing.Error != "" || time.Since(listing.ReadAt) > maxHealthAge {
 			return d
 		}
@@ -122,7 +122,7 @@ func viewDetails(r *metapb.GetVolumeResponse) detailsView {
 		volumeRow: *viewRow(v, &metapb.VolumeHealth{Primary: r.GetGrant().GetNode()}, r.GetAttachments()),
 		CreatedAt: view.Time(v.GetCreatedAt()), IsSnapshot: v.GetSnapshot(), membership: membershipOf(v),
 		SourceID: v.GetSource().GetVolumeId(), SourceName: v.GetSource().GetVolumeName(),
-		Policy:        view.VolumeOf(v).Policy,
+		Policy: view.VolumeOf(v).Policy, target: targetOf(v),
 		Preallocation: view.PreallocationOf(r).String(),
 		Conditions:    view.All(viewCondition, r.GetConditions()), Replicas: []replicaView{},
 		SnapshotSchedule: viewSchedule(p.GetSnapshotSchedule(), v.GetSchedules().GetSnapshot()),

@@ -58,18 +58,21 @@ func TestBackupsInTheServersTargets(t *testing.T) {
 			{ID: "new", Snapshot: backup.Snapshot{VolumeID: manual.Id}},
 		}}
 		h := c.handler(t)
-		if got := data[backupsView](t, h, "/api/volumes/"+manual.Id+"/backups"); got.Count != 1 || len(got.Problems) != 1 {
+		if got := data[backupsView](t, h, "/api/volumes/"+manual.Id+"/backups"); got.Count != 1 || !slices.Equal(got.Awaited, []string{"slow"}) {
 			t.Errorf("the panel has %+v", got)
 		}
-		if got := data[catalogView](t, h, "/api/backups?target=slow"); !got.ListedAt.IsZero() || len(got.Targets) != 3 {
+		if got := data[catalogView](t, h, "/api/backups?target=slow"); !got.ListedAt.IsZero() || !got.Listing || len(got.Targets) != 3 {
 			t.Errorf("a slow target shows %+v", got)
 		}
 		if got := data[catalogView](t, h, "/api/backups").Rows; len(got) != 2 || !got[0].Exists || got[1].Exists {
 			t.Errorf("the target has %+v", got)
 		}
-		time.Sleep(4 * time.Minute)
 		if got := data[catalogView](t, h, "/api/backups?q=shop/orders").Rows; len(got) != 1 || !got[0].Partial || c.calls["offsite"] != 2 {
 			t.Errorf("the search finds %+v, after %v", got, c.calls)
+		}
+		time.Sleep(4 * time.Minute)
+		if got := data[backupsView](t, h, "/api/volumes/"+manual.Id+"/backups"); got.Count != 1 || len(got.Problems) != 1 {
+			t.Errorf("after the slow target's timeout, the panel has %+v", got)
 		}
 		if data[catalogView](t, h, "/api/backups?target=slow").ListedAt.IsZero() {
 			t.Error("the slow listing never ends")
@@ -78,6 +81,52 @@ func TestBackupsInTheServersTargets(t *testing.T) {
 			t.Error("--target does not confine the page")
 		}
 	})
+}
+
+func TestATargetIsListedAfterEachJob(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newFakeCluster()
+		c.backups, c.delays = map[string][]backup.Backup{"default": {{ID: "b"}}}, map[string]time.Duration{"default": time.Second}
+		h := c.handler(t)
+		for i, step := range []struct {
+			event    string
+			failure  error
+			pause    time.Duration
+			listings int
+		}{
+			{listings: 1},
+			{event: "VolumeCreated", pause: time.Minute, listings: 1},
+			{event: "BackupFinished", pause: paceCatalog.lifetime, listings: 2},
+			{event: "BackupFailed", failure: block.ErrIO, pause: paceCatalog.lifetime, listings: 3},
+			{pause: paceCatalog.lifetime, listings: 4}, // the repair
+			{pause: listingReuse * time.Second, listings: 5},
+		} {
+			c.events = append(c.events, &metapb.EventGroup{First: &metapb.Event{Type: step.event, Time: time.Now().UnixNano()}})
+			c.failures["default"] = step.failure
+			time.Sleep(step.pause)
+			got := read[catalogView](t, h, "/api/backups")
+			if c.calls["default"] != step.listings || (got.Error != "") != (step.failure != nil) || got.value().Matches != 1 {
+				t.Fatalf("step %d: %d listings, want %d: %+v", i, c.calls["default"], step.listings, got)
+			}
+		}
+	})
+}
+
+func TestADeletedVolumeMayNeedANewName(t *testing.T) {
+	c := newFakeCluster()
+	claim := &metapb.Claim{Namespace: "shop", Name: "orders"}
+	waiting := c.addVolume("volume")
+	waiting.Claim, waiting.Binding = claim, metapb.Volume_AWAITS_CLAIM
+	c.snapshots = []*metapb.Volume{{Name: "snapshot", Source: &metapb.Source{}}}
+	c.deleted = []*metapb.Volume{{Deletion: &metapb.Deletion{Name: "claim"}, Claim: claim}}
+	for _, name := range []string{"volume", "snapshot", "free"} {
+		c.deleted = append(c.deleted, &metapb.Volume{Deletion: &metapb.Deletion{Name: name}})
+	}
+	for _, row := range data[pageView[deletedRow]](t, c.handler(t), "/api/deleted").Rows {
+		if row.Taken == (row.Name == "free") {
+			t.Errorf("got %+v", row)
+		}
+	}
 }
 
 func TestPartialGroup(t *testing.T) {

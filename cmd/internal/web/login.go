@@ -61,7 +61,9 @@ func requireLogin(file string, next http.Handler) http.HandlerFunc {
 		case r.URL.Path == "/healthz":
 			fmt.Fprintln(w, "ok")
 		case subtle.ConstantTimeCompare(want[:], got[:]) != 1:
-			w.Header().Set("WWW-Authenticate", `Basic realm="Gabion", charset="UTF-8"`)
+			if !strings.HasPrefix(r.URL.Path, "/api/") { // or the browser would prompt at every poll
+				w.Header().Set("WWW-Authenticate", `Basic realm="Gabion", charset="UTF-8"`)
+			}
 			http.Error(w, "this page needs its password, with any user name", http.StatusUnauthorized)
 		default:
 			next.ServeHTTP(w, r)

@@ -42,7 +42,8 @@ func TestEveryPathNeedsThePassword(t *testing.T) {
 	paths := append(endpoints(volumeID(0)), "/", "/main.js")
 	for _, path := range append(paths, "/healthz/../api/status", "/missing") {
 		for _, wrong := range []*string{nil, new(""), new(password[1:]), new(password + "x")} {
-			if w := login(h, path, wrong); w.Code != http.StatusUnauthorized || !strings.HasPrefix(w.Header().Get("WWW-Authenticate"), "Basic ") {
+			w := login(h, path, wrong)
+			if prompts := strings.HasPrefix(w.Header().Get("WWW-Authenticate"), "Basic "); w.Code != http.StatusUnauthorized || prompts == strings.HasPrefix(path, "/api/") {
 				t.Errorf("%s: status %d, %v", path, w.Code, w.Header())
 			}
 		}

@@ -44,6 +44,7 @@ func TestStatesOfServersAndDisks(t *testing.T) {
 		{&metapb.Node{}, &metapb.Disk{State: online, Lost: true}, "down lost"},
 		{&metapb.Node{Up: true, Outdated: 1}, &metapb.Disk{State: online}, "resyncing online"},
 		{&metapb.Node{Up: true, Outdated: 1}, &metapb.Disk{State: metapb.Disk_FAILED}, "up failed"},
+		{&metapb.Node{Up: true, Outdated: 1}, &metapb.Disk{State: online, Impairment: metapb.Disk_UNREACHABLE}, "unreachable unreachable"},
 		{&metapb.Node{Up: true}, &metapb.Disk{State: online, Drained: true, ExtentGroups: 1}, "draining draining"},
 		{&metapb.Node{Up: true}, &metapb.Disk{State: online, Drained: true}, "drained drained"},
 		{&metapb.Node{Up: true, Cordoned: true}, &metapb.Disk{State: online}, "cordoned online"},

@@ -46,7 +46,7 @@ func Serve(ctx context.Context, l *Listener, config Config) error {
 // site holds the caches that all tabs share.
 type site struct {
 	cluster metapb.MetadataClient
-	targets *targets
+	targets targets
 
 	status    *cache[statusView]
 	servers   *cache[serversView]
@@ -61,14 +61,14 @@ type site struct {
 
 	details       *cacheSet[detailsView]
 	volumeTraffic *cacheSet[trafficView]
-	backups       *cacheSet[backupsView]
-	catalogs      *cacheSet[[]catalogRow] // by target
+	backups       *cacheSet[listing] // by target and volume
+	catalogs      *cacheSet[listing] // by target
 }
 
 // newHandler returns the page and its endpoints. Reads end with ctx and not with their request,
 // because other requests may be waiting for them.
 func newHandler(ctx context.Context, config Config) http.Handler {
-	s := &site{cluster: config.Cluster, targets: &targets{Config: config}}
+	s := &site{cluster: config.Cluster, targets: targets{config}}
 	s.status = newCache(ctx, paceLive, s.readStatus)
 	s.servers = newCache(ctx, paceLive, (&serverReader{cluster: s.cluster}).read)
 	s.traffic = newCache(ctx, paceLive, s.trafficReader(""))
@@ -81,8 +81,8 @@ func newHandler(ctx context.Context, config Config) http.Handler {
 	s.inventory = newCache(ctx, paceInventory, s.readInventory)
 	s.details = newCacheSet(ctx, paceLive, s.detailsReader)
 	s.volumeTraffic = newCacheSet(ctx, paceLive, s.trafficReader)
-	s.backups = newCacheSet(ctx, paceBackups, s.backupsReader)
-	s.catalogs = newCacheSet(ctx, paceCatalog, s.catalogReader)
+	s.backups = newCacheSet(ctx, paceBackups, s.listingReader)
+	s.catalogs = newCacheSet(ctx, paceCatalog, s.listingReader)
 
 	mux := http.NewServeMux()
 	mux.Handle("/api/status", whole(s.status.get))
@@ -95,9 +95,7 @@ func newHandler(ctx context.Context, config Config) http.Handler {
 	mux.Handle("/api/backups", endpoint(s.serveCatalog))
 	mux.Handle("/api/volumes", endpoint(s.serveVolumes))
 	mux.Handle("/api/volumes/{id}", endpoint(s.serveDetails))
-	mux.Handle("/api/volumes/{id}/backups", endpoint(func(r *http.Request) (reading[backupsView], error) {
-		return s.backups.get(r.PathValue("id"))
-	}))
+	mux.Handle("/api/volumes/{id}/backups", endpoint(s.serveBackups))
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		http.ServeFileFS(w, r, assets, path.Join("page", r.URL.Path))
 	})

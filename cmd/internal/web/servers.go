@@ -14,7 +14,8 @@ import (
 type serversView struct {
 	Servers []serverView `json:"servers"` // by rack and name
 
-	diskNames map[string]string // NODE:PATH by id
+	diskNames map[string]string        // NODE:PATH by id
+	places    map[string][]view.Object // the disk, its node and its rack, by the disk's id
 }
 
 type serverView struct {
@@ -70,9 +71,12 @@ func (r *serverReader) read(ctx context.Context) (serversView, error) {
 			disksOf[node], names[d.GetId()] = append(disksOf[node], d), node+":"+d.Place()
 		}
 	}
-	most := map[string]int64{}
+	most, places := map[string]int64{}, map[string][]view.Object{}
 	servers := view.All(func(n *metapb.Node) serverView {
 		out := viewServer(n, disksOf[n.GetName()], disks)
+		for _, d := range out.Disks {
+			places[d.ID] = []view.Object{view.DiskObject(names[d.ID]), view.NodeObject(out.Name), view.Object("rack " + out.Rack)}
+		}
 		if out.Outdated > 0 {
 			out.mostOutdated = max(out.Outdated, r.mostOutdated[out.Name])
 			most[out.Name] = out.mostOutdated
@@ -81,7 +85,7 @@ func (r *serverReader) read(ctx context.Context) (serversView, error) {
 	}, nodes.GetNodes())
 	r.mostOutdated = most
 	slices.SortFunc(servers, func(a, b serverView) int { return cmp.Or(cmp.Compare(a.Rack, b.Rack), cmp.Compare(a.Name, b.Name)) })
-	return serversView{servers, names}, nil
+	return serversView{servers, names, places}, nil
 }
 
 func viewServer(n *metapb.Node, disks []*metapb.Disk, figures *metapb.ListDisksResponse) serverView {
@@ -108,6 +112,8 @@ func serverState(n *metapb.Node, disks []*metapb.Disk) string {
 	switch {
 	case !n.GetUp():
 		return "down"
+	case slices.ContainsFunc(disks, func(d *metapb.Disk) bool { return d.GetImpairment() == metapb.Disk_UNREACHABLE }):
+		return "unreachable"
 	case n.GetOutdated() > 0 && !stuck:
 		return "resyncing"
 	case drained && slices.ContainsFunc(disks, func(d *metapb.Disk) bool { return d.GetExtentGroups() > 0 }):

@@ -29,6 +29,7 @@ type statusView struct {
 	Volumes     int64        `json:"volumes"`
 	Snapshots   int64        `json:"snapshots"`
 	Deleted     int64        `json:"deleted"`
+	Retention   int64        `json:"retention"` // of deleted volumes, in nanoseconds
 	Attachments int64        `json:"attachments"`
 	Capacity    int64        `json:"capacity"`
 	Used        int64        `json:"used"`
@@ -47,7 +48,7 @@ func (s *site) readStatus(ctx context.Context) (statusView, error) {
 		Leader: r.GetLeader(), Leaderless: apiclient.Leaderless(r), Voters: len(r.GetVoters()), Tolerance: r.GetFaultTolerance(), TLS: r.GetTlsMode().Text(),
 		Servers: r.GetNodes(), ServersUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
 		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Deleted: r.GetDeletedVolumes(), Attachments: r.GetAttachments(),
-		Capacity: r.GetCapacity(), Used: r.GetUsed(), Space: view.SpaceOf(r.GetSpace()), Provisioned: r.GetProvisioned(),
+		Capacity: r.GetCapacity(), Used: r.GetUsed(), Space: view.SpaceOf(r.GetSpace()), Provisioned: r.GetProvisioned(), Retention: r.GetDeleteRetention(),
 	}
 	servers := s.servers.get
 	if out.Leaderless { // a read would only time out

@@ -5,7 +5,6 @@ import (
 	"context"
 	"maps"
 	"slices"
-	"sync"
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/raft/client/remote"
@@ -16,13 +15,9 @@ import (
 // directTarget stands for Config.Backups, whose URL the browser need not know. It is no valid name.
 const directTarget = "--target"
 
-// targets lists backups. It opens Config.Backups at its first use, so that the page starts without it.
-type targets struct {
-	Config
-
-	mu     sync.Mutex
-	opened *backup.Repository
-}
+// targets lists backups. It opens Config.Backups for each listing, so that the page starts without
+// the repository, and notices its loss.
+type targets struct{ Config }
 
 // fixed returns the only target, or "" if the command has named none.
 func (t *targets) fixed() string {
@@ -65,7 +60,7 @@ func scheduledTarget(policy *metapb.Policy) string {
 // list returns the backups of one volume or, without an id, of all.
 func (t *targets) list(ctx context.Context, name, volumeID string) ([]backup.Backup, error) {
 	if name == directTarget {
-		opened, err := t.open(ctx)
+		opened, err := backup.Open(ctx, t.Backups)
 		if err != nil {
 			return nil, err
 		}
@@ -75,13 +70,4 @@ func (t *targets) list(ctx context.Context, name, volumeID string) ([]backup.Bac
 		volumeID = remote.VolumeIDPrefix + volumeID
 	}
 	return remote.Target{API: t.Cluster, Name: name}.Find(ctx, volumeID)
-}
-
-func (t *targets) open(ctx context.Context) (_ *backup.Repository, err error) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if t.opened == nil {
-		t.opened, err = backup.Open(ctx, t.Backups)
-	}
-	return t.opened, err
 }

@@ -40,12 +40,13 @@ type volumeRow struct {
 	LastBackup    time.Time     `json:"last_backup,omitzero"`   // the moment of the last good scheduled one
 	BackupsFail   bool          `json:"backups_fail,omitempty"` // Health is only about the replicas
 
-	text string // see searchable
+	disks []string // the ids of those with a replica
+	text  string   // see searchable
 }
 
 type volumesView struct {
 	pageView[*volumeRow]
-	Counts map[string]int `json:"counts"` // by health, of all volumes that match the words
+	Counts map[string]int `json:"counts"` // by health, of all volumes that match the rest of the query
 }
 
 // readVolumes returns all volumes, by name.
@@ -63,13 +64,22 @@ func (s *site) readVolumes(ctx context.Context) (rows []*volumeRow, err error) {
 			rows = append(rows, viewRow(v, health[v.GetId()], attached[v.GetId()]))
 		}
 	})
-	return rows, err
+	if err != nil {
+		return nil, err
+	}
+	servers := s.servers.get().value()
+	for _, row := range rows {
+		for _, disk := range row.disks {
+			row.text += "\n" + searchable(servers.diskName(disk))
+		}
+	}
+	return rows, nil
 }
 
 func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.Attachment) *volumeRow {
 	row := &volumeRow{
 		ID: v.GetId(), Name: v.GetName(), Health: word(health.GetState()), InSync: health.GetReplicas(), Replicas: v.Wanted().GetReplicas(),
-		Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Primary: health.GetPrimary(),
+		Size: v.GetPolicy().UsableSize(v.GetSize()), Used: v.GetUsed(), Primary: health.GetPrimary(), disks: health.GetDiskIds(),
 		Consumers: view.All((*metapb.Attachment).GetNode, metapb.OnePerNode(attached)),
 		Share:     viewShare(v, attached), ScheduleGroup: v.GetPolicy().GetScheduleGroup(),
 	}
@@ -82,6 +92,9 @@ func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.A
 	backups := v.GetSchedules().GetBackup()
 	row.LastBackup, row.BackupsFail = view.Time(backups.GetLast().GetStartedAt()), backups.GetFailure() != nil
 	row.text = searchable(row.Name, row.Claim, row.Primary, strings.Join(row.Consumers, " "), row.ScheduleGroup)
+	if row.BackupsFail {
+		row.text += "\nbackups fail" // as the row's tag says
+	}
 	return row
 }
 
@@ -102,14 +115,15 @@ var columns = map[string]func(a, b *volumeRow) int{
 // volumeQuery selects one page of volumes.
 type volumeQuery struct {
 	search
-	health  string // empty: any
+	health  string      // empty: any
+	on      view.Object // a node, rack or disk that holds a replica; empty: any
 	compare func(a, b *volumeRow) int
 }
 
 func parseVolumeQuery(query url.Values) (volumeQuery, error) {
 	words, err := parseSearch(query)
 	health, sort, order := query.Get("health"), cmp.Or(query.Get("sort"), "name"), cmp.Or(query.Get("order"), "asc")
-	compare := columns[sort]
+	compare, on := columns[sort], view.Object(query.Get("on"))
 	switch {
 	case err != nil:
 		return volumeQuery{}, err
@@ -118,18 +132,19 @@ func parseVolumeQuery(query url.Values) (volumeQuery, error) {
 	case compare == nil:
 		return volumeQuery{}, fmt.Errorf("%w: sort %.20q: there is no such column", block.ErrInvalid, sort)
 	case order == "desc":
-		return volumeQuery{words, health, func(a, b *volumeRow) int { return compare(b, a) }}, nil
+		return volumeQuery{words, health, on, func(a, b *volumeRow) int { return compare(b, a) }}, nil
 	case order != "asc":
 		return volumeQuery{}, fmt.Errorf("%w: order %.20q: want asc or desc", block.ErrInvalid, order)
 	}
-	return volumeQuery{words, health, compare}, nil
+	return volumeQuery{words, health, on, compare}, nil
 }
 
-func (q volumeQuery) apply(all []*volumeRow) volumesView {
+func (q volumeQuery) apply(all []*volumeRow, servers serversView) volumesView {
 	var rows []*volumeRow
 	counts := map[string]int{}
+	on := func(disk string) bool { return slices.Contains(servers.places[disk], q.on) }
 	for _, row := range all {
-		if !q.matches(row.text, row.ID) {
+		if !q.matches(row.text, row.ID) || q.on != "" && !slices.ContainsFunc(row.disks, on) {
 			continue
 		}
 		counts[row.Health]++
@@ -146,5 +161,5 @@ func (s *site) serveVolumes(r *http.Request) (reading[volumesView], error) {
 	if err != nil {
 		return reading[volumesView]{}, err
 	}
-	return derive(s.volumes.get(), q.apply), nil
+	return derive(s.volumes.get(), func(all []*volumeRow) volumesView { return q.apply(all, s.servers.peek().value()) }), nil
 }

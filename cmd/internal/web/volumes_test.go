@@ -8,8 +8,10 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/view"
 )
@@ -89,7 +91,7 @@ func FuzzVolumeQuery(f *testing.F) {
 		if err != nil {
 			return
 		}
-		page := q.apply(rows)
+		page := q.apply(rows, serversView{})
 		if len(page.Rows) != min(pageSize, page.Matches-page.Offset) || page.Matches > 0 && len(page.Rows) == 0 {
 			t.Errorf("%d rows at %d of %d", len(page.Rows), page.Offset, page.Matches)
 		}
@@ -128,18 +130,45 @@ func TestDetailsOfAVolume(t *testing.T) {
 func TestBackupsNeedAWorkingTarget(t *testing.T) {
 	c, path := newFakeCluster(), "/api/volumes/"+volumeID(0)+"/backups"
 	c.addVolume("db")
-	if data[backupsView](t, c.handler(t), path).Listed {
-		t.Error("backups are listed without a target")
+	// listed returns the answer once no listing is running.
+	listed := func(config Config) (got backupsView) {
+		h := newHandler(t.Context(), config)
+		testkit.Succeeds(t, time.Minute, func() error {
+			if got = data[backupsView](t, h, path); got.Awaited != nil {
+				return fmt.Errorf("%q are not listed", got.Awaited)
+			}
+			return nil
+		})
+		return got
+	}
+	if got := listed(Config{Cluster: c}); got.Targets != nil || got.Problems != nil {
+		t.Errorf("without a target: %+v", got)
 	}
 	config := Config{Cluster: c, Backups: backup.Target{URL: t.TempDir(), Init: true}}
-	if answer := read[backupsView](t, newHandler(t.Context(), config), path); answer.Error == "" {
-		t.Errorf("a target without a repository: %+v", answer)
+	if got := listed(config); got.Problems == nil {
+		t.Errorf("a target without a repository: %+v", got)
 	}
 	if _, err := backup.OpenOrCreate(t.Context(), config.Backups); err != nil {
 		t.Fatal(err)
 	}
-	if !data[backupsView](t, newHandler(t.Context(), config), path).Listed {
-		t.Error("the repository is not listed")
+	if got := listed(config); got.Targets == nil {
+		t.Errorf("the repository is not listed: %+v", got)
+	}
+}
+
+func TestVolumesAreFoundByTheirReplicas(t *testing.T) {
+	c := newFakeCluster()
+	c.nodes = []*metapb.Node{{Name: "n2", Rack: "a"}, {Name: "n20", Rack: "b"}}
+	c.disks = []*metapb.Disk{{Id: "d1", Node: "n2", Path: "/x"}, {Id: "d2", Node: "n2", Path: "/y"}, {Id: "d3", Node: "n20", Path: "/x"}}
+	for _, d := range c.disks {
+		c.health[c.addVolume("on-"+d.Id).Id].DiskIds = []string{d.Id}
+	}
+	c.volumes[0].Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Failure: &metapb.ScheduleFailure{}}}
+	h := c.handler(t)
+	for query, want := range map[string]int{"on=node+n2": 2, "on=rack+b": 1, "on=disk+n2:/y": 1, "on=node+n3": 0, "q=n20": 1, "q=backups+fail": 1} {
+		if got := data[volumesView](t, h, "/api/volumes?"+query).Matches; got != want {
+			t.Errorf("%s finds %d volumes, want %d", query, got, want)
+		}
 	}
 }
 

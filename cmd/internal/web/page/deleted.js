@@ -3,19 +3,31 @@
 import { byId, h, render } from "./dom.js";
 import * as format from "./format.js";
 import { route } from "./route.js";
-import { facts, muted, note, orDash, pager, timeOf } from "./widgets.js";
+import { command, facts, muted, note, orDash, pager, prose, timeOf } from "./widgets.js";
+
+const undelete = ({ id, taken }) => `gabion volume undelete ${id}${taken ? ` --name undeleted-${id.slice(0, 8)}` : ""}`;
+
+const timeLeft = (until) => `${format.duration(Math.max(0, format.secondsUntil(until)))} left`;
 
 const row = (v) =>
   h("li", { "data-key": v.id, "data-deleted": v.id },
     h("div", {},
       h("h2", {}, v.name),
-      note(h("code", {}, `gabion volume undelete ${v.id}`))),
+      note(command(undelete(v))),
+      v.taken && note("Its name or its claim is in use, so this command gives it a new name and no claim.")),
     h("dl", {}, facts({
       Claim: orDash(v.claim),
+      Size: format.size(v.size),
       Space: [format.size(v.used), v.exclusive < v.used && muted(` (${format.size(v.exclusive)} exclusive)`)],
       Deleted: timeOf(v.deleted_at),
-      "Kept until": v.purge_at ? timeOf(v.purge_at) : "It is purged by hand",
+      "Kept until": v.purge_at ? [timeOf(v.purge_at), note(timeLeft(v.purge_at))] : "It is purged by hand",
     })));
+
+export function drawRetention(nanoseconds) {
+  render(byId("retention"), prose(nanoseconds > 0
+    ? `The cluster keeps a deleted volume for ${format.duration(nanoseconds / 1e9)}, unless it needs the volume’s space or disk`
+    : "The cluster removes a deleted volume at once, because the servers’ `--delete-retention` is 0"));
+}
 
 export function drawDeleted(page) {
   render(byId("deleted"), page.rows.length > 0

@@ -30,7 +30,8 @@ export function openVolume(id = null) {
   backups.follow(id && `api/volumes/${escaped}/backups`);
   if (!id) return dialog.close();
   clear();
-  for (const part of dialog.querySelectorAll("figure, #backup-list")) render(part);
+  for (const plot of dialog.querySelectorAll("figure")) render(plot);
+  render(byId("backup-list"), note("Listing the backups…"));
   for (const { parentElement } of dialog.querySelectorAll(".problem")) showProblem(parentElement, null);
   if (!dialog.open) dialog.showModal();
   byId("volume-close").focus();
@@ -50,13 +51,13 @@ dialog.addEventListener("cancel", close);
 dialog.addEventListener("mousedown", ({ target }) => target === dialog && close()); // the backdrop
 byId("volume-close").addEventListener("click", close);
 
-function drawDetails(v) {
+function drawDetails(v, { stale }) {
   dialog.classList.remove("empty");
-  render(byId("volume-name"), v.name);
-  render(byId("volume-health"), v.health !== "unknown" && badge(v.health));
+  render(byId("volume-name"), v.claim || v.name);
+  render(byId("volume-health"), !stale && v.health !== "unknown" && badge(v.health));
   render(byId("volume-conditions"), v.conditions.map((c) => cause({ ...c, object: "" })));
   render(byId("volume-facts"), summary(v));
-  render(byId("replicas"), replicas(v));
+  render(byId("replicas"), replicas(v, stale));
   render(byId("snapshots"), schedule(v.snapshot_schedule), snapshots(v));
   render(byId("backup-schedule"), schedule(v.backup_schedule) ?? note("No backups are scheduled."));
   render(byId("scrub"), scrubs(v));
@@ -70,6 +71,7 @@ function summary({ policy, ...v }) {
     Created: timeOf(v.created_at),
     Primary: orDash(v.primary),
     Consumer: orDash(v.consumers.join(", ")),
+    Name: v.name,
     Claim: orDash(v.claim),
     ...(v.standby && standby(v.standby)),
     Shared: v.share && share(v.share),
@@ -107,18 +109,19 @@ function standby(s) {
   };
 }
 
-function replicas({ members, primary }) {
+function replicas({ members, primary }, stale) {
   if (members.length === 0) return note("None yet: replicas are placed at the first write.");
   const latency = (m, op) => [format.latency(m.latency[op]), m.disk_latency[op] && note(`disk ${format.latency(m.disk_latency[op])}`)];
-  return table(["Server", "Rack", "Disk", "State", ">Used", ">Write", ">Flush"], members.map((m) => ({
+  return table(["Server", "Rack", "Disk", "State", ">Used", ">Probe", ">Write", ">Flush"], members.map((m) => ({
     kind: "replica",
     id: m.disk_id,
     cells: [
       [orDash(m.server), m.server && m.server === primary && h("span", { class: "tag" }, "primary")],
       orDash(m.rack),
       h("code", {}, m.path || m.disk_id),
-      badge(m.state),
+      badge(stale ? "unknown" : m.state),
       format.size(m.used),
+      format.latency(m.disk_latency.probe),
       latency(m, "write"),
       latency(m, "flush"),
     ],
@@ -155,19 +158,22 @@ function snapshots({ snapshots, snapshot_count }) {
   return [table(["Name", "Taken", ">Exclusive"], rows), newest(rows.length, snapshot_count)];
 }
 
-function drawBackups({ targets, problems, backups, count }) {
+function drawBackups({ targets = [], awaited = [], problems = [], backups, count }, { stale }) {
   const rows = backups.map((b) => ({
     kind: "backup",
     id: b.id,
     key: `${b.target}/${b.id}`, // a target may be a copy of another
-    cells: [[h("code", {}, b.id), inGroup(b)], b.target, timeOf(b.taken_at), badge(b.state), format.size(b.data)],
+    cells: [[h("code", {}, b.id), inGroup(b)], b.target, timeOf(b.taken_at), badge(stale ? "unknown" : b.state), format.size(b.data)],
   }));
   const none = targets.length > 0
     ? `This volume has no backups in ${targets.join(" or ")}`
-    : "To list the backups in a target, run `gabion ui --target TARGET`";
-  render(byId("backup-list"), problems.map((text) => note(prose(text))), rows.length > 0
-    ? [table(["Backup", "Target", "Taken", "State", ">Data"], rows), newest(rows.length, count)]
-    : note(prose(none)));
+    : awaited.length + problems.length === 0 && "To list the backups in a target, run `gabion ui --target TARGET`";
+  render(byId("backup-list"),
+    problems.map((text) => note(prose(text))),
+    awaited.map((name) => note(`Listing target ${name}…`)),
+    rows.length > 0
+      ? [table(["Backup", "Target", "Taken", "State", ">Data"], rows), newest(rows.length, count)]
+      : none && note(prose(none)));
 }
 
 function scrubs({ scrub, last_scrub: last, policy }) {

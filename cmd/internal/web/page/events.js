@@ -2,7 +2,7 @@
 
 import { byId, h, render } from "./dom.js";
 import * as format from "./format.js";
-import { icon, muted, note, pager, timeOf, volumeLink } from "./widgets.js";
+import { icon, muted, note, pager, timeOf, volumeLink, wholeFlags } from "./widgets.js";
 
 const recentEvents = 5;
 
@@ -27,11 +27,11 @@ function event(e) {
 
 /** Returns the message with a link to its volume, and with its subject if it does not name it. */
 function message({ message, volume, volume_id, server }) {
-  if (!volume) return server && !message.includes(server) ? `${server}: ${message}` : message;
+  if (!volume) return [server && !message.includes(server) && `${server}: `, wholeFlags(message)];
   const link = volumeLink(volume_id, volume);
   const at = message.indexOf(`"${volume}"`);
-  if (at < 0) return [link, ": ", message];
-  return [message.slice(0, at + 1), link, message.slice(at + 1 + volume.length)];
+  if (at < 0) return [link, ": ", wholeFlags(message)];
+  return [message.slice(0, at + 1), link, wholeFlags(message.slice(at + 1 + volume.length))];
 }
 
 const list = (events) => (events.length > 0 ? events.map(event) : h("li", {}, note("No events.")));

@@ -9,11 +9,12 @@ export const count = (n, noun) => `${number(n)} ${noun}${n === 1 ? "" : "s"}`;
 export const percent = (part, whole) =>
   whole > 0 ? Math.min(100, Math.floor((100 * part) / whole)) : 0;
 
+/** Rounds down to one decimal, as block.FormatSize does for the CLI and the cluster's messages. */
 export function size(bytes) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+  const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
   let unit = 0;
-  for (; bytes >= 1024; bytes /= 1024) unit++;
-  return `${bytes >= 100 || unit === 0 ? Math.round(bytes) : threeDigits(bytes)}${units[unit]}`;
+  for (bytes = Math.floor(bytes); bytes >= 1024 && unit < units.length - 1; bytes /= 1024) unit++;
+  return `${Math.floor(bytes * 10) / 10}${units[unit]}`;
 }
 
 export const throughput = (bytes) => `${size(bytes)}/s`;
@@ -36,6 +37,11 @@ export function duration(seconds) {
   if (seconds < 48 * 3600) return `${Math.round(seconds / 3600)} h`;
   return `${Math.round(seconds / 86400)} days`;
 }
+
+/** Returns the seconds until a time, which are negative if it has passed. */
+export const secondsUntil = (value) => (new Date(value) - Date.now()) / 1000;
+
+export const age = (value) => duration(Math.max(0, -secondsUntil(value)));
 
 /** Returns a local time, with its date unless that is today. */
 export function time(value) {

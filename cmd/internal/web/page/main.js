@@ -27,7 +27,7 @@ const feeds = {
   ],
   volumes: [
     [feed("view-volumes", "the volumes", drawVolumes),
-      ({ q, health, sort, order, page }) => `api/volumes${queryOf({ q, health, sort, order, page })}`],
+      ({ q, on, health, sort, order, page }) => `api/volumes${queryOf({ q, on, health, sort, order, page })}`],
   ],
   events: [
     [feed("view-events", "the events", drawEvents), ({ q, page }) => `api/events${queryOf({ q, page })}`],
@@ -67,7 +67,11 @@ for (const input of document.querySelectorAll(".search input")) {
   input.addEventListener("input", () => go(hashWith({ q: input.value, page: null }), { replace: true }));
 }
 for (const pager of document.querySelectorAll(".pager")) {
-  pager.addEventListener("click", ({ target: { dataset: { page } } }) => page && go(hashWith({ page })));
+  pager.addEventListener("click", ({ target: { dataset: { page } } }) => {
+    if (!page) return;
+    go(hashWith({ page }));
+    scrollTo(0, 0);
+  });
 }
 
 // These run in every view: the header shows the verdict, and the plots should have no gaps.

@@ -2,8 +2,8 @@
 
 import { byId, h, render } from "./dom.js";
 import * as format from "./format.js";
-import { spaceBar } from "./space.js";
-import { badge, muted, note } from "./widgets.js";
+import { inUse, spaceBar } from "./space.js";
+import { badge, muted, note, wholeFlags } from "./widgets.js";
 
 /** Returns a server without the facts that an outage may have changed. */
 const doubted = (s) => ({ ...s, state: "unknown", role: "", outdated: 0 });
@@ -33,7 +33,7 @@ function server(s) {
 }
 
 function disk(d) {
-  const space = `${format.percent(d.used, d.capacity)}% of ${format.size(d.capacity)}`;
+  const space = d.capacity > 0 && `${format.percent(inUse(d), d.capacity)}% of ${format.size(d.capacity)}`;
   const latencies = Object.entries(d.latency).map(([op, seconds]) => `${op} ${format.latency(seconds)}`);
   return h("div", { class: "disk", "data-key": d.id, "data-disk": d.id, "data-state": d.state },
     h("p", {},
@@ -44,6 +44,6 @@ function disk(d) {
     spaceBar(`Used space of ${d.path}`, d),
     latencies.length > 0 && note(format.capital(latencies.join(" · "))),
     d.device && note(d.serial ? `${d.device}, serial number ${d.serial}` : d.device),
-    d.state !== "unreachable" && d.problem && note(format.capital(d.problem)),
+    d.state !== "unreachable" && d.problem && note(wholeFlags(format.capital(d.problem))),
     d.corrupt > 0 && note(`${format.count(d.corrupt, "corrupt block")} found`));
 }

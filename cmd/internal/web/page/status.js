@@ -1,13 +1,21 @@
 // The verdict, its causes and the cluster's main figures.
 
+import { drawRetention } from "./deleted.js";
 import { byId, h, render } from "./dom.js";
+import { setLeaderless } from "./feed.js";
 import * as format from "./format.js";
-import { spaceBar } from "./space.js";
-import { badge, facts, icon, muted, note, prose, toneOf } from "./widgets.js";
+import { hashOf } from "./route.js";
+import { inUse, spaceBar } from "./space.js";
+import { badge, facts, icon, muted, note, prose, toneOf, wholeFlags } from "./widgets.js";
 
 const verdicts = { healthy: "Healthy", warning: "Warning", error: "Error", stale: "Stale" };
 
-export function showStatus({ data, read_at, error }) {
+const unauthorized = 401;
+
+// The browser asks for the password when it loads the page.
+byId("stale").addEventListener("click", ({ target }) => target.closest("button") && location.reload());
+
+export function showStatus({ data, read_at, error, code }) {
   const state = error ? "stale" : data.verdict;
   byId("verdict").dataset.state = state;
   render(byId("verdict"), badge(state, verdicts[state]));
@@ -18,7 +26,9 @@ export function showStatus({ data, read_at, error }) {
   byId("stale").hidden = !error;
   render(byId("stale"), error && [
     icon("warning"),
-    h("span", {}, h("strong", {}, age), " ", prose(`Cannot reach the cluster: ${error}`)),
+    h("span", {}, h("strong", {}, age), " ", code === unauthorized
+      ? ["The password has changed. ", h("button", { type: "button" }, "Log in again")]
+      : prose(`Cannot reach the cluster: ${error}`)),
   ]);
 
   byId("health").className = `card ${toneOf(state)}`;
@@ -29,6 +39,8 @@ export function showStatus({ data, read_at, error }) {
     h("li", {}, note(prose(`\`gabion status\` lists ${format.count(unlisted, "more problem")}`))));
   render(byId("figures"), figures(data));
   render(byId("cluster"), "Cluster ", h("code", {}, data.cluster_id), ` · TLS ${data.tls}`);
+  drawRetention(data.retention);
+  setLeaderless(data.leaderless ? read_at : null);
 }
 
 function headline(status, error) {
@@ -56,20 +68,38 @@ const claimOf = (name, claims = {}) => new Map(Object.entries(claims)).get(name)
 
 /** Returns the problem with its object in front, unless it already begins with it. */
 function problem({ object, problem, claims }) {
-  if (!object) return problem;
+  if (!object) return wholeFlags(problem);
   const subject = format.capital(object);
   const rest = problem.startsWith(`${subject} `) ? problem.slice(subject.length) : `: ${problem}`;
   const claim = claimOf(object.match(/^volume (.*)$/)?.[1], claims);
-  return [h("strong", {}, subject), claim && ` (${claim})`, rest];
+  return [h("strong", {}, subject), claim && ` (${claim})`, wholeFlags(rest)];
 }
 
-function affected({ volumes, snapshots = 0, blocked_volumes: blocked, examples = [], claims }) {
-  const counts = [volumes > snapshots && format.count(volumes - snapshots, "volume"), snapshots && format.count(snapshots, "snapshot")];
-  const names = examples.map((name) => claimOf(name, claims) ?? name);
+const filters = {
+  VolumeBlocked: { health: "blocked" },
+  VolumeClosed: { health: "blocked" },
+  VolumeDamaged: { health: "damaged" },
+  VolumeSlow: { health: "slow" },
+  BackupFailed: { q: "backups fail" },
+};
+
+/** Returns the parameters with which the list shows a cause's volumes, if it can select them. */
+function filterOf({ kind, object }) {
+  if (/^(node|rack|disk) /.test(object)) return { on: object };
+  if (object.startsWith("volume ")) return { q: object.slice("volume ".length) };
+  return filters[kind];
+}
+
+const listLink = (filter, label) => (filter ? h("a", { href: hashOf({ view: "volumes", ...filter }) }, label) : label);
+
+function affected({ volumes, snapshots = 0, blocked_volumes: blocked, examples = [], claims, ...c }) {
+  const listed = volumes - snapshots; // the list has no snapshots, and they come last among the examples
+  const names = examples.map((name, i) => [i > 0 && ", ", listLink(i < listed && { q: name }, claimOf(name, claims) ?? name)]);
   return [
-    counts.filter(Boolean).join(" and "),
+    listed > 0 && listLink(filterOf(c), format.count(listed, "volume")),
+    snapshots > 0 && `${listed > 0 ? " and " : ""}${format.count(snapshots, "snapshot")}`,
     blocked > 0 && h("strong", {}, `, ${format.number(blocked)} of them blocked`),
-    examples.length > 0 && muted(` (${names.join(", ")}${volumes > examples.length ? ", …" : ""})`),
+    examples.length > 0 && muted(" (", names, volumes > examples.length && ", …", ")"),
   ];
 }
 
@@ -82,7 +112,7 @@ function figures(s) {
     Volumes: figure(format.number(s.volumes), "",
       note(`${format.count(s.attachments, "attachment")} · ${format.count(s.snapshots, "snapshot")}`),
       s.deleted > 0 && note(h("a", { href: "#/deleted" }, format.count(s.deleted, "deleted volume")))),
-    Space: figure(format.size(s.used), `of ${format.size(s.capacity)} used`,
+    Space: figure(format.size(inUse(s)), `of ${format.size(s.capacity)} ${s.space?.reserved > 0 ? "used or reserved" : "used"}`,
       spaceBar("Used space", s), note(`${format.size(s.provisioned)} provisioned`)),
     Metadata: figure(s.leader, "leads", note(tolerance || format.count(s.voters, "voter"))),
     ...(s.leaderless && {

@@ -3,7 +3,7 @@
 import { byId, h, render } from "./dom.js";
 import * as format from "./format.js";
 import { go, hashWith, route } from "./route.js";
-import { badge, icon, note, orDash, pager, timeOf, toneOf, volumeLink } from "./widgets.js";
+import { badge, cell, icon, note, orDash, pager, timeOf, toneOf, volumeLink } from "./widgets.js";
 
 const healths = ["healthy", "slow", "resyncing", "degraded", "damaged", "blocked"];
 
@@ -24,19 +24,25 @@ const columns = {
   backup: (v) => [timeOf(v.last_backup), v.backups_fail && h("span", { class: "tag" }, "backups fail")],
 };
 
-export function drawVolumes(page) {
-  const { q, health = "" } = route();
+/** Returns a volume without the facts that an outage may have changed. */
+const doubted = (v) => ({ ...v, health: "unknown", in_sync: "?" });
+
+export function drawVolumes(page, { stale }) {
+  const { q, on, health = "" } = route();
+  render(byId("volumes-on"), on && [
+    "Only volumes with a replica on ", h("strong", {}, on), ". ", h("a", { href: hashWith({ on: null, page: null }) }, "Show all"),
+  ]);
   const all = Object.values(page.counts).reduce((sum, n) => sum + n, 0);
   render(byId("health-filter"), ["", ...healths].map((name) =>
     h("button", { "data-health": name, "aria-pressed": name === health },
       name && icon(toneOf(name)), format.capital(name || "all"),
-      h("span", { class: "count" }, format.number(name ? (page.counts[name] ?? 0) : all)))));
+      h("span", { class: "count" }, stale && name ? "?" : format.number(name ? (page.counts[name] ?? 0) : all)))));
 
-  const empty = page.matches === 0 && (q || health ? "No volume matches." : "There are no volumes yet.");
+  const empty = page.matches === 0 && !stale && (q || on || health ? "No volume matches." : "There are no volumes yet.");
   render(byId("volumes"),
     empty && h("caption", {}, note(empty)),
     h("thead", {}, h("tr", {}, Object.keys(columns).map(heading))),
-    h("tbody", {}, page.rows.map(row)));
+    h("tbody", {}, (stale ? page.rows.map(doubted) : page.rows).map(row)));
   render(byId("volumes-pager"), pager(page));
 }
 
@@ -50,7 +56,7 @@ function heading(column) {
 
 const row = (v) =>
   h("tr", { "data-key": v.id, "data-volume": v.id, "data-health": v.health },
-    Object.entries(columns).map(([column, cell]) => h("td", { class: `column-${column}` }, cell(v))));
+    Object.entries(columns).map(([column, content]) => cell({ class: `column-${column}` }, content(v))));
 
 byId("health-filter").addEventListener("click", ({ target }) => {
   const button = target.closest("button");

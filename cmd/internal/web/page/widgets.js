@@ -45,9 +45,18 @@ export const volumeLink = (id, name) =>
 export const timeOf = (value) =>
   value ? h("time", { datetime: value, title: new Date(value) }, format.time(value)) : muted("–");
 
+const wholeWords = (text, pattern) =>
+  text.split(pattern).map((part, i) => (i % 2 ? h("span", { class: "word" }, part) : part));
+
+/** Returns a command, which wraps only between its words. */
+export const command = (text) => h("code", {}, wholeWords(text, /(\S+)/));
+
+/** Returns a text in which no --flag wraps. */
+export const wholeFlags = (text) => wholeWords(text, /(?<!\S)(--\S+)/);
+
 /** Returns a sentence in which `commands` are set as code. */
 export const prose = (text) =>
-  format.sentence(text).split(/`([^`]+)`/).map((part, i) => (i % 2 ? h("code", {}, part) : part));
+  format.sentence(text).split(/`([^`]+)`/).map((part, i) => (i % 2 ? command(part) : wholeFlags(part)));
 
 /** Returns a progress bar, which is indeterminate if done is null. */
 export function progress(label, done, total) {
@@ -58,6 +67,9 @@ export function progress(label, done, total) {
     h("span", { style: `width: ${percent}%` }));
 }
 
+/** Returns a table's cell. Long names wrap, because they may differ anywhere. */
+export const cell = (attributes, content) => h("td", attributes, h("div", { class: "cell" }, content));
+
 /** Returns a table. A heading that starts with ">" marks a column of figures. */
 export function table(headings, rows) {
   const align = (i) => ({ class: headings[i].startsWith(">") ? "figure" : null });
@@ -65,7 +77,7 @@ export function table(headings, rows) {
     h("thead", {}, h("tr", {}, headings.map((text, i) => h("th", align(i), text.replace(">", ""))))),
     h("tbody", {}, rows.map(({ kind, id, key = id, cells }) =>
       h("tr", { "data-key": key, [`data-${kind}`]: id },
-        cells.map((cell, i) => h("td", align(i), cell))))));
+        cells.map((content, i) => cell(align(i), content))))));
 }
 
 /** Returns the terms and descriptions of a list, without those that have no value. */
@@ -81,9 +93,13 @@ export function showProblem(section, text) {
   render(problem, text && [icon("warning"), h("span", {}, prose(text))]);
 }
 
-/** Returns a function that draws a reading's data, and reports its error in the section. */
-export const drawIn = (section, subject, draw) => ({ data, error }) => {
-  showProblem(section, error && `Cannot read ${subject}: ${error}`);
+/**
+ * Returns a function that draws a reading's data, and reports its error in the section. Stale data
+ * must not show a state, such as a volume's health, as if it still held.
+ */
+export const drawIn = (section, subject, draw) => ({ data, read_at, error }) => {
+  const age = data && read_at ? ` This data is from ${format.time(data.listed_at ?? read_at)}.` : "";
+  showProblem(section, error && format.sentence(`Cannot read ${subject}: ${error}`) + age);
   if (data) draw(data, { stale: Boolean(error) });
 };
 
