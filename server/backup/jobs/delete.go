@@ -70,13 +70,20 @@ func (s *Server) checkDelete(ctx context.Context, t Target, id string, onlyCSI b
 	if onlyCSI && b.ClusterID != s.View().Cluster().GetClusterId() {
 		return fmt.Errorf("%w: backup %s was made by another cluster, %s: %s", block.ErrPermission, b.ID, b.ClusterID, remedy)
 	}
-	for v := range s.View().Loading() {
-		if v.GetLoad().BackupID() == b.ID {
-			return fmt.Errorf("%w: volume %q is being restored from backup %s: let the restore finish, or delete the volume",
-				block.ErrInUse, v.GetName(), b.ID)
-		}
+	if v := Restoring(s.View(), b.ID); v != nil {
+		return fmt.Errorf("%w: volume %q is being restored from backup %s: let the restore finish, or delete the volume", block.ErrInUse, v.GetName(), b.ID)
 	}
 	return tooYoung
+}
+
+// Restoring returns a volume that is being filled with a backup, or nil.
+func Restoring(v *metadata.View, id string) *metapb.Volume {
+	for vol := range v.Loading() {
+		if vol.GetLoad().BackupID() == id {
+			return vol
+		}
+	}
+	return nil
 }
 
 // Age returns the age of a backup.

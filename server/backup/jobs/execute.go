@@ -46,8 +46,7 @@ func (s *Server) run(ctx context.Context, t Target, job *metapb.BackupJob, r *re
 		if kind.Verify.GetFinishScrub() {
 			return t.FinishScrub(ctx, kind.Verify.GetBackupId(), r.progress(ctx))
 		}
-		report, err := t.Verify(ctx, kind.Verify.GetBackupId(), r.progress(ctx))
-		return cmp.Or(r.report(report), err)
+		return r.report(t.Verify(ctx, kind.Verify.GetBackupId(), r.progress(ctx)))
 	case *metapb.BackupJob_Delete_:
 		return s.delete(ctx, t, kind.Delete, r)
 	case *metapb.BackupJob_Upgrade_:

@@ -72,43 +72,39 @@ func (r *reporter) freed(f backup.Freed) error {
 	return r.send(&metapb.BackupJobUpdate{Freed: &metapb.BackupJobUpdate_Freed{Objects: f.Objects, Bytes: f.Bytes}})
 }
 
-func (r *reporter) report(report backup.Report) error {
-	text, err := json.Marshal(report)
-	if err != nil {
+// encoded sends an update, and first stores a result as JSON in one of its fields.
+func (r *reporter) encoded(u *metapb.BackupJobUpdate, field *[]byte, result any) (err error) {
+	if *field, err = json.Marshal(result); err != nil {
 		return err
 	}
-	return r.send(&metapb.BackupJobUpdate{Report: text})
+	return r.send(u)
+}
+
+// report sends the result of a verification, even a failed one, and returns its error.
+func (r *reporter) report(report backup.Report, failure error) error {
+	var u metapb.BackupJobUpdate
+	return cmp.Or(r.encoded(&u, &u.Report, report), failure)
 }
 
 func (r *reporter) upgraded(result backup.Upgraded, failure error) error {
-	text, err := json.Marshal(result)
-	if err = cmp.Or(failure, err); err != nil {
-		return err
+	if u := new(metapb.BackupJobUpdate); failure == nil {
+		return r.encoded(u, &u.Upgraded, result)
 	}
-	return r.send(&metapb.BackupJobUpdate{Upgraded: text})
+	return failure
 }
 
 // backup sends the result of an operation, even an incomplete one, and returns its error.
 func (r *reporter) backup(b backup.Backup, failure error) error {
-	if failure != nil && b.Missing == nil {
-		return failure
+	if u := new(metapb.BackupJobUpdate); failure == nil || b.Missing != nil {
+		return cmp.Or(r.encoded(u, &u.Backup, b), failure)
 	}
-	text, err := json.Marshal(b)
-	if err != nil {
-		return err
-	}
-	return cmp.Or(r.send(&metapb.BackupJobUpdate{Backup: text}), failure)
+	return failure
 }
 
 // volume is like backup, for a restore.
 func (r *reporter) volume(v *metapb.Volume, failure error) error {
-	missing := backup.MissingIn(failure)
-	if failure != nil && missing == nil {
-		return failure
+	if u, missing := new(metapb.BackupJobUpdate), backup.MissingIn(failure); failure == nil || missing != nil {
+		return cmp.Or(r.encoded(u, &u.Missing, missing), r.send(&metapb.BackupJobUpdate{Volume: v}), failure)
 	}
-	text, err := json.Marshal(missing)
-	if err != nil {
-		return err
-	}
-	return cmp.Or(r.send(&metapb.BackupJobUpdate{Missing: text}), r.send(&metapb.BackupJobUpdate{Volume: v}), failure)
+	return failure
 }

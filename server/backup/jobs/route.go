@@ -113,13 +113,13 @@ func workers(v *metadata.View, job *metapb.BackupJob) (list []*metapb.Node) {
 	var names []string
 	switch kind := job.GetKind().(type) {
 	case *metapb.BackupJob_Create_:
-		names = holders(v, volumeOf(v, kind.Create.GetVolumeId()))
+		names = holders(v, VolumeOf(v, kind.Create.GetVolumeId()))
 	case *metapb.BackupJob_Scheduled_:
-		names = holders(v, volumeOf(v, kind.Scheduled.GetSnapshotId()))
+		names = holders(v, VolumeOf(v, kind.Scheduled.GetSnapshotId()))
 	case *metapb.BackupJob_Check_:
-		names = holders(v, volumeOf(v, kind.Check.GetVolumeId()))
+		names = holders(v, VolumeOf(v, kind.Check.GetVolumeId()))
 	case *metapb.BackupJob_Fill_:
-		vol = volumeOf(v, kind.Fill.GetVolumeId())
+		vol = VolumeOf(v, kind.Fill.GetVolumeId())
 		names = append(holders(v, vol), spread(v, vol.GetName(), []string{vol.GetRack()})...)
 	case *metapb.BackupJob_Restore_:
 		vol = v.VolumeByName(kind.Restore.GetName())
@@ -134,8 +134,9 @@ func workers(v *metadata.View, job *metapb.BackupJob) (list []*metapb.Node) {
 	return list
 }
 
-func volumeOf(v *metadata.View, id string) *metapb.Volume {
-	parsed, _ := metapb.ParseVolumeID("volume id", id) // the job reports a bad id
+// VolumeOf returns nil if the id is invalid, or the volume was deleted.
+func VolumeOf(v *metadata.View, id string) *metapb.Volume {
+	parsed, _ := metapb.ParseVolumeID("volume id", id)
 	return v.Volume(parsed)
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 // pendingTimeout is how long a pending snapshot waits in any case. It covers a failover.
@@ -31,7 +32,7 @@ func (r *runner) abandonStuck(ctx context.Context, v *metadata.View, now time.Ti
 	obstacle := sync.OnceValue(func() obstacles { return r.Metadata.SnapshotObstacles(v) })
 	reasons := map[string]string{} // by the group's name
 	for s := range v.Pending() {
-		kind, source, group := s.GetSchedules().GetMadeBy(), volumeOf(v, s.GetSource().GetVolumeId()), s.GetSource().GetGroup().GetName()
+		kind, source, group := s.GetSchedules().GetMadeBy(), jobs.VolumeOf(v, s.GetSource().GetVolumeId()), s.GetSource().GetGroup().GetName()
 		running, key := source.GetSchedules().Of(kind).GetRunning(), jobKey{kind, source.GetId()}
 		if running.GetSnapshotId() != s.GetId() || now.Sub(time.Unix(0, running.GetStartedAt())).Abs() < pendingTimeout {
 			continue
@@ -56,7 +57,7 @@ func (r *runner) abandonStuck(ctx context.Context, v *metadata.View, now time.Ti
 		}
 	}
 	for _, key := range unfinished {
-		switch vol := volumeOf(v, key.volume); {
+		switch vol := jobs.VolumeOf(v, key.volume); {
 		case key.kind != backups:
 		case backsUpDiscardedData(vol): // the restore counts on the space
 			abandon(key, "a restore has discarded the content of its snapshot")
@@ -97,7 +98,7 @@ func backsUpLostData(v *metadata.View, vol *metapb.Volume) bool {
 func (obstacle obstacles) whyStuck(v *metadata.View, kind metapb.ScheduleKind, group string) string {
 	keys := map[groupKey]bool{}
 	for _, member := range v.Group(group) {
-		vol := volumeOf(v, member.GetSource().GetVolumeId())
+		vol := jobs.VolumeOf(v, member.GetSource().GetVolumeId())
 		if why := obstacle(vol); why != "" {
 			return fmt.Sprintf("volume %q is unavailable: %s", vol.GetName(), why)
 		}

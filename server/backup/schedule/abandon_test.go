@@ -7,6 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 func TestBackupOfLostData(t *testing.T) {
@@ -33,7 +34,7 @@ func TestBackupOfLostData(t *testing.T) {
 		w := newWorld(t)
 		id, disk := w.addServed(1<<30, &metapb.Policy{}), w.state.View().Disks()[0]
 		w.asPrimary(id, &metapb.FencedCommand{Kind: &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: []*metapb.ExtentGroup{{Disks: []string{disk.Id}}}}}})
-		vol := volumeOf(w.state.View(), id) // it stands in for its own snapshot
+		vol := jobs.VolumeOf(w.state.View(), id) // it stands in for its own snapshot
 		vol.Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Running: &metapb.ScheduledJob{SnapshotId: id, StartedAt: 5}}}
 		row.change(vol)
 		c := &groupCase{world: w, subject: w.runner}
@@ -49,8 +50,8 @@ func TestPausedBackupOfDiscardedData(t *testing.T) {
 	for _, runs := range []bool{false, true} {
 		w := newWorld(t)
 		snapshot := w.addServed(1<<30, &metapb.Policy{})
-		id := w.add(&metapb.CreateVolume{Name: "restored", Size: 1 << 20, Policy: volumeOf(w.state.View(), snapshot).Policy, Load: &metapb.Load{Origin: "a backup"}}).Id
-		vol := volumeOf(w.state.View(), id)
+		id := w.add(&metapb.CreateVolume{Name: "restored", Size: 1 << 20, Policy: jobs.VolumeOf(w.state.View(), snapshot).Policy, Load: &metapb.Load{Origin: "a backup"}}).Id
+		vol := jobs.VolumeOf(w.state.View(), id)
 		vol.Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Running: &metapb.ScheduledJob{SnapshotId: snapshot}}}
 		vol.Overwrite, vol.Revert = &metapb.Overwrite{Discarded: true}, &metapb.Revert{RequestedAt: 1}
 		c := &groupCase{world: w, subject: w.runner}

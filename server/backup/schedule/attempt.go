@@ -46,7 +46,7 @@ func (c *Config) attempt(ctx context.Context, kind metapb.ScheduleKind, vol *met
 		}
 		return a.finish(ctx, &metapb.ScheduleCommand_Finish{})
 	})
-	if err == nil || ctx.Err() != nil || volumeOf(c.View(), vol.GetId()) == nil {
+	if err == nil || ctx.Err() != nil || jobs.VolumeOf(c.View(), vol.GetId()) == nil {
 		return
 	}
 	c.Log.Warn("a scheduled "+kind.Text()+" failed; will retry", "volume_id", vol.GetId(), "err", err)

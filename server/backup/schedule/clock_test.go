@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 const month = 30 * units.Day
@@ -101,7 +102,7 @@ func TestRetentionKeepsTheNewestWhateverTheirDates(t *testing.T) {
 		if list := w.backups(); len(list) != 2 || list[0].ID != made[2] || list[1].ID != made[3] {
 			t.Errorf("after a jump of %v, %v remain of %v", jump, goodIDs(list), made)
 		}
-		if len(w.snapshots()) != 3 || volumeOf(w.state.View(), taken[2]) == nil {
+		if len(w.snapshots()) != 3 || jobs.VolumeOf(w.state.View(), taken[2]) == nil {
 			t.Errorf("after a jump of %v, the snapshots are %v", jump, w.snapshots())
 		}
 	}
@@ -154,7 +155,7 @@ func TestStandbyFollowsPositions(t *testing.T) {
 		s.Position = succession.Position{Index: uint64(i)}
 		b := testkit.Must(repository.Create(t.Context(), s, oneBlock{}, backup.CreateOptions{}))
 		w.passHours(2)
-		l := volumeOf(w.state.View(), vol.GetId()).GetLoad()
+		l := jobs.VolumeOf(w.state.View(), vol.GetId()).GetLoad()
 		if l.GetStandby().GetApplied().GetBackup() != b.ID || strings.Contains(l.GetFailure(), "in the future") != (offset > 0) {
 			t.Fatalf("after backup %d, the load is %v", i, l)
 		}

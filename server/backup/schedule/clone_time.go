@@ -16,15 +16,15 @@ const maxCloneAttempts = 10
 // awaitedClones returns the pending clones that a snapshot needs: itself, the rest of its group, and
 // those that their sources make first.
 func awaitedClones(v *metadata.View, id string) (clones []*metapb.Volume) {
-	snapshot := volumeOf(v, id)
+	snapshot := jobs.VolumeOf(v, id)
 	members := []*metapb.Volume{snapshot}
 	if group := snapshot.GetSource().GetGroup(); group != nil {
 		members = v.Group(group.GetName())
 	}
 	for _, member := range members {
-		queue := volumeOf(v, member.GetSource().GetVolumeId()).GetPendingClones()
+		queue := jobs.VolumeOf(v, member.GetSource().GetVolumeId()).GetPendingClones()
 		for _, clone := range queue[:slices.Index(queue, member.GetId())+1] {
-			clones = append(clones, volumeOf(v, clone))
+			clones = append(clones, jobs.VolumeOf(v, clone))
 		}
 	}
 	return clones

@@ -133,7 +133,7 @@ func TestExpirySparesGroups(t *testing.T) {
 	policy := &metapb.Policy{BackupSchedule: "1h", BackupKeep: 1, ScheduleGroup: "app"}
 	db, log := w.create("db", policy), w.create("log", policy)
 	w.passHours(1)
-	existing := volumeOf(w.state.View(), w.stateOf(log, backups).GetLast().GetSnapshotId()).GetSource().GetGroup()
+	existing := jobs.VolumeOf(w.state.View(), w.stateOf(log, backups).GetLast().GetSnapshotId()).GetSource().GetGroup()
 	for _, c := range []struct {
 		backups string
 		omitted []string // from the last backup of another member
@@ -191,7 +191,7 @@ func (c *expiryCase) obstruct(dir string, b backup.Backup) {
 // followPolicy replaces the volume's own settings by an equal policy, which adopts its backups.
 func (c *expiryCase) followPolicy() *metapb.BackupPolicy {
 	c.setPolicy("", "1h", 1)
-	db := volumeOf(c.state.View(), c.db.Id)
+	db := jobs.VolumeOf(c.state.View(), c.db.Id)
 	db.Policy.BackupSchedule, db.Policy.BackupKeep, c.db.Policy = "", 0, db.Policy
 	from := c.state.View().Schedule(db, backups).From
 	db.Schedules.Backup.AdoptedBy = from.CreatedAt
@@ -237,7 +237,7 @@ func TestExpiryRules(t *testing.T) {
 			c := &expiryCase{world: newWorld(t), repair: func() {}}
 			policy := &metapb.Policy{BackupSchedule: "1h", BackupKeep: 1, BackupTarget: "default", ScheduleGroup: "app"}
 			db, log := c.create("db", policy), c.create("log", policy)
-			c.db, c.target.Repository = volumeOf(c.state.View(), db.Id), testkit.Must(backup.OpenOrCreate(t.Context(), c.targets["default"].Target))
+			c.db, c.target.Repository = jobs.VolumeOf(c.state.View(), db.Id), testkit.Must(backup.OpenOrCreate(t.Context(), c.targets["default"].Target))
 			c.list, c.other = []backup.Backup{c.backUp(db, 1), c.backUp(db, 2), c.backUp(db, 25)}, c.backUp(log, 1)
 			job := &attempt{Config: &c.runner.Config, kind: backups, vol: c.db, progress: func() {}}
 			row.change(c)

@@ -8,6 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 // partialSuffix ends the name of a group that omits volumes, so that every list shows it.
@@ -65,7 +66,7 @@ func (obstacle obstacles) split(v *metadata.View, kind metapb.ScheduleKind, grou
 // lastOmitted returns the names of the volumes that the group of a volume's last job left out.
 func lastOmitted(v *metadata.View, kind metapb.ScheduleKind, vol *metapb.Volume) []string {
 	last := vol.GetSchedules().Of(kind).GetLast()
-	if g := volumeOf(v, last.GetSnapshotId()).GetSource().GetGroup(); g != nil {
+	if g := jobs.VolumeOf(v, last.GetSnapshotId()).GetSource().GetGroup(); g != nil {
 		return g.GetOmitted()
 	}
 	return last.GetGroupOmitted()

@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 func (w *world) SnapshotObstacles(*metadata.View) func(*metapb.Volume) string {
@@ -138,10 +139,10 @@ func TestPendingGroupIsAbandoned(t *testing.T) {
 			}
 			rounds(0, time.Hour, pendingTimeout)
 			w.wantEvents(metadata.BackupFailed, 0)
-			change(w, volumeOf(w.state.View(), last))
+			change(w, jobs.VolumeOf(w.state.View(), last))
 			rounds(roundEvery, roundEvery)
 			w.wantSnapshots()
-			if f := w.stateOf(volumeOf(w.state.View(), last), backups).GetFailure(); !strings.Contains(f.GetMessage(), says) {
+			if f := w.stateOf(jobs.VolumeOf(w.state.View(), last), backups).GetFailure(); !strings.Contains(f.GetMessage(), says) {
 				t.Errorf("the failure is {%v}, want %q", f, says)
 			}
 		})

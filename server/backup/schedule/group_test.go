@@ -7,6 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 // wantGroups fails unless every snapshot is in a group of that size.
@@ -40,7 +41,7 @@ func TestScheduleGroupSharesItsSnapshots(t *testing.T) {
 
 	w.set(log, &metapb.Policy{ScheduleGroup: metapb.NoSchedule})
 	w.passInGroup(time.Hour)
-	if s := volumeOf(w.state.View(), w.stateOf(log, snapshots).GetLast().GetSnapshotId()); s == nil || s.GetSource().GetGroup() != nil {
+	if s := jobs.VolumeOf(w.state.View(), w.stateOf(log, snapshots).GetLast().GetSnapshotId()); s == nil || s.GetSource().GetGroup() != nil {
 		t.Errorf("after it left the group, the volume has the snapshot %v", s)
 	}
 }

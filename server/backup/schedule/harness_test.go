@@ -158,7 +158,7 @@ func (w *world) attach(vol *metapb.Volume, node string) (*metapb.Attachment, err
 }
 
 func (w *world) stateOf(vol *metapb.Volume, kind metapb.ScheduleKind) *metapb.ScheduleState {
-	return volumeOf(w.state.View(), vol.GetId()).GetSchedules().Of(kind)
+	return jobs.VolumeOf(w.state.View(), vol.GetId()).GetSchedules().Of(kind)
 }
 
 // snapshots returns all snapshots, by name.
@@ -210,7 +210,7 @@ func (w *world) CommitSchedule(ctx context.Context, c *metapb.ScheduleCommand) (
 }
 
 func (w *world) AwaitSnapshot(_ context.Context, id string) (*metapb.Volume, error) {
-	if s := volumeOf(w.state.View(), id); s != nil {
+	if s := jobs.VolumeOf(w.state.View(), id); s != nil {
 		return s, nil
 	}
 	return nil, block.ErrNotFound
@@ -222,7 +222,7 @@ func (w *world) BackUp(ctx context.Context, to jobs.Target, s *metapb.Volume, la
 			return backup.Backup{}, err
 		}
 	}
-	source := volumeOf(w.state.View(), s.GetSource().GetVolumeId())
+	source := jobs.VolumeOf(w.state.View(), s.GetSource().GetVolumeId())
 	return to.Create(ctx, backup.Snapshot{
 		ClaimNamespace: source.GetClaim().GetNamespace(), ClaimName: source.GetClaim().GetName(), Origin: succession.Origin{CreatedAt: time.Unix(0, source.GetCreatedAt())},
 		Place:     succession.Place{Position: succession.Position{Epoch: s.GetCreated().GetEpoch(), Index: s.GetCreated().GetIndex()}},
@@ -233,11 +233,7 @@ func (w *world) BackUp(ctx context.Context, to jobs.Target, s *metapb.Volume, la
 	}, oneBlock{}, backup.CreateOptions{Progress: func(backup.Progress) error { progress(); return nil }})
 }
 
-func (w *world) Restore(ctx context.Context, _ jobs.Target, vol *metapb.Volume, _ func()) error {
-	return w.intercept(ctx, vol)
-}
-
-func (w *world) FailRestore(_ context.Context, vol *metapb.Volume, cause error) error {
+func (w *world) Fail(_ context.Context, vol *metapb.Volume, cause error) error {
 	id := vol.GetId()
 	return w.failLoad(id, cause.Error(), false)
 }
@@ -245,7 +241,7 @@ func (w *world) FailRestore(_ context.Context, vol *metapb.Volume, cause error) 
 func (w *world) failLoad(id, failure string, permanent bool) error {
 	loader := block.NewUUID().String()
 	for _, step := range []*metapb.UpdateLoadRequest{
-		{Step: metapb.UpdateLoadRequest_BEGIN, Replaces: volumeOf(w.state.View(), id).GetLoad().GetLoader()},
+		{Step: metapb.UpdateLoadRequest_BEGIN, Replaces: jobs.VolumeOf(w.state.View(), id).GetLoad().GetLoader()},
 		{Step: metapb.UpdateLoadRequest_FAIL, Failure: failure, Permanent: permanent},
 	} {
 		step.VolumeId, step.Loader = id, loader

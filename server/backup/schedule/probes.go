@@ -6,7 +6,6 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/client/remote"
@@ -15,23 +14,17 @@ import (
 	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
-// probes remembers when a watch has last asked the servers, and about which repository.
-type probes struct {
-	at         time.Time
-	repository string
-}
-
 // probeIfDue asks every server to open the repository. If this server lacks it, the leadership
 // passes on, because schedules, retention and standbys need the leader to see the repository.
 func (w *watch) probeIfDue(ctx context.Context) {
 	v, every := w.View(), w.every
-	if w.troubled() || v.Repository(w.name) != w.probes.repository {
+	if w.troubled() || v.Repository(w.name) != w.probed {
 		every = min(every, minSurveyPause)
 	}
-	if !w.passed(every, w.probes.at) {
+	if !w.passed(every, w.probedAt) {
 		return
 	}
-	if w.probes = (probes{w.Clock(), v.Repository(w.name)}); v.Level() < metadata.RepositoryLevel || !jobs.InUse(v, w.name) {
+	if w.probedAt, w.probed = w.Clock(), v.Repository(w.name); v.Level() < metadata.RepositoryLevel || !jobs.InUse(v, w.name) {
 		return
 	}
 	problems := w.probe(ctx, v)

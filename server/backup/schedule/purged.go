@@ -25,7 +25,7 @@ func (s *Surveyor) expirePurged(ctx context.Context, target jobs.Target, catalog
 	}
 	err = jobs.Watch(ctx, target.Name, func(ctx context.Context, progress func()) (failure error) {
 		for _, volume := range catalog.Volumes() {
-			for deleted < deletionsPerSurvey {
+			for deleted < deletionsPerSurvey && ctx.Err() == nil {
 				if v := s.View(); v != expiry.view {
 					expiry = newPurgedExpiry(v, target, catalog)
 				}
@@ -35,9 +35,6 @@ func (s *Surveyor) expirePurged(ctx context.Context, target jobs.Target, catalog
 				}
 				if err == nil {
 					_, err = target.Delete(ctx, id, func(backup.Freed) { progress() })
-				}
-				if err != nil && ctx.Err() != nil {
-					return err
 				}
 				if err != nil { // one backup that cannot be deleted must not keep those of other volumes
 					failure = err
@@ -109,7 +106,7 @@ func (e purgedExpiry) next(ctx context.Context, volume string, now time.Time) (s
 		}
 	}
 	b, err := e.target.Get(ctx, own[i].ID) // the catalog has only a part of the record
-	if err != nil || b.State == backup.Unreadable || age(b) < e.target.MinAge || beingRestored(e.view, b.ID) || inLastGroup(e.view, b, e.reclaimed) {
+	if err != nil || b.State == backup.Unreadable || age(b) < e.target.MinAge || jobs.Restoring(e.view, b.ID) != nil || inLastGroup(e.view, b, e.reclaimed) {
 		return "", err
 	}
 	return b.ID, nil

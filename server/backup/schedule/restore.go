@@ -47,7 +47,7 @@ func (c *Config) restore(ctx context.Context, vol *metapb.Volume) error {
 		if opened = err == nil; !opened {
 			return err
 		}
-		return c.Transfers.Restore(ctx, target, vol, progress)
+		return c.Transfers.Apply(ctx, target, vol, "", progress)
 	})
 	if err == nil {
 		log.Info("a restore finished")
@@ -58,7 +58,7 @@ func (c *Config) restore(ctx context.Context, vol *metapb.Volume) error {
 	log.Warn("a restore failed", "err", err)
 	// The cause loses its sentinel, so that it is not permanent: an operator can repair the target.
 	if text := message(err); (!opened || errors.Is(err, jobs.ErrStalled)) && text != vol.GetLoad().GetFailure() {
-		if err := c.Transfers.FailRestore(ctx, vol, errors.New(text)); err != nil {
+		if err := c.Transfers.Fail(ctx, vol, errors.New(text)); err != nil {
 			log.Warn("cannot record that a restore failed", "err", err)
 		}
 	}

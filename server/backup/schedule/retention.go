@@ -53,7 +53,7 @@ func (r *runner) stranded(v *metadata.View, s *metapb.Volume) bool {
 	if s.GetSchedules().GetMadeBy() != backups {
 		return false
 	}
-	source := volumeOf(v, s.GetSource().GetVolumeId())
+	source := jobs.VolumeOf(v, s.GetSource().GetVolumeId())
 	return source != nil && !metadata.Schedulable(source) && r.jobs[jobKey{backups, source.GetId()}] == nil
 }
 
@@ -90,16 +90,6 @@ func (a *attempt) unstored(snapshot *metapb.Volume) backup.Backup {
 	return backup.Backup{Snapshot: s}
 }
 
-// beingRestored reports whether a volume of the cluster is being filled with a backup.
-func beingRestored(v *metadata.View, id string) bool {
-	for vol := range v.Loading() {
-		if vol.GetLoad().BackupID() == id {
-			return true
-		}
-	}
-	return false
-}
-
 // expireBackups deletes the surplus backups among those up to the newest. It decides again before
 // each deletion, because deletions take long and the policy may change meanwhile.
 func (a *attempt) expireBackups(ctx context.Context, target jobs.Target, newest backup.Backup) error {
@@ -115,14 +105,14 @@ func (a *attempt) expireBackups(ctx context.Context, target jobs.Target, newest 
 	}
 	for err == nil {
 		v := a.View()
-		vol := volumeOf(v, a.vol.GetId())
+		vol := jobs.VolumeOf(v, a.vol.GetId())
 		p := v.Schedule(vol, backups)
 		suspended := p.From.GetRetentionSuspended() || vol.GetSchedules().GetBackup().GetRetentionSuspended()
 		if !metadata.Schedulable(vol) || p.Schedule == "" || p.Target != a.state().GetTarget() || suspended {
 			return nil
 		}
 		expired := expiredSparingGroups(v, vol, list, newest, ageLimit{jobs.AgeIn(v, a.Clock()), target.MinAge})
-		expired = slices.DeleteFunc(expired, func(id string) bool { return beingRestored(v, id) })
+		expired = slices.DeleteFunc(expired, func(id string) bool { return jobs.Restoring(v, id) != nil })
 		if len(expired) == 0 {
 			return nil
 		}

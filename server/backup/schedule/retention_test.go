@@ -52,7 +52,7 @@ func TestSnapshotRetention(t *testing.T) {
 	w.set(db, &metapb.Policy{SnapshotSchedule: metapb.NoSchedule, SnapshotKeep: 1})
 	w.passHours(2)
 	w.wantSnapshots("00:00", "04:00", "05:00")
-	if s := volumeOf(w.state.View(), db.GetId()).GetSchedules(); s != nil {
+	if s := jobs.VolumeOf(w.state.View(), db.GetId()).GetSchedules(); s != nil {
 		t.Errorf("without a schedule, the state is %v", s)
 	}
 }

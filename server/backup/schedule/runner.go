@@ -23,17 +23,15 @@ type Metadata interface {
 	SnapshotObstacles(*metadata.View) func(*metapb.Volume) string
 }
 
-// Transfers moves data between volumes and backups. BackUp and Restore resume an earlier attempt,
-// also of another server, and call progress whenever they advance. Restore records its own
-// failures.
+// Transfers moves data between volumes and backups. BackUp and Apply resume an earlier attempt,
+// also of another server, and call progress whenever they advance. A restore records its own failures.
 type Transfers interface {
 	BackUp(ctx context.Context, to jobs.Target, snapshot *metapb.Volume, label string, progress func()) (backup.Backup, error)
-	Restore(ctx context.Context, from jobs.Target, volume *metapb.Volume, progress func()) error
-	// Apply runs one round of a standby.
-	Apply(ctx context.Context, from jobs.Target, standby *metapb.Volume, backupID string, progress func()) error
-	// FailRestore records in a volume's load why it could not be restored. For a standby, a cause
+	// Apply restores the backup that a volume's load names or, with an id, runs one round of a standby.
+	Apply(ctx context.Context, from jobs.Target, volume *metapb.Volume, backupID string, progress func()) error
+	// Fail records in a volume's load why it could not be restored. For a standby, a cause
 	// without a text clears the record.
-	FailRestore(ctx context.Context, volume *metapb.Volume, cause error) error
+	Fail(ctx context.Context, volume *metapb.Volume, cause error) error
 	// Detach revokes an attachment that a BackUp left behind.
 	Detach(context.Context, *metapb.Attachment) error
 }
@@ -159,7 +157,7 @@ func (r *runner) reap() {
 // a deleted volume continues, since it reads a snapshot.
 func (r *runner) cancelUnwanted(v *metadata.View) {
 	for key, j := range r.jobs {
-		vol := volumeOf(v, key.volume)
+		vol := jobs.VolumeOf(v, key.volume)
 		unwanted := vol == nil || vol.GetOverwrite().GetSnapshotId() != j.overwrite
 		if key.kind == standbys {
 			unwanted = !follows(vol)
@@ -216,13 +214,4 @@ func (r *runner) start(ctx context.Context, kind metapb.ScheduleKind, due []dueJ
 			}
 		}()
 	}
-}
-
-// volumeOf returns nil if the volume was deleted.
-func volumeOf(v *metadata.View, id string) *metapb.Volume {
-	parsed, err := metapb.ParseVolumeID("volume id", id)
-	if err != nil {
-		return nil
-	}
-	return v.Volume(parsed)
 }

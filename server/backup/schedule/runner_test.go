@@ -14,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 func TestSnapshotsFollowTheSchedule(t *testing.T) {
@@ -92,7 +93,7 @@ func TestNewLeaderResumesTheSameBackup(t *testing.T) {
 	w.skip(time.Hour)
 	w.runner.round(term)
 	first := <-started
-	version := volumeOf(w.state.View(), db.GetId()).GetVersion()
+	version := jobs.VolumeOf(w.state.View(), db.GetId()).GetVersion()
 	end()
 	w.runner.wait()
 
@@ -104,7 +105,7 @@ func TestNewLeaderResumesTheSameBackup(t *testing.T) {
 	if state := w.stateOf(db, backups); state.GetLast().GetSnapshotId() != first.GetId() || state.GetFailures() != 0 {
 		t.Errorf("the state is %v, want a success with snapshot %s", state, first.GetId())
 	}
-	if now := volumeOf(w.state.View(), db.GetId()).GetVersion(); now != version {
+	if now := jobs.VolumeOf(w.state.View(), db.GetId()).GetVersion(); now != version {
 		t.Errorf("the outcome raised the version from %d to %d, which makes fenced commands stale", version, now)
 	}
 }
@@ -202,7 +203,7 @@ func TestRestoresRetryUnlessPermanent(t *testing.T) {
 	w.add(&metapb.CreateVolume{Name: "of a client", Load: &metapb.Load{Origin: "a file"}})
 	vol := w.add(&metapb.CreateVolume{Name: "db", Load: &metapb.Load{Target: "offsite", Backup: "b"}, Policy: &metapb.Policy{SnapshotSchedule: "1s"}})
 	w.pass(0)
-	if load := volumeOf(w.state.View(), vol.GetId()).GetLoad(); !strings.Contains(load.GetFailure(), `no backup target "offsite"`) {
+	if load := jobs.VolumeOf(w.state.View(), vol.GetId()).GetLoad(); !strings.Contains(load.GetFailure(), `no backup target "offsite"`) {
 		t.Errorf("the load is %v", load)
 	}
 	w.targets["offsite"] = w.newTarget()

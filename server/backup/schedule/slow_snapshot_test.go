@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 // endlessClones is a world whose snapshots never become ready.
@@ -25,7 +26,7 @@ func (e endlessClones) AwaitSnapshot(ctx context.Context, _ string) (*metapb.Vol
 
 // asPrimary commits a command of a volume's first primary.
 func (w *world) asPrimary(id string, c *metapb.FencedCommand) {
-	c.Fence = &metapb.Fence{VolumeId: id, Generation: 1, Version: volumeOf(w.state.View(), id).GetVersion()}
+	c.Fence = &metapb.Fence{VolumeId: id, Generation: 1, Version: jobs.VolumeOf(w.state.View(), id).GetVersion()}
 	w.must(&metapb.Command{Kind: &metapb.Command_Fenced{Fenced: c}})
 }
 
@@ -70,14 +71,14 @@ func TestWaitForASnapshotFollowsTheWorkAhead(t *testing.T) {
 				}}})
 			}
 			w.runner.Metadata = endlessClones{w, sync.OnceFunc(func() {
-				if take.VolumeId = volumeOf(w.state.View(), id).GetPendingClones()[0]; c.attempts > 0 {
+				if take.VolumeId = jobs.VolumeOf(w.state.View(), id).GetPendingClones()[0]; c.attempts > 0 {
 					w.asPrimary(id, &metapb.FencedCommand{Kind: &metapb.FencedCommand_TakeClone{TakeClone: take}})
 				}
 			})}
 			w.pass(0)
 			w.skip(24 * time.Hour)
 			began := time.Now()
-			w.runner.attempt(t.Context(), snapshots, volumeOf(w.state.View(), id))
+			w.runner.attempt(t.Context(), snapshots, jobs.VolumeOf(w.state.View(), id))
 			if waited := time.Since(began); int(waited.Hours()) != c.hours {
 				t.Errorf("%s: the job waited for %v, want %d hours", name, waited, c.hours)
 			}

@@ -139,7 +139,7 @@ func (c *Config) follow(ctx context.Context, vol *metapb.Volume, f *follower) er
 		progress()
 		return f.rivals.run(ctx, target.Repository, vol, c.Clock(), progress)
 	})
-	if now := volumeOf(c.View(), vol.GetId()); ctx.Err() == nil && follows(now) {
+	if now := jobs.VolumeOf(c.View(), vol.GetId()); ctx.Err() == nil && follows(now) {
 		c.recordProblem(ctx, now, errors.Join(err, future, f.rivals.found, transfer.Unusable(now.GetLoad().GetTarget(), newer)))
 	}
 	return err
@@ -157,7 +157,7 @@ func (c *Config) recordProblem(ctx context.Context, vol *metapb.Volume, problem 
 	if problem != nil {
 		log.Warn("a standby cannot follow its source; will retry", "err", problem)
 	}
-	if err := c.Transfers.FailRestore(ctx, vol, errors.New(text)); err != nil {
+	if err := c.Transfers.Fail(ctx, vol, errors.New(text)); err != nil {
 		log.Warn("cannot record the state of a standby", "err", err)
 	}
 }

@@ -15,6 +15,9 @@ import (
 )
 
 func (w *world) Apply(ctx context.Context, from jobs.Target, vol *metapb.Volume, id string, _ func()) error {
+	if id == "" { // a restore
+		return w.intercept(ctx, vol)
+	}
 	b, err := from.Get(ctx, id)
 	if err = errors.Join(err, w.intercept(ctx, vol)); err != nil {
 		return err
@@ -55,7 +58,7 @@ func TestStandbyFollowsTheNewestBackup(t *testing.T) {
 	want := func(after time.Duration, id string, wantRounds int, failure string) {
 		t.Helper()
 		w.pass(after)
-		l := volumeOf(w.state.View(), vol.GetId()).GetLoad()
+		l := jobs.VolumeOf(w.state.View(), vol.GetId()).GetLoad()
 		if l.GetStandby().GetApplied().GetBackup() != id || rounds != wantRounds || !strings.Contains(l.GetFailure(), failure) || failure == "" && l.GetFailure() != "" {
 			t.Fatalf("after %d rounds the load is %v; want %d, backup %q and the failure %q", rounds, l, wantRounds, id, failure)
 		}
@@ -123,7 +126,7 @@ func TestStandbyReportsTheVolumeThatHasTakenOverItsClaim(t *testing.T) {
 		for range 2 * rivalSearchEvery / time.Minute {
 			w.pass(time.Minute)
 		}
-		if got := volumeOf(w.state.View(), vol.GetId()).GetLoad().GetFailure(); !strings.Contains(got, failure) || failure == "" && got != "" {
+		if got := jobs.VolumeOf(w.state.View(), vol.GetId()).GetLoad().GetFailure(); !strings.Contains(got, failure) || failure == "" && got != "" {
 			t.Fatalf("the failure is %q, want %q", got, failure)
 		}
 	}

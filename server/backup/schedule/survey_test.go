@@ -16,6 +16,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 // wantFailure checks whether a survey has logged that it cannot delete a backup, and why.
@@ -32,7 +33,7 @@ func (w *surveyed) wantFindings(want ...string) {
 	w.survey()
 	var got []string
 	for _, f := range w.report().GetFindings() {
-		got = append(got, fmt.Sprint(volumeOf(w.state.View(), f.GetVolumeId()).GetName(), " ", f.GetKind()))
+		got = append(got, fmt.Sprint(jobs.VolumeOf(w.state.View(), f.GetVolumeId()).GetName(), " ", f.GetKind()))
 	}
 	if slices.Sort(got); !slices.Equal(got, want) {
 		w.Fatalf("the findings are %q, want %q: %v", got, want, w.report().GetFindings())
@@ -254,7 +255,7 @@ func TestExpiryOfPurgedVolumes(t *testing.T) {
 		"the claim's new volume is temporary": {func(c *purgedCase) {
 			c.changePolicy(&metapb.SetBackupPolicyRequest{SkipTemporary: new(true)})
 			vol := c.addOrders("new")
-			record := &metapb.RecordClaimRequest{VolumeId: vol.Id, Version: volumeOf(c.state.View(), vol.Id).Version, Claim: vol.Claim, Uid: "u", Temporary: true}
+			record := &metapb.RecordClaimRequest{VolumeId: vol.Id, Version: jobs.VolumeOf(c.state.View(), vol.Id).Version, Claim: vol.Claim, Uid: "u", Temporary: true}
 			c.must(&metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: &metapb.UndoCommand_RecordClaim{RecordClaim: record}}}})
 		}, 0},
 		"the claim's new volume has one": {func(c *purgedCase) { c.skip(time.Minute); c.store(c.addOrders("new"), nil) }, 0},

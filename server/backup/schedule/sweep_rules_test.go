@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/server/backup/jobs"
 )
 
 // groupCase has a group snapshot of two volumes, and a runner whose steps it records instead of
@@ -31,7 +32,7 @@ func (c *groupCase) CommitSchedule(_ context.Context, step *metapb.ScheduleComma
 }
 
 func (c *groupCase) source(i int) *metapb.Volume {
-	return volumeOf(c.state.View(), c.members[i].Source.VolumeId)
+	return jobs.VolumeOf(c.state.View(), c.members[i].Source.VolumeId)
 }
 
 func TestSweepRules(t *testing.T) {

@@ -32,11 +32,6 @@ func (t *ClusterTransfers) BackUp(ctx context.Context, to jobs.Target, snapshot 
 	return result.Backup(err)
 }
 
-// Restore implements Transfers.
-func (t *ClusterTransfers) Restore(ctx context.Context, from jobs.Target, volume *metapb.Volume, progress func()) error {
-	return t.Apply(ctx, from, volume, "", progress)
-}
-
 // Apply implements Transfers.
 func (t *ClusterTransfers) Apply(ctx context.Context, from jobs.Target, volume *metapb.Volume, backupID string, progress func()) error {
 	job := &metapb.BackupJob{Kind: &metapb.BackupJob_Fill_{Fill: &metapb.BackupJob_Fill{VolumeId: volume.GetId(), BackupId: backupID}}}
@@ -45,11 +40,6 @@ func (t *ClusterTransfers) Apply(ctx context.Context, from jobs.Target, volume *
 
 func onUpdate(do func()) jobs.Send {
 	return func(*metapb.BackupJobUpdate) error { do(); return nil }
-}
-
-// FailRestore implements Transfers.
-func (t *ClusterTransfers) FailRestore(ctx context.Context, volume *metapb.Volume, cause error) error {
-	return t.Fail(ctx, volume, cause)
 }
 
 // Detach implements Transfers.

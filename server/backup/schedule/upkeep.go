@@ -3,7 +3,6 @@ package schedule
 import (
 	"context"
 	"maps"
-	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -14,15 +13,9 @@ import (
 // scrubAttempts is how often in a scrub interval the leader tries a late scrub that keeps failing.
 const scrubAttempts = 30
 
-// upkeep remembers what a watch has done about its evidence, by volume id.
-type upkeep struct {
-	replaced   map[string]replacement // only the surveys use it
-	busy       sync.Mutex             // guards scrubbedAt
-	scrubbedAt map[string]int64       // when the last attempt ended
-}
-
+// replacement is the last of a volume's backups that were lost in a row.
 type replacement struct {
-	lost   string // the backup
+	lost   string
 	inARow uint32
 	at     time.Time
 }
@@ -30,16 +23,16 @@ type replacement struct {
 // replaceLost requests one backup for each lost one, of the volumes that have a schedule. It pauses
 // if the replacements are lost too, as after failed jobs.
 func (w *watch) replaceLost(ctx context.Context, volumes map[string]*metapb.BackupEvidence) {
-	maps.DeleteFunc(w.upkeep.replaced, func(volume string, _ replacement) bool { return volumes[volume].GetLostBackupId() == "" })
+	maps.DeleteFunc(w.replaced, func(volume string, _ replacement) bool { return volumes[volume].GetLostBackupId() == "" })
 	for volume, e := range volumes {
-		r, lost := w.upkeep.replaced[volume], e.GetLostBackupId()
+		r, lost := w.replaced[volume], e.GetLostBackupId()
 		if lost == r.lost || e.GetLastBackupId() == "" || !w.passed(pause(r.inARow), r.at) || w.View().Level() < metadata.RepositoryLevel {
 			continue
 		}
 		step := &metapb.ScheduleCommand_Replace_{Replace: &metapb.ScheduleCommand_Replace{LastBackupId: e.GetLastBackupId(), LostBackupId: lost}}
 		// The command has no effect if a job has ended since the survey began. The next survey repeats it.
 		if vol, err := w.Commit(ctx, &metapb.ScheduleCommand{VolumeId: volume, Kind: backups, Step: step}); err == nil && vol.GetSchedules().GetBackup().GetLast().GetReplace() {
-			w.upkeep.replaced[volume] = replacement{lost, r.inARow + 1, w.Clock()}
+			w.replaced[volume] = replacement{lost, r.inARow + 1, w.Clock()}
 		}
 	}
 }
@@ -47,12 +40,12 @@ func (w *watch) replaceLost(ctx context.Context, volumes map[string]*metapb.Back
 // startUpkeep expires the backups of purged volumes, and finishes late scrubs. It deletes nothing by
 // an outdated catalog, in which a lost backup may still pass for a good one.
 func (w *watch) startUpkeep(ctx context.Context, target jobs.Target) {
-	if w.outdated.Load() || !w.upkeep.busy.TryLock() {
+	if w.outdated.Load() || !w.upkeep.TryLock() {
 		return
 	}
 	catalog := w.catalog.Clone()
 	w.running.Go(func() {
-		defer w.upkeep.busy.Unlock()
+		defer w.upkeep.Unlock()
 		deleted, err := w.expirePurged(ctx, target, catalog)
 		if deleted > 0 {
 			w.outdated.Store(true)
@@ -61,7 +54,7 @@ func (w *watch) startUpkeep(ctx context.Context, target jobs.Target) {
 			w.Log.Warn("cannot delete the backups of a purged volume; will retry", "target", w.name, "err", err)
 		}
 		volumes := w.report().GetVolumes()
-		maps.DeleteFunc(w.upkeep.scrubbedAt, func(volume string, _ int64) bool { return volumes[volume] == nil })
+		maps.DeleteFunc(w.scrubbedAt, func(volume string, _ int64) bool { return volumes[volume] == nil })
 		for volume := range volumes {
 			w.scrubIfLate(ctx, target, volume)
 		}
@@ -71,14 +64,14 @@ func (w *watch) startUpkeep(ctx context.Context, target jobs.Target) {
 // scrubIfLate needs evidence from after its last attempt, so that it never repeats a finished scrub.
 func (w *watch) scrubIfLate(ctx context.Context, target jobs.Target, volume string) {
 	e, interval := w.report().GetVolumes()[volume], target.ScrubInterval
-	if interval == 0 || e.GetSeenAt() <= w.upkeep.scrubbedAt[volume]+int64(interval/scrubAttempts) || !w.passed(interval, time.Unix(0, e.GetScrubBeganAt())) {
+	if interval == 0 || e.GetSeenAt() <= w.scrubbedAt[volume]+int64(interval/scrubAttempts) || !w.passed(interval, time.Unix(0, e.GetScrubBeganAt())) {
 		return
 	}
 	job := &metapb.BackupJob{Kind: &metapb.BackupJob_Verify_{Verify: &metapb.BackupJob_Verify{BackupId: e.GetBackupId(), FinishScrub: true}}}
 	err := jobs.Watch(ctx, w.name, func(ctx context.Context, progress func()) error {
 		return w.Servers.Dispatch(ctx, target, job, onUpdate(progress))
 	})
-	if w.upkeep.scrubbedAt[volume] = w.Clock().UnixNano(); err != nil && ctx.Err() == nil {
+	if w.scrubbedAt[volume] = w.Clock().UnixNano(); err != nil && ctx.Err() == nil {
 		w.Log.Warn("the scrub of a backup failed", "volume_id", volume, "target", w.name, "backup_id", e.GetBackupId(), "err", err)
 	}
 }

@@ -35,11 +35,17 @@ type watch struct {
 	stop     func()
 	wake     chan struct{}
 	outdated atomic.Bool // the target has changed since the last survey began
-	probes   probes
-	upkeep   upkeep
+
+	// Only the probes use these.
+	probedAt time.Time
+	probed   string // the known repository at that time
+
+	upkeep     sync.Mutex       // held while it runs; guards scrubbedAt
+	scrubbedAt map[string]int64 // by volume id: when the last attempt ended
 
 	// Only the surveys use these.
 	catalog                      backup.Catalog
+	replaced                     map[string]replacement // by volume id
 	seen                         *metadata.View
 	changed                      bool // the metadata has changed since the last survey began
 	turn                         int  // counts the checks
@@ -56,7 +62,7 @@ func (s *Surveyor) newWatch(name string, defined targets.Target) *watch {
 	if defined.ScrubInterval > 0 {
 		w.every = min(checkEvery, defined.ScrubInterval/4)
 	}
-	w.upkeep.replaced, w.upkeep.scrubbedAt = map[string]replacement{}, map[string]int64{}
+	w.replaced, w.scrubbedAt = map[string]replacement{}, map[string]int64{}
 	return w
 }
 
