@@ -20,8 +20,6 @@ const DirectoryPrefix = "dir:"
 // maxDirectories bounds the records of a client that uses a new directory for every backup.
 const maxDirectories = 100
 
-const repositoryReplaced = "RepositoryReplaced"
-
 var hexID = regexp.MustCompile(`^[0-9a-f]{16}$`)
 
 // Repository returns the id of a target's repository, or "" if the cluster has recorded none.

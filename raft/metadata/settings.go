@@ -17,6 +17,7 @@ const (
 	maintenanceStarted     = "MaintenanceStarted"
 	maintenanceEnded       = "MaintenanceEnded"
 	defaultReplicasChanged = "DefaultReplicasChanged"
+	repositoryReplaced     = "RepositoryReplaced"
 )
 
 // Settings returns the cluster's maintenance, former defaults and backup policies. It may be nil.

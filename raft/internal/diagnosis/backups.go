@@ -67,11 +67,9 @@ func restoreCondition(vol *metapb.Volume, r *metapb.Restorability) *metapb.Condi
 // repositoryConditions names the servers that cannot open a repository which others can.
 func (d *diagnoser) repositoryConditions() (list []*metapb.Condition) {
 	for _, s := range d.Surveys {
-		if !slices.Contains(slices.Collect(maps.Values(s.GetServers())), "") {
-			continue
-		}
+		opens := slices.Contains(slices.Collect(maps.Values(s.GetServers())), "")
 		for _, node := range slices.Sorted(maps.Keys(s.GetServers())) {
-			if problem := s.GetServers()[node]; problem != "" && d.up[node] {
+			if problem := s.GetServers()[node]; opens && problem != "" && d.up[node] {
 				list = append(list, condition(metapb.Condition_WARNING, "node "+node, "It cannot use a backup target, so other servers run its jobs: "+d.quote(problem)+".",
 					"Give it the same mounts, targets file and credentials as the other servers."))
 			}
@@ -80,36 +78,16 @@ func (d *diagnoser) repositoryConditions() (list []*metapb.Condition) {
 	return d.each(repositoryAbsent, list...)
 }
 
-// findingConditions reports what would hinder a restore by name or time. The findings may be minutes
-// old, so it drops those that the metadata shows to be resolved.
+// findingConditions reports what would hinder a restore by name or time.
 func (d *diagnoser) findingConditions() []*metapb.Condition {
 	var list namedList
-	var findings []*metapb.BackupFinding
 	for _, s := range d.Surveys {
-		findings = append(findings, s.GetFindings()...)
-	}
-	for _, f := range findings {
-		vol := d.View.Volume(query.ID(f.GetVolumeId()))
-		if vol == nil || vol.GetDeletion() != nil {
-			continue
-		}
-		kind, p := notRestorable, d.View.Schedule(vol, metapb.ScheduleKind_SCHEDULE_BACKUP)
-		switch f.GetKind() {
-		case metapb.BackupFinding_DROPPED_OUT:
-			if kind = notBackedUp; p.Schedule != "" || !p.WantsBackups(vol) {
-				continue
-			}
-		case metapb.BackupFinding_MISDATED:
-			kind = backupMisdated
-		default:
-			if vol.GetClaim() == nil {
-				continue
+		for _, f := range s.GetFindings() {
+			vol := d.View.Volume(query.ID(f.GetVolumeId()))
+			if kind, problem, remedy := d.describeFinding(vol, f); problem != "" {
+				list.addVolume(d.ofVolumes(kind, f.GetKind().String()), vol, false, func() *metapb.Condition { return volumeCondition(metapb.Condition_WARNING, vol, problem, remedy) })
 			}
 		}
-		list.addVolume(d.ofVolumes(kind, f.GetKind().String()), vol, false, func() *metapb.Condition {
-			problem, remedy := d.describeFinding(vol, f)
-			return volumeCondition(metapb.Condition_WARNING, vol, problem, remedy)
-		})
 	}
 	return list.conditions("problem with backups", similarBackupProblems)
 }
@@ -118,23 +96,27 @@ func scheduleAdvice(vol *metapb.Volume) string {
 	return fmt.Sprintf("Back up all volumes with `gabion backup policy set --schedule @daily`, or opt this one out with `gabion volume set %s --backup-policy none`.", vol.GetId())
 }
 
-func (d *diagnoser) describeFinding(vol *metapb.Volume, f *metapb.BackupFinding) (problem, remedy string) {
-	date := time.Unix(0, f.GetTakenAt()).UTC().Format(time.RFC3339)
-	switch f.GetKind() {
-	case metapb.BackupFinding_DROPPED_OUT:
+// describeFinding returns no problem if the metadata has resolved it, since a finding may be minutes old.
+func (d *diagnoser) describeFinding(vol *metapb.Volume, f *metapb.BackupFinding) (_ causeKind, problem, remedy string) {
+	date, p := time.Unix(0, f.GetTakenAt()).UTC().Format(time.RFC3339), d.View.Schedule(vol, metapb.ScheduleKind_SCHEDULE_BACKUP)
+	switch kind := f.GetKind(); {
+	case vol == nil || vol.GetDeletion() != nil:
+	case kind == metapb.BackupFinding_DROPPED_OUT && p.Schedule == "" && p.WantsBackups(vol):
 		problem = fmt.Sprintf("It no longer has a backup schedule: its last backup in target %q is of %s.", f.GetTarget(), date)
 		if d.View.Epoch() > 0 {
 			problem += " The quorum recovery may have lost its backup policy."
 		}
-		return problem, scheduleAdvice(vol)
-	case metapb.BackupFinding_OTHER_VOLUME:
-		return fmt.Sprintf("A restore of its claim by name would give backup %s of %s, which is of another volume.", f.GetBackupId(), date),
-			fmt.Sprintf("If this volume has the right data, back it up: `gabion backup create %s --target %s`.", vol.GetId(), f.GetTarget())
-	case metapb.BackupFinding_MISDATED:
-		return fmt.Sprintf("Its backup %s in target %q is dated %s, in the future.", f.GetBackupId(), f.GetTarget(), date),
+		return notBackedUp, problem, scheduleAdvice(vol)
+	case kind == metapb.BackupFinding_MISDATED:
+		return backupMisdated, fmt.Sprintf("Its backup %s in target %q is dated %s, in the future.", f.GetBackupId(), f.GetTarget(), date),
 			"Synchronise the clocks of all servers with NTP. Once the volume has a later backup, delete that one, because it hinders a restore by time."
+	case kind == metapb.BackupFinding_OTHER_VOLUME && vol.GetClaim() != nil:
+		return notRestorable, fmt.Sprintf("A restore of its claim by name would give backup %s of %s, which is of another volume.", f.GetBackupId(), date),
+			fmt.Sprintf("If this volume has the right data, back it up: `gabion backup create %s --target %s`.", vol.GetId(), f.GetTarget())
+	case kind == metapb.BackupFinding_REFUSED && vol.GetClaim() != nil:
+		return notRestorable, fmt.Sprintf("A restore by name from target %q would be refused: %s.", f.GetTarget(), d.quote(f.GetRefusal())),
+			"If the volume is new to its claim, back it up. Otherwise delete the backups that are wrong or no longer needed, " +
+				"or plan to restore with those parameters. A backup policy with --expire-purged deletes its backups of purged volumes."
 	}
-	return fmt.Sprintf("A restore by name from target %q would be refused: %s.", f.GetTarget(), d.quote(f.GetRefusal())),
-		"If the volume is new to its claim, back it up. Otherwise delete the backups that are wrong or no longer needed, " +
-			"or plan to restore with those parameters. A backup policy with --expire-purged deletes its backups of purged volumes."
+	return 0, "", ""
 }

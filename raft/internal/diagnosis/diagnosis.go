@@ -81,9 +81,8 @@ func (in *Input) Status(q Quorum) *metapb.GetStatusResponse {
 		out.Conditions = append(d.leaderlessConditions(q), d.diskConditions(disks)...)
 	case v.Cluster() != nil:
 		out.Conditions = d.conditions(disks)
-		out.Backups = d.backups
 		faultTolerance, quorum := d.quorumConditions(q)
-		out.FaultTolerance, out.Conditions = faultTolerance, append(out.Conditions, quorum...)
+		out.FaultTolerance, out.Conditions, out.Backups = faultTolerance, append(out.Conditions, quorum...), d.backups
 		d.traceReplicas()
 		d.describeActivity()
 	}

@@ -300,10 +300,7 @@ func (in *Input) moving(vol *metapb.Volume, id block.VolumeID) (list []*metapb.C
 			continue
 		}
 		d := query.Disk(in.View, m.GetDiskId())
-		remedy := in.moveObstacle(id, d.GetId())
-		if remedy == "" {
-			remedy = "The data moves automatically."
-		}
+		remedy := cmp.Or(in.moveObstacle(id, d.GetId()), "The data moves automatically.")
 		list = append(list, volumeCondition(metapb.Condition_WARNING, vol,
 			fmt.Sprintf("Disk %s %s: the volume's data on it must move to other disks.", metadata.DiskName(d), whyLeaves(d, false)), remedy))
 	}
