@@ -137,6 +137,9 @@ var alertCases = []alertCase{
 		series{moves("running"): always, movesLeft: "900x70", volumes("resyncing"): always, of("a", "copied_bytes_total"): rising}},
 	{"GabionMovesBlocked", "", series{moves("blocked"): always}, series{moves("queued"): always, movesLeft: "900x70"}},
 
+	{"GabionNotRestorable", "",
+		series{of("a", "restorable"): "0x70", of("b", "restorable"): "0x70", of("c", "restorable"): always},
+		series{of("a", "restorable"): "1x60 0x9", of("b", "restorable"): always}},
 	{"GabionBackupOverdue", "",
 		series{of("a", "backup_overdue"): always, of("b", "backup_overdue"): always, of("a", "backup_failing"): always},
 		series{of("a", "backup_overdue"): "1x60 0x9"}},

@@ -118,6 +118,20 @@ func TestDiskFullHours(t *testing.T) {
 		scenario("full in 80 hours", firing, series{available: "4900-1x70"}))
 }
 
+// The time of a lost backup is 0, which must not count as a backup of 1970.
+func TestDashboardWithALostBackup(t *testing.T) {
+	t.Parallel()
+	test := ruleTest{Name: "lost", Interval: "1m", Input: input(ownCluster, series{
+		of("a", "last_backup_timestamp_seconds"): "0x70", of("a", "restorable"): "0x70", of("b", "last_backup_timestamp_seconds"): "600x70", of("b", "restorable"): always,
+	})}
+	for legend, want := range map[string]int{"backup": 3600, "not restorable": 1} {
+		found := regexp.MustCompile(`"expr": "(.*)", "legendFormat": "` + legend + `"`).FindStringSubmatch(readFile(t, "helm/gabion/files/dashboard.json"))
+		query := strings.NewReplacer(`\"`, `"`, "$cluster", ownCluster).Replace(found[1])
+		test.Queries = append(test.Queries, ruleQuery{Expr: query, At: "70m", Want: []ruleSample{{"{}", want}}})
+	}
+	promtool(t, plainRules(t), test)
+}
+
 func TestEveryAlertIsTestedAndDocumented(t *testing.T) {
 	const page = "https://github.com/gabion-storage/gabion/blob/main/docs/troubleshooting.md#"
 	sections := map[string]string{} // by anchor

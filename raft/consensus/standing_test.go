@@ -6,6 +6,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // A former leader that hears from no successor stands again only after its abstention.
@@ -43,5 +45,26 @@ func TestAbdicatedLeaderAbstains(t *testing.T) {
 	awaitState("it stands again", func() bool { return old.raft.State() == hraft.Candidate })
 	if took, want := time.Since(began), abstention*old.config.Timing.Election; took < want {
 		t.Errorf("it stood for election after %v, want at least %v", took, want)
+	}
+}
+
+func TestLeadIsPassedOnlyToAnAcceptedVoter(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t)
+	c.converged()
+	old := c.leader()
+	pass := func(from *Node, to string) {
+		from.surveys.set(map[string]Progress{"n1": {}, "n2": {}, "n3": {}})
+		from.PassLead(t.Context(), "it lacks a repository", func(node string) bool { return node == to })
+	}
+	term := old.Term()
+	if pass(old, "n4"); old.Term() != term {
+		t.Error("the lead was passed although no voter was accepted")
+	}
+	for _, next := range c.all() {
+		testkit.Eventually(t, time.Minute, next.Name()+" leads", func() bool {
+			pass(c.leader(), next.Name())
+			return next.raft.State() == hraft.Leader
+		})
 	}
 }

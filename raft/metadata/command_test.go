@@ -138,6 +138,8 @@ func (s *script) command(verb string, a args) *metapb.Command {
 		a.planning(verb, c)
 	case "scrub", "cancel-scrub", "report", "corrupt":
 		s.integrity(verb, a, c)
+	case "repository":
+		c.Kind = &metapb.Command_RecordRepository{RecordRepository: &metapb.RecordRepositoryRequest{Target: a.positional()[0], RepositoryId: a.positional()[1], Replace: a.flag("replace")}}
 	case "record":
 		c.Kind = &metapb.Command_RecordEvent{RecordEvent: &metapb.RecordEvent{Event: &metapb.Event{Type: a.str("type", ""),
 			Message: a.str("message", ""), VolumeId: id(a.str("volume", ""))}}}

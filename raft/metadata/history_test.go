@@ -175,6 +175,6 @@ func TestDecodeRefusesABrokenHistory(t *testing.T) {
 func BenchmarkArchive(b *testing.B) {
 	var a archive
 	for i := 0; b.Loop(); i++ {
-		a = a.with(&metapb.Event{Type: MemberLeft, VolumeId: "v", Node: fmt.Sprint("n", i%1000)})
+		a = a.with(&metapb.Event{Type: MemberLeft, VolumeId: "v", Node: fmt.Sprint("n", i%1000)}, Level)
 	}
 }

@@ -2,6 +2,7 @@ package metadata
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"testing"
 
@@ -31,7 +32,7 @@ func TestOlderStateIsReadAtOldestLevel(t *testing.T) {
 func TestFirstCommandRaisesTheLevel(t *testing.T) {
 	for name, first := range map[string]func(revertLab) *View{
 		"a registration": func(l revertLab) *View {
-			l.do("node n1 disks=d1:100GiB process=p2")
+			l.do(fmt.Sprint("node n1 disks=d1:100GiB process=p2 level=", l.View().Level()))
 			return l.View()
 		},
 		"an empty report of stamps, which changes nothing else": func(l revertLab) *View {
@@ -53,6 +54,24 @@ func TestFirstCommandRaisesTheLevel(t *testing.T) {
 		wakes := func(e *metapb.Event) bool { return e.Type == ChecksumsEnabled && e.Node == "n1" }
 		if vol.Recovery == nil && !slices.ContainsFunc(events, wakes) {
 			t.Errorf("after %s, no event wakes the primary", name)
+		}
+	}
+}
+
+// A server can go back to the last release until the first command after the last registration.
+func TestLevelRisesAfterTheLastServer(t *testing.T) {
+	l := revertLab{&script{newChecked(t)}, t}
+	l.do("init level=12")
+	for _, step := range []struct {
+		line          string
+		level, stored uint32
+	}{
+		{"node n1 announces=12", 12, 12}, {"node n2 announces=12", 12, 12}, {"node n1", 12, 12}, {"node n1 announces=12", 12, 12},
+		{"node n2", 12, 12}, {"node n1", 13, 12}, {"consumer k1", 13, 13}, {"node n1 announces=12", 13, 13},
+	} {
+		l.do(fmt.Sprint(step.line, " level=", l.View().Level()))
+		if v := l.View(); v.Level() != step.level || v.StoredLevel() != step.stored {
+			t.Fatalf("%+v: the level is %d, and the stored one %d", step, v.Level(), v.StoredLevel())
 		}
 	}
 }

@@ -23,7 +23,7 @@ func TestWhoRunsWhichBackupJob(t *testing.T) {
 	const reading = "locate list get "
 	kinds := new(metapb.BackupJob).ProtoReflect().Descriptor().Oneofs().ByName("kind").Fields()
 	for id, rights := range map[string]string{
-		"admin:a": reading + "verify check create restore delete upgrade", "read-only:a": reading, "controller:a": reading + "create", "node:a": "", "server:n2": reading + "scheduled fill",
+		"admin:a": reading + "verify check create restore delete upgrade open", "read-only:a": reading, "controller:a": reading + "create", "node:a": "", "server:n2": reading + "scheduled fill",
 	} {
 		c := w.as(id)
 		for i := range 2 * kinds.Len() {
@@ -38,7 +38,7 @@ func TestWhoRunsWhichBackupJob(t *testing.T) {
 			}
 		}
 	}
-	if log := w.log.String(); strings.Count(log, "rpc=RunBackupJob") != 5 || strings.Count(log, "rpc=RunBackupJob caller=admin:a") != 4 {
-		t.Errorf("the log must record each creation, the restore, the deletion and the upgrade: %s", log)
+	if log := w.log.String(); strings.Count(log, "rpc=RunBackupJob") != 6 || strings.Count(log, "rpc=RunBackupJob caller=admin:a") != 5 {
+		t.Errorf("the log must record each creation, the restore, the deletion, the upgrade and the opening: %s", log)
 	}
 }

@@ -294,15 +294,15 @@ func TestWrongJoins(t *testing.T) {
 	}
 }
 
-// H81: a stopped node that last ran an old release holds nothing down, and returns only with a newer
-// binary.
+// H81: a stopped node that last ran an old release holds the cluster no lower than OldestLevel,
+// and returns only with a newer binary.
 func TestH81StoppedNodeOfAnOldRelease(t *testing.T) {
 	t.Parallel()
 	w, old := newWorld(t), registration("old", disk(3, gib))
-	w.register("n1", disk(1, 100*gib))
 	old.Node.FeatureLevel = metadata.OldestLevel - 1
 	put := &metapb.PutNode{Node: old.Node, Disks: old.Disks}
 	testkit.Must(w.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}}))
+	w.register("n1", disk(1, 100*gib))
 	w.clock.pass(time.Minute)
 
 	if got := testkit.Must(w.GetStatus(t.Context(), &metapb.GetStatusRequest{})).FeatureLevel; got != metadata.OldestLevel {

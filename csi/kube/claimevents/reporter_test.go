@@ -172,6 +172,34 @@ func TestBackups(t *testing.T) {
 	})
 }
 
+func TestLostBackups(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		r := &metapb.Restorability{Wanted: true, Problem: "s3://secret"}
+		w.listing.Health[0].Restorability = r
+		for _, r.State = range []metapb.Restorability_State{metapb.Restorability_NO_BACKUP, metapb.Restorability_UNKNOWN} { // it never had a backup
+			w.expect(soon)
+		}
+		r.State = metapb.Restorability_LOST
+		if got := w.pass(soon); len(got) != 1 || !strings.Contains(got[0], "Warning BackupNotRestorable") || strings.Contains(got[0], "secret") {
+			t.Fatalf("events %q", got)
+		}
+		r.State, r.Problem = metapb.Restorability_CHECKING, "" // the leader changes
+		w.expect(5 * time.Minute)
+		r.State, r.Problem = metapb.Restorability_NO_BACKUP, "none" // the records vanish too
+		w.expect(5 * time.Minute)
+		r.State, r.Problem, r.TakenAt = metapb.Restorability_RESTORABLE, "", 1e9
+		w.expect(time.Hour, "Normal BackupRecovered Volume 0 can be restored again. The last good one began at 1970-01-01T00:00:01Z.")
+		r.State = metapb.Restorability_CHECKING
+		w.expect(5 * time.Minute)
+
+		r.State, r.Problem, r.TakenAt = metapb.Restorability_LOST, "lost", 0
+		w.listing.Volumes[0].Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Last: &metapb.ScheduledJob{StartedAt: 1}, Failure: &metapb.ScheduleFailure{}}}
+		w.expect(soon, "The earlier ones are lost.")
+		r.Wanted, w.listing.Volumes[0].Schedules = false, nil
+		w.expect(time.Hour, "Normal BackupScheduleChanged")
+	})
+}
+
 func TestSuccessorContinues(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
 		w.listing.Health[0].Replicas, w.listing.Health[1].Replicas = 1, 2

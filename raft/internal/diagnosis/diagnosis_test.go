@@ -129,12 +129,3 @@ func TestNoRevertIsSuggestedForDiscardedContent(t *testing.T) {
 		}
 	}
 }
-
-func TestLostVolumeIsReferredToItsBackup(t *testing.T) {
-	vol := &metapb.Volume{Name: "db", Schedules: &metapb.Schedules{Backup: &metapb.ScheduleState{Last: &metapb.ScheduledJob{}}}}
-	for kind, want := range map[causeKind]bool{nodeDown: true, diskFull: false} {
-		if got := newDiagnoser(inputOf(t)).backupAdvice(&cause{kind: kind, volumes: map[*metapb.Volume]bool{vol: true}}); (got != "") != want {
-			t.Errorf("kind %d: got %q", kind, got)
-		}
-	}
-}
