@@ -36,7 +36,7 @@ type place struct {
 
 // resolve decides what --target means, and validates the flags and any backup ids.
 func (p *place) resolve(ctx context.Context, ids ...string) error {
-	unset := p.Target == backup.Target{}
+	unset := p.Target == backup.Target{Init: p.Init}
 	name, explicit := strings.CutPrefix(app.Choose(unset, metapb.DefaultBackupTarget, p.URL), clusterScheme)
 	invalid := metapb.ValidateBackupTarget(name)
 	if explicit && invalid != nil {

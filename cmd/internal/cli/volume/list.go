@@ -31,7 +31,8 @@ A volume is listed if it passes all filters. HEALTH is one of:
 
 BACKUP is the age of the newest good backup in the servers' targets. It is "never"
 before a schedule's first backup, "lost" if all are missing or damaged, "unknown"
-while the target cannot be checked, and "-" without a backup or a schedule.`
+if the target cannot be checked, "checking" until a new Raft leader has done so,
+and "-" without a backup or a schedule.`
 
 const usageHelp = `USED is the disk space of all replicas, including blocks that snapshots or clones
 share. EXCLUSIVE is the part that nothing else shares, which deletion would free;

@@ -206,14 +206,14 @@ func showSchedules(t *app.Table, v *view.Schedules) {
 	if v == nil {
 		return
 	}
-	if v.Snapshot != nil {
-		t.Row("snapshots", describeSchedule(v.Snapshot))
+	if s := v.Snapshot; s != nil && s.Last != nil {
+		t.Row("snapshots", fmt.Sprintf("last %s, as of %s; %s", s.Last.Name, app.LocalTime(s.Last.StartedAt), describeNextJob(s)))
+	} else if s != nil {
+		t.Row("snapshots", "none yet; "+describeNextJob(s))
 	}
-	if v.Backup != nil {
-		t.Row("backups", describeSchedule(v.Backup))
-		if v.Backup.Schedule != "" {
-			t.Row("backed up", v.Backup.Describe())
-		}
+	if s := v.Backup; s != nil && s.Schedule != "" { // its last backup may be lost, so showRestorability names one
+		t.Row("backed up", s.Describe())
+		t.Row(" ", describeNextJob(s))
 	}
 	if v.MadeBy != "" {
 		t.Row("made by", "the "+v.MadeBy+" schedule of its source, which also deletes it")
@@ -223,27 +223,22 @@ func showSchedules(t *app.Table, v *view.Schedules) {
 	}
 }
 
-// showRestorability leaves out problems, which the volume's conditions report.
+// showRestorability leaves out the reasons, which the volume's conditions report.
 func showRestorability(t *app.Table, r *view.Restorability) {
-	if r == nil || r.State != view.Restorable {
-		return
+	if r != nil && r.State == view.Restorable {
+		t.Row("restorable", fmt.Sprintf("from backup %s in target %s, as of %s", r.BackupID, r.Target, app.LocalTime(r.TakenAt)))
+		t.Row(" ", fmt.Sprintf("seen %s ago, %s", app.Age(r.SeenAt), app.Choose(r.VerifiedAt.IsZero(), "not yet verified", "verified "+app.Age(r.VerifiedAt)+" ago")))
+	} else if r != nil {
+		t.Row("restorable", cmp.Or(map[string]string{"lost": "no", view.NoBackup: "no", view.AwaitsFirst: "not before its first backup"}[r.State], r.State))
 	}
-	t.Row("restorable", fmt.Sprintf("from backup %s in target %s, as of %s", r.BackupID, r.Target, app.LocalTime(r.TakenAt)))
-	t.Row(" ", fmt.Sprintf("seen %s ago, %s", app.Age(r.SeenAt), app.Choose(r.VerifiedAt.IsZero(), "not yet verified", "verified "+app.Age(r.VerifiedAt)+" ago")))
 }
 
-// describeSchedule leaves out failures, which the volume's conditions report.
-func describeSchedule(v *view.Schedule) string {
-	parts := []string{"none yet"}
-	if v.Last != nil {
-		parts[0] = fmt.Sprintf("last %s, as of %s", cmp.Or(v.Last.BackupID, v.Last.Name), app.LocalTime(v.Last.StartedAt))
-	}
+// describeNextJob leaves out failures, which the volume's conditions report.
+func describeNextJob(v *view.Schedule) string {
 	if v.Running != nil {
-		parts = append(parts, v.Running.Name+" is in progress")
-	} else if !v.DueAt.IsZero() {
-		parts = append(parts, "next due "+app.LocalTime(v.DueAt))
+		return v.Running.Name + " is in progress"
 	}
-	return strings.Join(parts, "; ")
+	return app.Choose(v.DueAt.IsZero(), "none is due", "next due "+app.LocalTime(v.DueAt))
 }
 
 func showIntegrity(t *app.Table, v view.Integrity) {
