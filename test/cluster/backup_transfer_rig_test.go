@@ -24,6 +24,7 @@ type savedBackup struct {
 	ID           string `json:"id"`
 	State        string `json:"state"`
 	SnapshotName string `json:"snapshot_name"`
+	Suspect      bool   `json:"suspect"`
 	Read         int64  `json:"read_bytes"`
 	Uploaded     int64  `json:"uploaded_bytes"`
 }
@@ -39,7 +40,7 @@ func directoryVault(t *testing.T) (vault, string) {
 
 // command returns the arguments of `gabion backup`.
 func (v vault) command(args ...string) []string {
-	if args[0] == "create" && !strings.HasPrefix(v[1], "s3://") {
+	if args[0] == "create" && filepath.IsAbs(v[1]) {
 		args = append(args, "--init")
 	}
 	return append(append([]string{"backup"}, args...), v...)
