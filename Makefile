@@ -169,10 +169,11 @@ months: setup-test build ## run every command on nearly full disks (part of chao
 	@$(TEST) -count=1 -timeout 0 -v ./test/chaos/months -seed $(SEED) -seeds $(SEEDS) -length $(SPAN) -release '$(RELEASE)' -operations '$(SCENARIO)'
 
 web: setup-test+web build ## test the web page in headless Chromium against real servers
-	$(TEST) -C test/web -count=1 -timeout 20m ./...
+	$(TEST) -C test/web -count=1 -timeout 20m -skip '^TestS3' ./...
 
-s3: setup-test build ## test backups against a real S3 server; installs MinIO with micromamba
+s3: setup-test+web build ## test backups against a real S3 server, also through the web page; installs MinIO with micromamba
 	.ci/s3 env $(TEST) -count=1 -timeout 20m -run '^TestS3' ./internal/backup ./test/cluster
+	.ci/s3 env $(TEST) -C test/web -count=1 -timeout 20m -run '^TestS3' .
 
 vault: setup-test ## test wrapped volume keys against a real Vault; installs it with micromamba
 	server=$${GABION_VAULT_SERVER:-$$(.ci/conda vault vault)} && \
