@@ -48,7 +48,7 @@ const (
 	adminRights = readerRights + controllerRights + nodeRights + "ScrubVolume MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
 		"RemoveDisk SwapDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential " +
 		"RevertVolume UpdateLoad ExportMetadata AcceptLoss ReadmitNode SetMaintenance SetBackupPolicy DeleteBackupPolicy " +
-		"UndeleteVolume AssignVolume PurgeVolume OverwriteVolume ReserveSpace ReleaseSnapshot"
+		"UndeleteVolume AssignVolume PurgeVolume OverwriteVolume ReserveSpace ReleaseSnapshot RecordRepository"
 	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportDisks ReportEvent ReportFull ReportScrub GetPrimary " +
 		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS " +
 		"DiffImages ListImages ReportStamps MeetGroup"
