@@ -210,3 +210,15 @@ func TestDecayedRecordsAreRepaired(t *testing.T) {
 		})
 	}
 }
+
+// The schedule need not have run yet.
+func TestScheduleReplacesALostManualBackup(t *testing.T) {
+	t.Parallel()
+	s := newProvenSite(t)
+	cli(t, s.Server, "backup", "policy", "set", "--schedule", "@yearly")
+	damaged := defaultVault.create(t, s.Server, "db").ID
+	s.flipChunk(t)
+	cliRefuses(t, s.Server, 1, "backup", "verify", damaged)
+	s.wantRepair(t, s.awaitBackup(t, damaged))
+	s.wantWell(t)
+}
