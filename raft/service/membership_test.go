@@ -299,7 +299,9 @@ func TestWrongJoins(t *testing.T) {
 func TestH81StoppedNodeOfAnOldRelease(t *testing.T) {
 	t.Parallel()
 	w, old := newWorld(t), registration("old", disk(3, gib))
-	old.Node.FeatureLevel = metadata.OldestLevel - 1
+	first := node("n1")
+	first.FeatureLevel, old.Node.FeatureLevel = metadata.OldestLevel, metadata.OldestLevel-1
+	testkit.Must(w.RegisterNode(t.Context(), &metapb.RegisterNodeRequest{Node: first}))
 	put := &metapb.PutNode{Node: old.Node, Disks: old.Disks}
 	testkit.Must(w.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_PutNode{PutNode: put}}))
 	w.register("n1", disk(1, 100*gib))

@@ -37,26 +37,26 @@ func (c *backupCase) ago(d time.Duration) int64 { return c.Now.Add(-d).UnixNano(
 func TestRestorability(t *testing.T) {
 	type change = func(*backupCase)
 	var (
-		lost        change = func(c *backupCase) { c.evidence.BackupId, c.evidence.LostBackupId = "", "b2" }
-		older       change = func(c *backupCase) { c.evidence.BackupId, c.evidence.LostBackupId = "b1", "b2" }
-		broken      change = func(c *backupCase) { c.a.Error = "no route" }
-		failing     change = func(c *backupCase) { c.state.Failure = &metapb.ScheduleFailure{} }
-		none        change = func(c *backupCase) { c.state.Last, c.a.Volumes = nil, nil }
-		unscheduled change = func(c *backupCase) { c.vol.Policy.BackupSchedule, c.vol.Schedules = "", nil }
-		optedOut    change = func(c *backupCase) { c.vol.Policy.BackupPolicy = metapb.Policy_NO_BACKUP_POLICY }
-		loading     change = func(c *backupCase) { c.vol.Load = &metapb.Load{} }
-		replaced    change = func(c *backupCase) { c.state.Last.Replace = true }
-		unwatched   change = func(c *backupCase) { c.Surveys = nil }
-		newJob      change = func(c *backupCase) { c.state.Last.BackupId, c.state.Last.FinishedAt = "b3", c.ago(time.Second) }
-		newLeader   change = func(c *backupCase) {
+		lost        = func(c *backupCase) { c.evidence.BackupId, c.evidence.LostBackupId = "", "b2" }
+		older       = func(c *backupCase) { c.evidence.BackupId, c.evidence.LostBackupId = "b1", "b2" }
+		broken      = func(c *backupCase) { c.a.Error = "no route" }
+		failing     = func(c *backupCase) { c.state.Failure = &metapb.ScheduleFailure{} }
+		none        = func(c *backupCase) { c.state.Last, c.a.Volumes = nil, nil }
+		unscheduled = func(c *backupCase) { c.vol.Policy.BackupSchedule, c.vol.Schedules = "", nil }
+		optedOut    = func(c *backupCase) { c.vol.Policy.BackupPolicy = metapb.Policy_NO_BACKUP_POLICY }
+		loading     = func(c *backupCase) { c.vol.Load = &metapb.Load{} }
+		replaced    = func(c *backupCase) { c.state.Last.Replace = true }
+		unwatched   = func(c *backupCase) { c.Surveys = nil }
+		newJob      = func(c *backupCase) { c.state.Last.BackupId, c.state.Last.FinishedAt = "b3", c.ago(time.Second) }
+		newLeader   = func(c *backupCase) {
 			for _, s := range c.Surveys {
 				s.WatchedSince, s.SurveyedAt, s.Volumes = c.ago(3*time.Minute), 0, nil
 			}
 		}
-		elsewhere change = func(c *backupCase) {
+		elsewhere = func(c *backupCase) {
 			c.other.Volumes["v"] = &metapb.BackupEvidence{BackupId: "o1", TakenAt: c.ago(time.Minute), SeenAt: c.ago(time.Minute)}
 		}
-		lostElsewhere change = func(c *backupCase) { c.other.Volumes["v"] = &metapb.BackupEvidence{LostBackupId: "o1"} }
+		lostElsewhere = func(c *backupCase) { c.other.Volumes["v"] = &metapb.BackupEvidence{LostBackupId: "o1"} }
 	)
 	after := func(d time.Duration) change { return func(c *backupCase) { c.Now = c.Now.Add(d) } }
 	const automatic, manual, unchecked = "missing or damaged.*The cluster backs", "missing or damaged.*`gabion backup create v --target a`", "cannot be checked: no route.*Remove the cause"
