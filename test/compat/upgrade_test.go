@@ -133,9 +133,11 @@ func TestRollingUpgrade(t *testing.T) {
 			}
 		}
 		progress()
+		backups := p.startSchedule(t)
 		p.upgrade(t, n3) // released primaries resync new replicas
 		p.single.verify(t)
 		p.checkMixed(t, n1, n3)
+		backups.checkMixed(t)
 		progress()
 
 		p.upgradePrimary(t, n1, n3)
@@ -143,6 +145,7 @@ func TestRollingUpgrade(t *testing.T) {
 		p.resyncReleasedReplica(t, n2, n3)
 		p.restartFollower(t, n1, n3)
 		p.checkMixed(t, n2, n1)
+		backups.checkMixed(t)
 		progress()
 
 		p.upgradePrimary(t, n2, n3)
@@ -150,6 +153,8 @@ func TestRollingUpgrade(t *testing.T) {
 		for _, l := range loads {
 			l.stop(t)
 		}
+		p.checkNewRecords(t)
+		backups.checkUpgraded(t)
 		p.checkUpgraded(t)
 	})
 }
