@@ -31,10 +31,11 @@ type Scrub struct {
 }
 
 // dueUntil returns the offset up to which a backup reads. The pace ends a round after nine tenths of
-// the interval, so that a late backup still ends it in time.
+// the interval, so that a late backup still ends it in time. A backup reads all that is left if the
+// next one, at the same distance, would come too late.
 func (s Scrub) dueUntil(size int64, interval time.Duration, now time.Time) int64 {
 	passed, left := max(now.Sub(s.AdvancedAt), 0), s.BeganAt.Add(interval/10*9).Sub(now)
-	if left <= 0 || left > interval { // the latter follows a wrong clock
+	if left <= 0 || passed > left+interval/10 || left > interval { // the last follows a wrong clock
 		return size
 	}
 	share := int64(float64(size-s.Offset) * float64(passed) / (float64(passed) + float64(left)))

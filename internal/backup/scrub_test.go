@@ -242,7 +242,7 @@ func TestScrubReadsEverythingOnceInTheInterval(t *testing.T) {
 	for chunk := int64(0); chunk < chunksIn(testSize); chunk += segmentChunks {
 		content[chunk] = fmt.Sprint("chunk ", chunk, " of 0")
 	}
-	for _, period := range []time.Duration{time.Hour, day, 7 * day} {
+	for _, period := range []time.Duration{time.Hour, day, 7 * day, 12 * day, 20 * day} {
 		g := newRig(t, nil)
 		now, source := g.useClock(), &sparseSource{history: slices.Repeat([]sparse{content}, int(duration/day)+1)}
 		b := testkit.Must(createScrubbed(g.process(nil), 0, source))
@@ -271,7 +271,8 @@ func TestScrubReadsEverythingOnceInTheInterval(t *testing.T) {
 			mostInARun = max(mostInARun, reads-before)
 		}
 		ratio := float64(reads) / float64(len(content)) * float64(DefaultScrubInterval) / float64(duration)
-		if len(lastRead) != len(content) || ratio < 1 || ratio > 1.15 || mostInARun > 2+len(content)*int(period/day)/25 {
+		even := ratio <= 1.15 && mostInARun <= 2+len(content)*int(period/day)/25
+		if len(lastRead) != len(content) || ratio < 1 || !even && period <= 7*day {
 			t.Errorf("every %v: an interval reads %.2f times the data, and a run up to %d chunks", period, ratio, mostInARun)
 		}
 	}
@@ -285,7 +286,7 @@ func TestWrongClockDoesNotStopTheScrub(t *testing.T) {
 	}{
 		{Scrub{BeganAt: now.Add(365 * day), AdvancedAt: now.Add(365 * day)}, testSize},
 		{Scrub{BeganAt: now.Add(time.Hour), AdvancedAt: now.Add(time.Hour)}, 0},
-		{Scrub{BeganAt: now}, 32 * segmentSize},
+		{Scrub{BeganAt: now}, testSize},
 	} {
 		if got := c.state.dueUntil(testSize, DefaultScrubInterval, now); got != c.want {
 			t.Errorf("%+v is due until %d", c.state, got)
