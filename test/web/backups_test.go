@@ -21,6 +21,9 @@ func testBackupsStayCurrent(t *testing.T, s *site, b *browser) {
 		return u, p
 	}
 
+	list := b.open(t, s, s.ui, "#/volumes?q=mail/inbox")
+	list.await("#volumes tbody time") // of a backup that no schedule has made
+
 	u, p := open("--target", "default")
 	p.awaitCount(finished, 1)
 	s.cli(t, "volume", "set", "inbox", "--backup-schedule", "1s")

@@ -37,7 +37,7 @@ type catalogRow struct {
 type listing struct {
 	rows        []catalogRow
 	at, expires time.Time
-	job         time.Time // lastBackupJob, before the listing began
+	survey      int64 // the time of the leader's last one, before the listing began
 }
 
 // A listing is reused for listingReuse times its duration, within these bounds.
@@ -47,13 +47,14 @@ const (
 )
 
 // listingReader takes TARGET, or TARGET/VOLUME-ID for the backups of one volume. It contacts the
-// target only after a backup job, after a failure, or when the last listing has expired.
+// target only after a failure, when the last listing has expired, or after a survey of the leader,
+// which follows every job.
 func (s *site) listingReader(key string) reader[listing] {
 	target, volumeID, _ := strings.Cut(key, "/")
 	var last listing
 	return func(ctx context.Context) (listing, error) {
-		job, began := s.lastBackupJob(), time.Now()
-		if job.Equal(last.job) && began.Before(last.expires) {
+		survey, began := s.status.within(listingTimeout).value().surveyedAt, time.Now()
+		if survey == last.survey && began.Before(last.expires) {
 			return last, nil
 		}
 		all, err := s.targets.list(ctx, target, volumeID)
@@ -64,7 +65,7 @@ func (s *site) listingReader(key string) reader[listing] {
 		if volumeID == "" {
 			groups = backup.GroupsIn(all)
 		}
-		last = listing{at: began, job: job, expires: time.Now().Add(min(max(listingReuse*time.Since(began), minListingAge), maxListingAge))}
+		last = listing{at: began, survey: survey, expires: time.Now().Add(min(max(listingReuse*time.Since(began), minListingAge), maxListingAge))}
 		for _, b := range slices.Backward(all) {
 			row := catalogRow{backupView: viewBackup(target, b, groups), VolumeID: b.VolumeID, Volume: b.VolumeName, Claim: b.Claim()}
 			row.text = searchable(row.Volume, row.Claim, row.Group, row.State)
@@ -72,16 +73,6 @@ func (s *site) listingReader(key string) reader[listing] {
 		}
 		return last, nil
 	}
-}
-
-// lastBackupJob returns the time of the newest event about a backup.
-func (s *site) lastBackupJob() (at time.Time) {
-	for _, e := range s.events.within(listingTimeout).value() {
-		if t := cmp.Or(e.LastTime, e.Time); strings.HasPrefix(e.Type, "Backup") && t.After(at) {
-			at = t
-		}
-	}
-	return at
 }
 
 // serveCatalog always has data, so that the user can leave a target that is slow or broken.

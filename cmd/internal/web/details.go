@@ -119,7 +119,7 @@ func viewDetails(r *metapb.GetVolumeResponse) detailsView {
 	v := r.GetVolume()
 	p := v.GetPolicy()
 	out := detailsView{
-		volumeRow: *viewRow(v, &metapb.VolumeHealth{Primary: r.GetGrant().GetNode()}, r.GetAttachments()),
+		volumeRow: *viewRow(v, &metapb.VolumeHealth{Primary: r.GetGrant().GetNode(), Restorability: r.GetRestorability()}, r.GetAttachments()),
 		CreatedAt: view.Time(v.GetCreatedAt()), IsSnapshot: v.GetSnapshot(), membership: membershipOf(v),
 		SourceID: v.GetSource().GetVolumeId(), SourceName: v.GetSource().GetVolumeName(),
 		Policy: view.VolumeOf(v).Policy, target: targetOf(v),

@@ -89,19 +89,21 @@ func TestATargetIsListedAfterEachJob(t *testing.T) {
 		c.backups, c.delays = map[string][]backup.Backup{"default": {{ID: "b"}}}, map[string]time.Duration{"default": time.Second}
 		h := c.handler(t)
 		for i, step := range []struct {
-			event    string
+			surveyed bool
 			failure  error
 			pause    time.Duration
 			listings int
 		}{
 			{listings: 1},
-			{event: "VolumeCreated", pause: time.Minute, listings: 1},
-			{event: "BackupFinished", pause: paceCatalog.lifetime, listings: 2},
-			{event: "BackupFailed", failure: block.ErrIO, pause: paceCatalog.lifetime, listings: 3},
+			{pause: time.Minute, listings: 1},
+			{surveyed: true, pause: paceCatalog.lifetime, listings: 2},
+			{surveyed: true, failure: block.ErrIO, pause: paceCatalog.lifetime, listings: 3},
 			{pause: paceCatalog.lifetime, listings: 4}, // the repair
 			{pause: listingReuse * time.Second, listings: 5},
 		} {
-			c.events = append(c.events, &metapb.EventGroup{First: &metapb.Event{Type: step.event, Time: time.Now().UnixNano()}})
+			if step.surveyed {
+				c.status = &metapb.GetStatusResponse{BackupsSurveyedAt: time.Now().UnixNano()}
+			}
 			c.failures["default"] = step.failure
 			time.Sleep(step.pause)
 			got := read[catalogView](t, h, "/api/backups")

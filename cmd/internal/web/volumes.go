@@ -8,7 +8,6 @@ import (
 	"net/url"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/apiclient"
@@ -34,14 +33,15 @@ type volumeRow struct {
 	Consumers []string `json:"consumers"`
 	Claim     string   `json:"claim"`
 
-	Standby       *view.Standby `json:"standby,omitempty"` // until its promotion
-	Share         *shareView    `json:"share,omitempty"`
-	ScheduleGroup string        `json:"schedule_group,omitempty"`
-	LastBackup    time.Time     `json:"last_backup,omitzero"`   // the moment of the last good scheduled one
-	BackupsFail   bool          `json:"backups_fail,omitempty"` // Health is only about the replicas
+	Standby       *view.Standby       `json:"standby,omitempty"` // until its promotion
+	Share         *shareView          `json:"share,omitempty"`
+	ScheduleGroup string              `json:"schedule_group,omitempty"`
+	Restorability *view.Restorability `json:"restorability,omitempty"`
+	BackupsFail   bool                `json:"backups_fail,omitempty"` // Health is only about the replicas
 
-	disks []string // the ids of those with a replica
-	text  string   // see searchable
+	lastBackup int64
+	disks      []string // the ids of those with a replica
+	text       string   // see searchable
 }
 
 type volumesView struct {
@@ -89,8 +89,9 @@ func viewRow(v *metapb.Volume, health *metapb.VolumeHealth, attached []*metapb.A
 	if row.Claim = v.GetClaim().Text(); v.Standby() != nil {
 		row.Standby = view.VolumeOf(v).Standby
 	}
-	backups := v.GetSchedules().GetBackup()
-	row.LastBackup, row.BackupsFail = view.Time(backups.GetLast().GetStartedAt()), backups.GetFailure() != nil
+	restorability := health.GetRestorability()
+	row.Restorability, row.lastBackup = view.RestorabilityOf(restorability), restorability.GetTakenAt()
+	row.BackupsFail = v.GetSchedules().GetBackup().GetFailure() != nil || restorability.GetWanted() && restorability.GetProblem() != "" && row.Restorability.State != view.NoBackup
 	row.text = searchable(row.Name, row.Claim, row.Primary, strings.Join(row.Consumers, " "), row.ScheduleGroup)
 	if row.BackupsFail {
 		row.text += "\nbackups fail" // as the row's tag says
@@ -105,7 +106,7 @@ var columns = map[string]func(a, b *volumeRow) int{
 	"used":     func(a, b *volumeRow) int { return cmp.Compare(a.Used, b.Used) },
 	"primary":  func(a, b *volumeRow) int { return cmp.Compare(a.Primary, b.Primary) },
 	"claim":    func(a, b *volumeRow) int { return cmp.Compare(a.Claim, b.Claim) },
-	"backup":   func(a, b *volumeRow) int { return a.LastBackup.Compare(b.LastBackup) },
+	"backup":   func(a, b *volumeRow) int { return cmp.Compare(a.lastBackup, b.lastBackup) },
 	"consumer": func(a, b *volumeRow) int { return slices.Compare(a.Consumers, b.Consumers) },
 	"health": func(a, b *volumeRow) int {
 		return slices.Index(healthOrder, a.Health) - slices.Index(healthOrder, b.Health)

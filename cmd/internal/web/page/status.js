@@ -103,6 +103,8 @@ function affected({ volumes, snapshots = 0, blocked_volumes: blocked, examples =
   ];
 }
 
+const restorable = (b) => `${format.number(b.restorable)} of ${format.number(b.volumes)} can be restored`;
+
 function figures(s) {
   const figure = (value, unit, ...details) => [h("p", {}, h("b", {}, value), " ", muted(unit)), details];
   const [tolerance] = s.tolerance.split(": "); // the rest is a remedy, which a cause repeats
@@ -111,6 +113,7 @@ function figures(s) {
       note(`${s.disks_online} of ${format.count(s.disks, "disk")} online`)),
     Volumes: figure(format.number(s.volumes), "",
       note(`${format.count(s.attachments, "attachment")} · ${format.count(s.snapshots, "snapshot")}`),
+      s.backups && note(h("a", { href: "#/backups" }, restorable(s.backups))),
       s.deleted > 0 && note(h("a", { href: "#/deleted" }, format.count(s.deleted, "deleted volume")))),
     Space: figure(format.size(inUse(s)), `of ${format.size(s.capacity)} ${s.space?.reserved > 0 ? "used or reserved" : "used"}`,
       spaceBar("Used space", s), note(`${format.size(s.provisioned)} provisioned`)),

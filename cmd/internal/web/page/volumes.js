@@ -3,7 +3,7 @@
 import { byId, h, render } from "./dom.js";
 import * as format from "./format.js";
 import { go, hashWith, route } from "./route.js";
-import { badge, cell, icon, note, orDash, pager, timeOf, toneOf, volumeLink } from "./widgets.js";
+import { badge, cell, icon, lastBackup, note, orDash, pager, toneOf, volumeLink } from "./widgets.js";
 
 const healths = ["healthy", "slow", "resyncing", "degraded", "damaged", "blocked"];
 
@@ -21,11 +21,11 @@ const columns = {
   used: (v) => format.size(v.used),
   primary: (v) => orDash(v.primary),
   consumer: (v) => orDash(v.consumers.join(", ")),
-  backup: (v) => [timeOf(v.last_backup), v.backups_fail && h("span", { class: "tag" }, "backups fail")],
+  backup: (v) => [lastBackup(v.restorability), v.backups_fail && h("span", { class: "tag" }, "backups fail")],
 };
 
 /** Returns a volume without the facts that an outage may have changed. */
-const doubted = (v) => ({ ...v, health: "unknown", in_sync: "?" });
+const doubted = (v) => ({ ...v, health: "unknown", in_sync: "?", restorability: v.restorability && { state: "unknown" } });
 
 export function drawVolumes(page, { stale }) {
   const { q, on, health = "" } = route();

@@ -45,6 +45,12 @@ export const volumeLink = (id, name) =>
 export const timeOf = (value) =>
   value ? h("time", { datetime: value, title: new Date(value) }, format.time(value)) : muted("–");
 
+/** Returns the time of a volume's newest good backup, or why it has none that can be restored. */
+export function lastBackup({ state = "no_backup", taken_at } = {}) {
+  if (state === "restorable") return timeOf(taken_at);
+  return { no_backup: muted("–"), awaits_first: muted("Not yet") }[state] ?? badge(state);
+}
+
 const wholeWords = (text, pattern) =>
   text.split(pattern).map((part, i) => (i % 2 ? h("span", { class: "word" }, part) : part));
 
