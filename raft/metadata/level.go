@@ -43,9 +43,9 @@ func (v *View) AtOldestLevel() *View {
 		d.editSettings().Repositories = nil
 	}
 	for vol := range values(v.volumes) {
-		if vol.Schedules.GetBackup().GetLast().GetReplace() {
+		if vol.Schedules.GetBackup().GetLostBackupId() != "" {
 			vol = vol.annotated()
-			vol.Schedules.Backup.Last.Replace = false
+			vol.Schedules.Backup.LostBackupId = ""
 			d.store(vol)
 		}
 	}

@@ -99,7 +99,7 @@ func TestLostBackupIsReplacedOnce(t *testing.T) {
 		t.Error("the loss of an earlier backup made a job due")
 	}
 	l.once(replace("b2"))
-	if state := l.db().Schedules.Backup; !state.Last.Replace || state.Failure != nil || l.db().Version != version || !slices.Equal(historyOf(l.View(), BackupLost), []string{"BackupLost 1"}) {
+	if state := l.db().Schedules.Backup; state.LostBackupId != state.Last.BackupId || state.Failure != nil || l.db().Version != version || !slices.Equal(historyOf(l.View(), BackupLost), []string{"BackupLost 1"}) {
 		t.Errorf("the volume is %v, with the events %v", l.db().Volume, historyOf(l.View(), BackupLost))
 	}
 }
@@ -110,8 +110,8 @@ func TestStateAtOldestLevel(t *testing.T) {
 	before := hashOf(l.View())
 	_, old, err := DecodeBackup(backupFile(t, BackupHeader{}, l.View().AtOldestLevel()))
 	testkit.Check(t, err)
-	if last := old.Volume(volumeID("v1")).Schedules.Backup.Last; old.StoredLevel() != OldestLevel || old.Repository("a") != "" || last.Replace || last.BackupId != "b2" {
-		t.Errorf("the state has level %d, the settings %v and the job %v", old.StoredLevel(), old.Settings(), last)
+	if state := old.Volume(volumeID("v1")).Schedules.Backup; old.StoredLevel() != OldestLevel || old.Repository("a") != "" || state.LostBackupId != "" || state.Last.BackupId != "b2" {
+		t.Errorf("the state has level %d, the settings %v and the job %v", old.StoredLevel(), old.Settings(), state)
 	}
 	recovered := testkit.Must(NewEpoch(l.View(), Epoch{Number: 1}))
 	if hashOf(l.View()) != before || recovered.StoredLevel() != Level || recovered.Repository("a") == "" {

@@ -76,7 +76,7 @@ func (d *draft) applySchedule(c *metapb.ScheduleCommand) (*metapb.Volume, error)
 	case *metapb.ScheduleCommand_Miss_:
 		d.missJob(v, c.Kind, state)
 	case *metapb.ScheduleCommand_Replace_:
-		d.replaceBackup(v, state, step.Replace)
+		err = d.replaceBackup(v, state, step.Replace)
 	}
 	if err != nil || proto.Equal(state, v.Schedules.Of(c.Kind)) {
 		return v.Volume, err
@@ -191,7 +191,7 @@ func (d *draft) finishJob(v *volume, kind metapb.ScheduleKind, state *metapb.Sch
 		return fmt.Errorf("%w: the scheduled %s of volume %q is no longer running", block.ErrPrecondition, kind.Text(), v.Name)
 	}
 	job.FinishedAt, job.BackupId = d.time, c.BackupId
-	state.Running, state.Last, state.Failure, state.RetentionProblem = nil, job, nil, c.RetentionProblem
+	state.Running, state.Last, state.Failure, state.RetentionProblem, state.LostBackupId = nil, job, nil, c.RetentionProblem, ""
 	if c.Next.GetSchedule() == state.Timing.Schedule { // otherwise it was planned again meanwhile
 		state.Timing, state.Missed = proto.CloneOf(c.Next), false
 	}
@@ -224,12 +224,13 @@ func (d *draft) missJob(v *volume, kind metapb.ScheduleKind, state *metapb.Sched
 }
 
 // replaceBackup also ends the pause after a failure, whose cause may have been the lost repository.
-func (d *draft) replaceBackup(v *volume, state *metapb.ScheduleState, c *metapb.ScheduleCommand_Replace) {
-	if id := state.Last.GetBackupId(); id == "" || id != c.GetLastBackupId() || state.Last.Replace {
-		return
+func (d *draft) replaceBackup(v *volume, state *metapb.ScheduleState, c *metapb.ScheduleCommand_Replace) error {
+	if state.Last.GetBackupId() != c.GetLastBackupId() || state.LostBackupId != "" || state.Target == "" || c.GetLostBackupId() == "" {
+		return nil
 	}
-	state.Last.Replace, state.Failure = true, nil
+	state.LostBackupId, state.Failure = c.LostBackupId, nil
 	d.emitVolume(BackupLost, v, "", "backup %.40s of volume %q is missing or damaged in target %q, so the volume is backed up again", c.LostBackupId, v.Name, state.Target)
+	return checkText("a lost backup", c.LostBackupId)
 }
 
 func eventOf(kind metapb.ScheduleKind, ofSnapshot, ofBackup string) string {

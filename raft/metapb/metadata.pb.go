@@ -2328,15 +2328,16 @@ type GetStatusResponse struct {
 	TlsMode           TLSMode                `protobuf:"varint,22,opt,name=tls_mode,json=tlsMode,proto3,enum=gabion.v1.TLSMode" json:"tls_mode,omitempty"`
 	PlainNbd          bool                   `protobuf:"varint,23,opt,name=plain_nbd,json=plainNbd,proto3" json:"plain_nbd,omitempty"`
 	// The conditions by root cause, the most urgent first.
-	Causes          []*Cause       `protobuf:"bytes,24,rep,name=causes,proto3" json:"causes,omitempty"`
-	DefaultReplicas uint32         `protobuf:"varint,25,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"`
-	DeleteRetention int64          `protobuf:"varint,26,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"` // nanoseconds for which a deleted volume can be undeleted
-	DeletedVolumes  int64          `protobuf:"varint,27,opt,name=deleted_volumes,json=deletedVolumes,proto3" json:"deleted_volumes,omitempty"`    // not purged yet, and not counted in volumes
-	DeletedUsed     int64          `protobuf:"varint,28,opt,name=deleted_used,json=deletedUsed,proto3" json:"deleted_used,omitempty"`             // their part of used
-	Space           *Space         `protobuf:"bytes,29,opt,name=space,proto3" json:"space,omitempty"`                                             // absent without a leader
-	Backups         *BackupSummary `protobuf:"bytes,30,opt,name=backups,proto3" json:"backups,omitempty"`                                         // absent without a leader, or if no volume should have backups
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	Causes            []*Cause       `protobuf:"bytes,24,rep,name=causes,proto3" json:"causes,omitempty"`
+	DefaultReplicas   uint32         `protobuf:"varint,25,opt,name=default_replicas,json=defaultReplicas,proto3" json:"default_replicas,omitempty"`
+	DeleteRetention   int64          `protobuf:"varint,26,opt,name=delete_retention,json=deleteRetention,proto3" json:"delete_retention,omitempty"`         // nanoseconds for which a deleted volume can be undeleted
+	DeletedVolumes    int64          `protobuf:"varint,27,opt,name=deleted_volumes,json=deletedVolumes,proto3" json:"deleted_volumes,omitempty"`            // not purged yet, and not counted in volumes
+	DeletedUsed       int64          `protobuf:"varint,28,opt,name=deleted_used,json=deletedUsed,proto3" json:"deleted_used,omitempty"`                     // their part of used
+	Space             *Space         `protobuf:"bytes,29,opt,name=space,proto3" json:"space,omitempty"`                                                     // absent without a leader
+	Backups           *BackupSummary `protobuf:"bytes,30,opt,name=backups,proto3" json:"backups,omitempty"`                                                 // absent without a leader, or if no volume should have backups
+	BackupsSurveyedAt int64          `protobuf:"varint,31,opt,name=backups_surveyed_at,json=backupsSurveyedAt,proto3" json:"backups_surveyed_at,omitempty"` // when the leader last looked into a target
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *GetStatusResponse) Reset() {
@@ -2577,6 +2578,13 @@ func (x *GetStatusResponse) GetBackups() *BackupSummary {
 		return x.Backups
 	}
 	return nil
+}
+
+func (x *GetStatusResponse) GetBackupsSurveyedAt() int64 {
+	if x != nil {
+		return x.BackupsSurveyedAt
+	}
+	return 0
 }
 
 // A problem and its remedy, one sentence each.
@@ -5042,7 +5050,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eLatenciesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
 	"\x05value\x18\x02 \x01(\v2\x12.gabion.v1.LatencyR\x05value:\x028\x01\"\x12\n" +
-	"\x10GetStatusRequest\"\xb2\b\n" +
+	"\x10GetStatusRequest\"\xe2\b\n" +
 	"\x11GetStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -5079,7 +5087,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0fdeleted_volumes\x18\x1b \x01(\x03R\x0edeletedVolumes\x12!\n" +
 	"\fdeleted_used\x18\x1c \x01(\x03R\vdeletedUsed\x12&\n" +
 	"\x05space\x18\x1d \x01(\v2\x10.gabion.v1.SpaceR\x05space\x122\n" +
-	"\abackups\x18\x1e \x01(\v2\x18.gabion.v1.BackupSummaryR\abackups\"\xb9\x02\n" +
+	"\abackups\x18\x1e \x01(\v2\x18.gabion.v1.BackupSummaryR\abackups\x12.\n" +
+	"\x13backups_surveyed_at\x18\x1f \x01(\x03R\x11backupsSurveyedAt\"\xb9\x02\n" +
 	"\tCondition\x129\n" +
 	"\bseverity\x18\x01 \x01(\x0e2\x1d.gabion.v1.Condition.SeverityR\bseverity\x12\x16\n" +
 	"\x06object\x18\x02 \x01(\tR\x06object\x12\x18\n" +

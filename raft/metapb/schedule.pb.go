@@ -207,7 +207,9 @@ type ScheduleState struct {
 	Origin             ScheduleState_Origin `protobuf:"varint,10,opt,name=origin,proto3,enum=gabion.v1.ScheduleState_Origin" json:"origin,omitempty"` // of the schedule: the volume's own policy, or a BackupPolicy
 	// The created_at of the BackupPolicy whose retention also covers the backups of the volume's
 	// earlier schedules. It ends when the volume leaves that policy or its target.
-	AdoptedBy     int64 `protobuf:"varint,11,opt,name=adopted_by,json=adoptedBy,proto3" json:"adopted_by,omitempty"`
+	AdoptedBy int64 `protobuf:"varint,11,opt,name=adopted_by,json=adoptedBy,proto3" json:"adopted_by,omitempty"`
+	// A backup that was found missing or damaged after the last job. The next job is due at once.
+	LostBackupId  string `protobuf:"bytes,12,opt,name=lost_backup_id,json=lostBackupId,proto3" json:"lost_backup_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -319,6 +321,13 @@ func (x *ScheduleState) GetAdoptedBy() int64 {
 	return 0
 }
 
+func (x *ScheduleState) GetLostBackupId() string {
+	if x != nil {
+		return x.LostBackupId
+	}
+	return ""
+}
+
 type ScheduleTiming struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Schedule      string                 `protobuf:"bytes,1,opt,name=schedule,proto3" json:"schedule,omitempty"`                        // the policy's value from which the times were computed
@@ -389,7 +398,6 @@ type ScheduledJob struct {
 	// Of the group that its snapshot was in, once a member has been reclaimed.
 	GroupId       string   `protobuf:"bytes,6,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	GroupOmitted  []string `protobuf:"bytes,7,rep,name=group_omitted,json=groupOmitted,proto3" json:"group_omitted,omitempty"`
-	Replace       bool     `protobuf:"varint,8,opt,name=replace,proto3" json:"replace,omitempty"` // a backup was found missing or damaged since, so the next job is due at once
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -471,13 +479,6 @@ func (x *ScheduledJob) GetGroupOmitted() []string {
 		return x.GroupOmitted
 	}
 	return nil
-}
-
-func (x *ScheduledJob) GetReplace() bool {
-	if x != nil {
-		return x.Replace
-	}
-	return false
 }
 
 type ScheduleFailure struct {
@@ -1024,7 +1025,7 @@ func (*ScheduleCommand_Miss) Descriptor() ([]byte, []int) {
 // Makes a backup due at once, unless a later job has succeeded.
 type ScheduleCommand_Replace struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	LastBackupId  string                 `protobuf:"bytes,1,opt,name=last_backup_id,json=lastBackupId,proto3" json:"last_backup_id,omitempty"` // of the last job
+	LastBackupId  string                 `protobuf:"bytes,1,opt,name=last_backup_id,json=lastBackupId,proto3" json:"last_backup_id,omitempty"` // of the last job; empty before the first
 	LostBackupId  string                 `protobuf:"bytes,2,opt,name=lost_backup_id,json=lostBackupId,proto3" json:"lost_backup_id,omitempty"` // that is missing or damaged
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1194,7 +1195,7 @@ const file_schedule_proto_rawDesc = "" +
 	"\x06backup\x18\x02 \x01(\v2\x18.gabion.v1.ScheduleStateR\x06backup\x120\n" +
 	"\amade_by\x18\x03 \x01(\x0e2\x17.gabion.v1.ScheduleKindR\x06madeBy\x12\x1f\n" +
 	"\vorphaned_at\x18\x04 \x01(\x03R\n" +
-	"orphanedAt\"\x89\x04\n" +
+	"orphanedAt\"\xaf\x04\n" +
 	"\rScheduleState\x121\n" +
 	"\x06timing\x18\x01 \x01(\v2\x19.gabion.v1.ScheduleTimingR\x06timing\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\tR\x06target\x121\n" +
@@ -1208,7 +1209,8 @@ const file_schedule_proto_rawDesc = "" +
 	"\x06origin\x18\n" +
 	" \x01(\x0e2\x1f.gabion.v1.ScheduleState.OriginR\x06origin\x12\x1d\n" +
 	"\n" +
-	"adopted_by\x18\v \x01(\x03R\tadoptedBy\"-\n" +
+	"adopted_by\x18\v \x01(\x03R\tadoptedBy\x12$\n" +
+	"\x0elost_backup_id\x18\f \x01(\tR\flostBackupId\"-\n" +
 	"\x06Origin\x12\a\n" +
 	"\x03OWN\x10\x00\x12\r\n" +
 	"\tNAMESPACE\x10\x01\x12\v\n" +
@@ -1217,7 +1219,7 @@ const file_schedule_proto_rawDesc = "" +
 	"\bschedule\x18\x01 \x01(\tR\bschedule\x12\x15\n" +
 	"\x06due_at\x18\x02 \x01(\x03R\x05dueAt\x12\x1f\n" +
 	"\vdeadline_at\x18\x03 \x01(\x03R\n" +
-	"deadlineAt\"\xfa\x01\n" +
+	"deadlineAt\"\xe0\x01\n" +
 	"\fScheduledJob\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vsnapshot_id\x18\x02 \x01(\tR\n" +
@@ -1228,8 +1230,7 @@ const file_schedule_proto_rawDesc = "" +
 	"finishedAt\x12\x1b\n" +
 	"\tbackup_id\x18\x05 \x01(\tR\bbackupId\x12\x19\n" +
 	"\bgroup_id\x18\x06 \x01(\tR\agroupId\x12#\n" +
-	"\rgroup_omitted\x18\a \x03(\tR\fgroupOmitted\x12\x18\n" +
-	"\areplace\x18\b \x01(\bR\areplace\"W\n" +
+	"\rgroup_omitted\x18\a \x03(\tR\fgroupOmitted\"W\n" +
 	"\x0fScheduleFailure\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +

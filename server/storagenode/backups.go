@@ -95,7 +95,7 @@ func (s *Server) newBackupJobs() *jobs.Server {
 	return jobs.NewServer(jobs.Config{
 		Node: s.Node, Address: s.ownAddress(), TLS: s.identity.trust, NBD: s.identity.trust.Policy(trust.NBD), Dial: s.identity.dial,
 		View: s.machine.View, Targets: s.readBackupTargets, Rate: s.BackupRate, Log: s.log.With("component", "backups"),
-		Survey: func(ctx context.Context, target string) { s.surveyor.Survey(ctx, target) },
+		Survey: func(ctx context.Context, target, backupID string) { s.surveyor.Survey(ctx, target, backupID) },
 		Leader: func() string {
 			leader, _ := s.control.consensus.Leader()
 			return leader

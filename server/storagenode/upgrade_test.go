@@ -94,7 +94,7 @@ func TestStartGuardAcceptsThisRelease(t *testing.T) {
 
 	s.Join = oldServer(t, block.ClusterID{}, block.MetadataEpoch{})
 	testkit.Check(t, os.Remove(s.levelFile())) // the start has created it
-	if level, _ := peekState(s.raftDir()); level != metadata.Level {
+	if level, _ := peekState(s.raftDir()); level != metadata.OldestLevel {
 		t.Errorf("the log has level %d", level)
 	}
 	testkit.Check(t, s.checkUpgrade(t.Context()))

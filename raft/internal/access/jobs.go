@@ -19,7 +19,7 @@ var jobRules = map[string]Rule{
 	"restore":   {allow: byOperators, Recorded: true},
 	"delete":    {allow: byOperators, Recorded: true},
 	"upgrade":   {allow: byOperators, Recorded: true},
-	"open":      {allow: byOperators, Recorded: true},
+	"open":      {allow: byOperators}, // recorded if it may replace the repository
 	"scheduled": {allow: byPeers},
 	"fill":      {allow: byPeers},
 }
@@ -41,7 +41,8 @@ func AuthorizeJob(c Call, job *metapb.BackupJob) (Call, error) {
 		return c, fmt.Errorf("%w: this server does not know the kind of backup job: upgrade all servers", block.ErrUnsupported)
 	}
 	kind := string(field.Name())
-	if c.Rule = jobRules[kind]; job.GetRelayed() {
+	c.Rule = jobRules[kind]
+	if c.Recorded = c.Recorded || job.GetOpen().GetInit(); job.GetRelayed() {
 		// The first server has checked and recorded it, but only TLS proves that there was one.
 		kind, c.Rule = "relayed "+kind, Rule{allow: byPeers, Recorded: c.Recorded && !c.Caller.TLS}
 	} else if forVolumeSnapshot(job) {

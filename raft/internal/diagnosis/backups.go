@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
@@ -58,8 +59,8 @@ func restoreCondition(vol *metapb.Volume, r *metapb.Restorability) *metapb.Condi
 		return nil
 	case unknown:
 		remedy = "Remove the cause. The servers check the target again within a minute."
-	case state.GetLast() == nil: // only a schedule that has made a backup replaces one
-		remedy = fmt.Sprintf("Back it up again: `gabion backup create %s --target %s`.", vol.GetId(), cmp.Or(state.GetTarget(), r.GetTarget()))
+	case state == nil:
+		remedy = fmt.Sprintf("Back it up again: `gabion backup create %s --target %s`.", vol.GetId(), r.GetTarget())
 	}
 	return volumeCondition(metapb.Condition_WARNING, vol, r.GetProblem(), remedy)
 }
@@ -69,7 +70,8 @@ func (d *diagnoser) repositoryConditions() (list []*metapb.Condition) {
 	for _, s := range d.Surveys {
 		opens := slices.Contains(slices.Collect(maps.Values(s.GetServers())), "")
 		for _, node := range slices.Sorted(maps.Keys(s.GetServers())) {
-			if problem := s.GetServers()[node]; opens && problem != "" && d.up[node] {
+			// The advice in the error is for a repository that no server has.
+			if problem, _, _ := strings.Cut(s.GetServers()[node], "; "); opens && problem != "" && d.up[node] {
 				list = append(list, condition(metapb.Condition_WARNING, "node "+node, "It cannot use a backup target, so other servers run its jobs: "+d.quote(problem)+".",
 					"Give it the same mounts, targets file and credentials as the other servers."))
 			}

@@ -83,6 +83,9 @@ func (in *Input) Status(q Quorum) *metapb.GetStatusResponse {
 		out.Conditions = d.conditions(disks)
 		faultTolerance, quorum := d.quorumConditions(q)
 		out.FaultTolerance, out.Conditions, out.Backups = faultTolerance, append(out.Conditions, quorum...), d.backups
+		for _, s := range in.Surveys {
+			out.BackupsSurveyedAt = max(out.BackupsSurveyedAt, s.GetSurveyedAt())
+		}
 		d.traceReplicas()
 		d.describeActivity()
 	}

@@ -64,8 +64,8 @@ func evidenceIn(s *metapb.TargetSurvey, vol *metapb.Volume) *metapb.BackupEviden
 	switch id := last.GetBackupId(); {
 	case state.GetTarget() != s.GetTarget() || id == "" || id == e.GetLastBackupId() || id == e.GetBackupId() || id == e.GetLostBackupId():
 		return e
-	case last.GetReplace(): // an earlier leader has found the loss
-		return &metapb.BackupEvidence{LostBackupId: id}
+	case state.GetLostBackupId() != "": // an earlier leader has found the loss
+		return &metapb.BackupEvidence{LostBackupId: state.GetLostBackupId()}
 	default:
 		return &metapb.BackupEvidence{BackupId: id, TakenAt: last.GetStartedAt(), SeenAt: last.GetFinishedAt(), ScrubBeganAt: e.GetScrubBeganAt(), Verified: e.GetVerified()}
 	}

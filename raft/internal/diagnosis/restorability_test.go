@@ -45,7 +45,7 @@ func TestRestorability(t *testing.T) {
 		unscheduled = func(c *backupCase) { c.vol.Policy.BackupSchedule, c.vol.Schedules = "", nil }
 		optedOut    = func(c *backupCase) { c.vol.Policy.BackupPolicy = metapb.Policy_NO_BACKUP_POLICY }
 		loading     = func(c *backupCase) { c.vol.Load = &metapb.Load{} }
-		replaced    = func(c *backupCase) { c.state.Last.Replace = true }
+		replaced    = func(c *backupCase) { c.state.LostBackupId = c.state.Last.BackupId }
 		unwatched   = func(c *backupCase) { c.Surveys = nil }
 		newJob      = func(c *backupCase) { c.state.Last.BackupId, c.state.Last.FinishedAt = "b3", c.ago(time.Second) }
 		newLeader   = func(c *backupCase) {
@@ -88,7 +88,7 @@ func TestRestorability(t *testing.T) {
 		"no schedule and no target":            {[]change{unscheduled, unwatched}, "", ""},
 		"a manual backup":                      {[]change{unscheduled}, "RESTORABLE a b2", ""},
 		"a lost manual backup":                 {[]change{unscheduled, lost}, "LOST a", manual},
-		"the same, before the first job":       {[]change{lost, func(c *backupCase) { c.state.Last = nil }}, "LOST a", manual},
+		"the same, before the first job":       {[]change{lost, func(c *backupCase) { c.state.Last = nil }}, "LOST a", automatic},
 		"opted out":                            {[]change{none, unscheduled, optedOut}, "", ""},
 		"opted out, with a lost backup":        {[]change{unscheduled, optedOut, lost}, "LOST a unwanted", ""},
 		"a standby":                            {[]change{none, loading}, "", ""},

@@ -25,8 +25,8 @@ func (s *Server) execute(ctx context.Context, t Target, job *metapb.BackupJob, s
 		return err
 	}
 	err := s.run(ctx, t, job, r)
-	if errors.Is(err, block.ErrCorrupt) || job.GetCreate() != nil || job.GetDelete() != nil || job.GetOpen().GetInit() {
-		s.tellLeader(ctx, t.Name)
+	if errors.Is(err, block.ErrCorrupt) || job.GetCreate() != nil || job.GetDelete() != nil || job.GetVerify() != nil || job.GetOpen().GetInit() {
+		s.tellLeader(ctx, t.Name, job.GetVerify().GetBackupId())
 	}
 	return err
 }
@@ -39,7 +39,7 @@ func (s *Server) run(ctx context.Context, t Target, job *metapb.BackupJob, r *re
 		return r.backup(t.Get(ctx, kind.Get.GetBackupId()))
 	case *metapb.BackupJob_Open_:
 		if kind.Open.GetSurvey() {
-			s.Survey(ctx, t.Name)
+			s.Survey(ctx, t.Name, kind.Open.GetBackupId())
 		}
 		return nil
 	case *metapb.BackupJob_Verify_:

@@ -88,6 +88,22 @@ func (s *Server) Probe(ctx context.Context, n *metapb.Node, target string) error
 	return s.relayOpen(ctx, n, target, &metapb.BackupJob_Open{})
 }
 
+// checkAbandoned refuses to replace a repository that another server still has. This server then only
+// lacks a mount, and the backups would move to its own disk.
+func (s *Server) checkAbandoned(ctx context.Context, target string) error {
+	v := s.View()
+	if _, err := s.Repositories().Open(ctx, target, Read); !errors.Is(err, ErrOtherRepository) {
+		return nil
+	}
+	for _, n := range v.Nodes() {
+		if v.Outage(n.GetName()) == nil && s.Probe(ctx, n, target) == nil {
+			return fmt.Errorf("%w: node %q still has the repository of target %q: mount its share on node %q, or first change the target on all servers",
+				block.ErrPrecondition, n.GetName(), target, s.Node)
+		}
+	}
+	return ctx.Err()
+}
+
 func (s *Server) relayOpen(ctx context.Context, n *metapb.Node, target string, open *metapb.BackupJob_Open) error {
 	job := &metapb.BackupJob{Target: target, Kind: &metapb.BackupJob_Open_{Open: open}}
 	_, err := s.relay(ctx, n, job, "", func(*metapb.BackupJobUpdate) error { return nil })
@@ -97,12 +113,13 @@ func (s *Server) relayOpen(ctx context.Context, n *metapb.Node, target string, o
 // surveyWait is how long a job waits for the status to show its outcome.
 const surveyWait = 2 * time.Second
 
-// tellLeader has the leader look into a target whose backups a job has changed or found damaged.
-func (s *Server) tellLeader(ctx context.Context, target string) {
+// tellLeader has the leader look into a target whose backups a job has changed, verified or found
+// damaged. verified is the id of a backup, or empty.
+func (s *Server) tellLeader(ctx context.Context, target, verified string) {
 	ctx, cancel := context.WithTimeout(ctx, surveyWait)
 	defer cancel()
 	if leader := s.View().Node(s.Leader()); leader != nil {
-		_ = s.relayOpen(ctx, leader, target, &metapb.BackupJob_Open{Survey: true}) // otherwise its next survey does
+		_ = s.relayOpen(ctx, leader, target, &metapb.BackupJob_Open{Survey: true, BackupId: verified}) // otherwise its next survey does
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/targets"
@@ -123,7 +124,7 @@ func recognize(ctx context.Context, v *metadata.View, name string, t backup.Targ
 
 func otherRepository(name string, t backup.Target, holds string) error {
 	return fmt.Errorf("%w: %s holds %s; check its location and its mount, or, if the backups are gone or have moved for good, run `gabion backup init --target %s`",
-		ErrOtherRepository, t, holds, name)
+		ErrOtherRepository, t, holds, text.ShellWord(name))
 }
 
 func lookUp(file func() (targets.Set, error), name string) (targets.Target, error) {

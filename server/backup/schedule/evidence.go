@@ -24,8 +24,9 @@ type examination struct {
 	*watch
 	view   *metadata.View
 	target jobs.Target
-	list   bool // refresh the catalog
-	check  bool // also look again for the objects of the backups that the last survey found
+	list   bool   // refresh the catalog
+	check  bool   // also look again for the objects of the backups that the last survey found
+	again  string // the id of a backup to check in any case
 }
 
 // survey returns the evidence and the findings. A target that awaits its first backup has none.
@@ -127,7 +128,7 @@ func (x *examination) ofVolume(ctx context.Context, vol *metapb.Volume, oldestFi
 
 // look records in e when the target has shown a backup's objects, and the state of the backup's scrub.
 func (x *examination) look(ctx context.Context, id string, e, previous *metapb.BackupEvidence) error {
-	if !x.check && previous.GetBackupId() == id && previous.GetError() == "" {
+	if !x.check && id != x.again && previous.GetBackupId() == id && previous.GetError() == "" {
 		e.SeenAt, e.ScrubBeganAt, e.Verified = previous.GetSeenAt(), previous.GetScrubBeganAt(), previous.GetVerified()
 		return nil
 	}

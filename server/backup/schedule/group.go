@@ -145,7 +145,7 @@ func beginner(v *metadata.View, kind metapb.ScheduleKind, present []*metapb.Volu
 				return dueJob{other, d.since}, true
 			}
 		}
-		if len(healthy) == 0 || d.vol.GetSchedules().Of(kind).GetFailure() == nil || d.vol.GetSchedules().Of(kind).GetLast().GetReplace() {
+		if len(healthy) == 0 || d.vol.GetSchedules().Of(kind).GetFailure() == nil || d.vol.GetSchedules().Of(kind).GetLostBackupId() != "" {
 			return d, true
 		}
 	}

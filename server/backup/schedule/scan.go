@@ -135,7 +135,7 @@ func dueSince(state *metapb.ScheduleState, now time.Time) int64 {
 	if running := state.GetRunning(); running != nil {
 		return min(running.GetStartedAt(), state.GetTiming().GetDueAt())
 	}
-	if state.GetLast().GetReplace() {
+	if state.GetLostBackupId() != "" {
 		return 0
 	}
 	return state.GetTiming().GetDueAt()

@@ -20,18 +20,19 @@ type replacement struct {
 	at     time.Time
 }
 
-// replaceLost requests one backup for each lost one, of the volumes that have a schedule. It pauses
+// replaceLost requests one backup for each lost one, of the volumes whose schedule has this target. It pauses
 // if the replacements are lost too, as after failed jobs.
 func (w *watch) replaceLost(ctx context.Context, volumes map[string]*metapb.BackupEvidence) {
 	maps.DeleteFunc(w.replaced, func(volume string, _ replacement) bool { return volumes[volume].GetLostBackupId() == "" })
 	for volume, e := range volumes {
 		r, lost := w.replaced[volume], e.GetLostBackupId()
-		if lost == r.lost || e.GetLastBackupId() == "" || !w.passed(pause(r.inARow), r.at) || w.View().Level() < metadata.RepositoryLevel {
+		scheduled := jobs.VolumeOf(w.View(), volume).GetSchedules().GetBackup().GetTarget() == w.name
+		if lost == r.lost || !scheduled || !w.passed(pause(r.inARow), r.at) || w.View().Level() < metadata.RepositoryLevel {
 			continue
 		}
 		step := &metapb.ScheduleCommand_Replace_{Replace: &metapb.ScheduleCommand_Replace{LastBackupId: e.GetLastBackupId(), LostBackupId: lost}}
 		// The command has no effect if a job has ended since the survey began. The next survey repeats it.
-		if vol, err := w.Commit(ctx, &metapb.ScheduleCommand{VolumeId: volume, Kind: backups, Step: step}); err == nil && vol.GetSchedules().GetBackup().GetLast().GetReplace() {
+		if vol, err := w.Commit(ctx, &metapb.ScheduleCommand{VolumeId: volume, Kind: backups, Step: step}); err == nil && vol.GetSchedules().GetBackup().GetLostBackupId() != "" {
 			w.replaced[volume] = replacement{lost, r.inARow + 1, w.Clock()}
 		}
 	}

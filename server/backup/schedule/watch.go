@@ -1,6 +1,7 @@
 package schedule
 
 import (
+	"cmp"
 	"context"
 	"sync"
 	"sync/atomic"
@@ -34,7 +35,8 @@ type watch struct {
 	since    time.Time
 	stop     func()
 	wake     chan struct{}
-	outdated atomic.Bool // the target has changed since the last survey began
+	outdated atomic.Bool            // the target has changed since the last survey began
+	verified atomic.Pointer[string] // a backup whose scrub may have ended since then
 
 	// Only the probes use these.
 	probedAt time.Time
@@ -107,6 +109,7 @@ func (w *watch) surveyIfDue(ctx context.Context) {
 		w.checkedAt, w.turn = began, w.turn+1
 	}
 	x := &examination{watch: w, view: v, list: outdated || w.changed || failed || w.passed(listEvery, w.listedAt), check: check || failed}
+	x.again = *cmp.Or(w.verified.Swap(nil), new(string))
 	next, err := x.survey(ctx)
 	w.changed, w.endedAt, w.pause = false, w.Clock(), max(surveyPauseRatio*w.Clock().Sub(began), minSurveyPause)
 	if err != nil {

@@ -25,8 +25,9 @@ func initCommand(a *app.App) *cobra.Command {
 		Long: `The cluster remembers the repository in each of the servers' targets, and refuses
 any other. Run this command after you have changed a target's location or key, or
 have lost its backups. The server that receives the command accepts the repository
-that it finds in the target, or starts one, so it must have the target's share
-mounted. The cluster then replaces the missing scheduled backups, and deletes nothing.`,
+that it finds in the target, or starts one. The cluster then replaces the missing
+scheduled backups, and deletes nothing. The command fails while any server still
+has the known repository.`,
 		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
 			if metapb.ValidateBackupTarget(name) != nil {
 				return process.Usagef("--target takes the name of a target of the servers; for a directory, add --init to its next backup instead")
