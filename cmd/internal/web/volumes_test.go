@@ -22,7 +22,7 @@ func TestVolumesAreSearchedSortedAndPaged(t *testing.T) {
 		c.addVolume(fmt.Sprintf("v%04d", i))
 	}
 	c.volumes[7].Claim = &metapb.Claim{Namespace: "shop", Name: "Orders"}
-	c.volumes[10].Schedules = &metapb.Schedules{Backup: &metapb.ScheduleState{Last: &metapb.ScheduledJob{StartedAt: 1}}}
+	c.health[volumeID(10)].Restorability = &metapb.Restorability{State: metapb.Restorability_RESTORABLE, TakenAt: 1}
 	c.volumes[8].Size, c.volumes[9].Used = 2<<30, 1
 	c.health[volumeID(5000)].State, c.health[volumeID(5000)].Primary = metapb.VolumeHealth_DEGRADED, "n2"
 	c.health[volumeID(9000)].State = metapb.VolumeHealth_BLOCKED
