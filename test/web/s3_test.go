@@ -208,8 +208,7 @@ func (s *s3Site) emptiedBucket(t *testing.T) {
 	p.await("#view-overview", "db", "holds no repository", "gabion backup init --target default")
 	p.awaitCount(healthy, 0)
 	p.inspect("overview")
-	// The first `gabion ui` may reuse its listing for five minutes.
-	list := s.browser.open(t, s.site, s.runUI(t, s.ui.credentials, "127.0.0.1:0"), "#/backups")
+	list := s.browser.open(t, s.site, s.ui, "#/backups")
 	list.await("#view-backups .problem", "gabion backup init")
 	list.awaitCount("#catalog [data-backup]", 0)
 	list.inspect("backups")
