@@ -2,6 +2,7 @@ package backup
 
 import (
 	"context"
+	"maps"
 	"math"
 	"slices"
 )
@@ -16,7 +17,9 @@ func (b *builder) repair(ctx context.Context) error {
 	if s.found.add(slices.Concat(recorded.keys(), b.damaged.keys())...); err == nil {
 		err = s.findAbsent(ctx, b.root, b.root.slots())
 	}
-	if b.damaged = s.found; err == nil {
+	// Recording reads the indexes of all backups, so it leaves out what is recorded already.
+	b.damaged = maps.Clone(s.found)
+	if maps.DeleteFunc(s.found, func(key string, _ bool) bool { return recorded[key] }); err == nil {
 		err = s.record(ctx)
 	}
 	if err != nil {

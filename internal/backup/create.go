@@ -56,7 +56,9 @@ func (r *Repository) Create(ctx context.Context, snapshot Snapshot, source Sourc
 			case isDamage(err):
 				err = errAgain
 			case errors.Is(err, errDiffers): // the source has omitted a change, so no base can be trusted
-				c.options.Full, err = true, cmp.Or(r.markSuspect(ctx, k.chain(), anyObject), errAgain)
+				c.options.Full, err = true, cmp.Or(r.distrustChanges(ctx, k), errAgain)
+			case ctx.Err() == nil && (errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrPermission) || errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrNoSpace)):
+				err = nil // the backup is finished, and the next one continues the scrub
 			}
 		}
 		if err == nil {

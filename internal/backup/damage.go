@@ -65,7 +65,7 @@ func (r *Repository) recordedDamage(ctx context.Context, id backupID) (damageSet
 	data, _, err := r.read(ctx, id.record(suspectRecord), maxSuspectRecord)
 	if isMissing(err) {
 		return nil, nil
-	} else if err != nil && !isDamage(err) {
+	} else if err != nil && !isDamage(err) && !isBadSector(err) {
 		return nil, err
 	}
 	return parseSuspect(data), nil
@@ -86,6 +86,18 @@ func (r *Repository) markSuspect(ctx context.Context, id backupID, keys ...strin
 	return err
 }
 
+// distrustChanges marks a backup that differs from its snapshot, and the volume's other incremental
+// backups, because any of them may be the first that lacks the change.
+func (r *Repository) distrustChanges(ctx context.Context, wrong known) error {
+	all, err := r.catalog(ctx, wrong.id.group.records())
+	for _, k := range slices.Backward(all) {
+		if err == nil && (k.id == wrong.id || k.state == Finished && k.VolumeID == wrong.VolumeID && k.Base != "") {
+			err = r.markSuspect(ctx, k.chain(), anyObject)
+		}
+	}
+	return err
+}
+
 // verdict records the damage that the scan has found, and returns it as an error. The damage counts
 // even if the target is full or read-only.
 func (s *scan) verdict(ctx context.Context) error {
@@ -93,6 +105,7 @@ func (s *scan) verdict(ctx context.Context) error {
 	if len(s.found) == 0 || err != nil && !errors.Is(err, block.ErrNoSpace) && !errors.Is(err, block.ErrPermission) {
 		return err
 	}
+	s.unrecorded = err != nil
 	return fmt.Errorf("backup %s: %w", s.id, damaged(slices.Max(s.found.keys()), "is missing or damaged"))
 }
 
@@ -124,7 +137,7 @@ func (s *scan) record(ctx context.Context) error {
 					used = []string{anyObject}
 				}
 				return err
-			}, func() error { return s.r.markUser(ctx, k, used) })
+			}, func() error { return cmp.Or(s.r.markUser(ctx, k, used), s.notify.Report(s.progress)) })
 			if err != nil {
 				return err
 			}
@@ -154,7 +167,7 @@ func (r *Repository) markUser(ctx context.Context, k known, used []string) error
 func (r *Repository) damageIn(ctx context.Context, k known, found damageSet) (used []string, err error) {
 	g := k.id.group
 	root, err := r.readRoot(ctx, g, *k.Root, k.Size)
-	if key := g.key(rootPlace, *k.Root); isDamage(err) || found[key] {
+	if key := g.key(rootPlace, *k.Root); isDamage(err) || isBadSector(err) || found[key] {
 		used, err = []string{key}, nil
 	}
 	if key := k.id.record(startRecord); found[key] && k.state != Unfinished {
@@ -163,7 +176,7 @@ func (r *Repository) damageIn(ctx context.Context, k known, found damageSet) (us
 	for _, shard := range found.shards(root) {
 		key := g.key(place(shard), root[shard].ref)
 		x, err := r.readShard(ctx, g, shard, root[shard].ref, k.Size)
-		if isDamage(err) || found[key] {
+		if isDamage(err) || isBadSector(err) || found[key] {
 			used = append(used, key)
 		} else if err != nil {
 			return nil, err

@@ -5,7 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"syscall"
+
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // scan reads and verifies the objects of a finished backup, and collects the damaged ones.
@@ -22,11 +25,15 @@ type scan struct {
 	// badSectors makes an object on a bad sector count as damaged. A plain restore leaves that out:
 	// it cannot continue anyway, and a later attempt may succeed.
 	badSectors bool
+	// outages is how many more failures of the target may count as damage, if they concern single
+	// objects. Only a scrub allows any, because it must get past such an object.
+	outages atomic.Int32
 
-	gaps     Ranges // that a restore does not write
-	found    damageSet
-	objects  int64
-	progress Progress
+	gaps       Ranges // that a restore does not write
+	found      damageSet
+	unrecorded bool // the target has refused the record of found
+	objects    int64
+	progress   Progress
 }
 
 func (s *scan) run(ctx context.Context) error {
@@ -136,7 +143,7 @@ func (s *scan) readChunk(ctx context.Context, offset int64, e entry) (chunk []by
 // answers other requests correctly: neither an outage nor a deletion is damage.
 func (s *scan) read(ctx context.Context, key string, read func() error) (err error) {
 	for range 2 {
-		if err = read(); !isDamage(err) && !(s.badSectors && isBadSector(err)) {
+		if err = read(); !s.mayBeDamage(err) {
 			return err
 		}
 		if err := s.r.checkConfig(ctx); err != nil {
@@ -150,6 +157,11 @@ func (s *scan) read(ctx context.Context, key string, read func() error) (err err
 		return err
 	}
 	return damaged(key, fmt.Sprintf("cannot be read (%v)", err))
+}
+
+func (s *scan) mayBeDamage(err error) bool {
+	refused := errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrPermission)
+	return isDamage(err) || s.badSectors && isBadSector(err) || refused && s.outages.Add(-1) >= 0
 }
 
 // isBadSector tells a failure of the medium, or of a file system's checksum or structure, from the

@@ -2,6 +2,7 @@ package backup
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -16,6 +17,8 @@ const (
 	segmentSize = segmentChunks * chunkSize
 	// scrubStep is the most that an interrupted scrub reads again.
 	scrubStep = 16 * shardSize
+	// scrubOutages allows for 16 objects that the target refuses twice. More point to the target as a whole.
+	scrubOutages = 32
 )
 
 // errDiffers means that a backup's objects are intact, but do not hold its snapshot.
@@ -45,7 +48,7 @@ func (s Scrub) dueUntil(size int64, interval time.Duration, now time.Time) int64
 // readScrub starts a round if the backup has no valid record.
 func (r *Repository) readScrub(ctx context.Context, k known) (s Scrub, err error) {
 	data, _, err := r.read(ctx, k.id.record(scrubRecord), maxRecord)
-	if err != nil && !isDamage(err) {
+	if err != nil && !isDamage(err) && !isBadSector(err) {
 		return Scrub{}, err
 	}
 	return parseScrub(data, k.record), nil
@@ -90,23 +93,31 @@ func (r *Repository) FinishScrub(ctx context.Context, id string, progress Progre
 }
 
 // scrub reads the share of a backup that is due, or all that is left if the interval is 0. It
-// compares that share with the source, unless the source is nil.
+// compares that share with the source, unless the source is nil. It continues after damage, so that
+// one backup can replace all of it.
 func (r *Repository) scrub(ctx context.Context, k known, source Source, interval time.Duration, progress ProgressFunc) error {
 	state, err := r.readScrub(ctx, k)
 	now := r.now().UTC()
 	s := scan{r: r, known: k, notify: progress, badSectors: true}
+	s.outages.Store(scrubOutages)
+	var damage error
 	for end := state.dueUntil(k.Size, interval, now); err == nil && state.Offset < end; {
-		s.from, s.to = state.Offset, min(state.Offset+scrubStep, end)
+		s.from, s.to, s.found = state.Offset, min(state.Offset+scrubStep, end), nil
 		c := &comparison{scan: &s, source: source, stored: make([]bool, chunksIn(s.to-s.from))}
-		if err := c.run(ctx); err != nil {
-			return err
+		if err = c.run(ctx); isDamage(err) {
+			damage = err
+		} else if err != nil {
+			break
 		}
 		if state.Offset = s.to; s.to == end {
 			state.AdvancedAt = now
 		}
+		if s.unrecorded {
+			break // the next scrub must find the damage again
+		}
 		err = r.writeScrub(ctx, k, state)
 	}
-	return err
+	return cmp.Or(damage, err)
 }
 
 // comparison reads one step of a scrub.

@@ -14,6 +14,7 @@ import (
 	"testing/cryptotest"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -312,5 +313,23 @@ func TestFinishScrubResumes(t *testing.T) {
 		if state := testkit.Must(g.process(nil).Check(ctx, b.ID, 0)); !state.Verified || state.Offset != 0 || now.Sub(state.BeganAt) > time.Second {
 			t.Errorf("the finished scrub is at %+v", state)
 		}
+	}
+}
+
+func TestScrubReplacesAnObjectThatTheTargetRefuses(t *testing.T) {
+	for _, refusal := range []error{block.ErrPermission, block.ErrUnavailable} {
+		g := newRig(t, nil)
+		now := g.useClock()
+		first := testkit.Must(createScrubbed(g.process(nil), 0, sourceOf(0)))
+		inherited := g.keys(dataRoot + string(idOf(first).group) + "/00002/")
+		r := g.process(func(verb, key string, apply func()) error {
+			if verb == "get" && slices.Contains(inherited, key) && g.chunksOf(key, false) != nil {
+				return refusal
+			}
+			apply()
+			return nil
+		})
+		*now = now.Add(DefaultScrubInterval)
+		expectContent(t, r, testkit.Must(createScrubbed(r, 1, sourceOf(1))).ID, history()[1])
 	}
 }
