@@ -182,8 +182,8 @@ func (in *Input) ShownDisks(list []*metapb.Disk) []*metapb.Disk {
 			d.Problem, d.Impairment = "node "+node+" is down", metapb.Disk_IMPAIRMENT_UNSPECIFIED
 		} else if d.Impaired() {
 			d.Problem = impairmentProblem(d)
-		} else if in.Nodes.Missing(node) {
-			d.Problem, d.Impairment = cmp.Or(d.GetProblem(), "node "+node+" does not answer"), metapb.Disk_UNREACHABLE
+		} else if d.GetProblem() == "" && in.Nodes.Missing(node) {
+			d.Problem, d.Impairment = "node "+node+" does not answer", metapb.Disk_UNREACHABLE
 		}
 		list[i] = d
 	}
