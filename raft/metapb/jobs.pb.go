@@ -601,7 +601,8 @@ type BackupJob_Open struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Init          bool                   `protobuf:"varint,1,opt,name=init,proto3" json:"init,omitempty"`                        // make the target's repository the known one, and start one if it has none
 	Survey        bool                   `protobuf:"varint,2,opt,name=survey,proto3" json:"survey,omitempty"`                    // if this server leads, also renew what it knows of the target's backups
-	BackupId      string                 `protobuf:"bytes,3,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"` // the survey checks this backup again
+	BackupId      string                 `protobuf:"bytes,3,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"` // that a job has verified
+	Damaged       bool                   `protobuf:"varint,4,opt,name=damaged,proto3" json:"damaged,omitempty"`                  // the outcome, which a full or read-only target cannot record
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -655,6 +656,13 @@ func (x *BackupJob_Open) GetBackupId() string {
 		return x.BackupId
 	}
 	return ""
+}
+
+func (x *BackupJob_Open) GetDamaged() bool {
+	if x != nil {
+		return x.Damaged
+	}
+	return false
 }
 
 type BackupJob_Verify struct {
@@ -1245,7 +1253,7 @@ var File_jobs_proto protoreflect.FileDescriptor
 const file_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\xc2\f\n" +
+	"jobs.proto\x12\tgabion.v1\x1a\robjects.proto\"\xdc\f\n" +
 	"\tBackupJob\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12\x18\n" +
 	"\arelayed\x18\x02 \x01(\bR\arelayed\x12#\n" +
@@ -1272,11 +1280,12 @@ const file_jobs_proto_rawDesc = "" +
 	"\x06Create\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
 	"\x04full\x18\x02 \x01(\bR\x04full\x12)\n" +
-	"\x10allow_incomplete\x18\x03 \x01(\bR\x0fallowIncomplete\x1aO\n" +
+	"\x10allow_incomplete\x18\x03 \x01(\bR\x0fallowIncomplete\x1ai\n" +
 	"\x04Open\x12\x12\n" +
 	"\x04init\x18\x01 \x01(\bR\x04init\x12\x16\n" +
 	"\x06survey\x18\x02 \x01(\bR\x06survey\x12\x1b\n" +
-	"\tbackup_id\x18\x03 \x01(\tR\bbackupId\x1aH\n" +
+	"\tbackup_id\x18\x03 \x01(\tR\bbackupId\x12\x18\n" +
+	"\adamaged\x18\x04 \x01(\bR\adamaged\x1aH\n" +
 	"\x06Verify\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12!\n" +
 	"\ffinish_scrub\x18\x02 \x01(\bR\vfinishScrub\x1a%\n" +

@@ -29,6 +29,9 @@ func TestWhoRunsWhichBackupJob(t *testing.T) {
 		for i := range 2 * kinds.Len() {
 			kind, job := kinds.Get(i/2), &metapb.BackupJob{Target: "offsite", Relayed: i%2 == 1}
 			job.ProtoReflect().Set(kind, protoreflect.ValueOfMessage(job.ProtoReflect().NewField(kind).Message()))
+			if open := job.GetOpen(); open != nil {
+				open.Init = true
+			}
 			want := block.ErrPermission
 			if job.Relayed && id == "server:n2" || !job.Relayed && slices.Contains(strings.Fields(rights), string(kind.Name())) {
 				want = io.EOF

@@ -95,7 +95,9 @@ func (s *Server) newBackupJobs() *jobs.Server {
 	return jobs.NewServer(jobs.Config{
 		Node: s.Node, Address: s.ownAddress(), TLS: s.identity.trust, NBD: s.identity.trust.Policy(trust.NBD), Dial: s.identity.dial,
 		View: s.machine.View, Targets: s.readBackupTargets, Rate: s.BackupRate, Log: s.log.With("component", "backups"),
-		Survey: func(ctx context.Context, target, backupID string) { s.surveyor.Survey(ctx, target, backupID) },
+		Survey: func(ctx context.Context, target string, news *metapb.BackupJob_Open) {
+			s.surveyor.Survey(ctx, target, news)
+		},
 		Leader: func() string {
 			leader, _ := s.control.consensus.Leader()
 			return leader

@@ -25,8 +25,9 @@ func (s *Server) execute(ctx context.Context, t Target, job *metapb.BackupJob, s
 		return err
 	}
 	err := s.run(ctx, t, job, r)
-	if errors.Is(err, block.ErrCorrupt) || job.GetCreate() != nil || job.GetDelete() != nil || job.GetVerify() != nil || job.GetOpen().GetInit() {
-		s.tellLeader(ctx, t.Name, job.GetVerify().GetBackupId())
+	damaged := errors.Is(err, block.ErrCorrupt)
+	if damaged || job.GetCreate() != nil || job.GetDelete() != nil || job.GetVerify() != nil && err == nil || job.GetOpen().GetInit() {
+		s.tellLeader(ctx, t.Name, &metapb.BackupJob_Open{Survey: true, BackupId: job.GetVerify().GetBackupId(), Damaged: damaged})
 	}
 	return err
 }
@@ -39,7 +40,7 @@ func (s *Server) run(ctx context.Context, t Target, job *metapb.BackupJob, r *re
 		return r.backup(t.Get(ctx, kind.Get.GetBackupId()))
 	case *metapb.BackupJob_Open_:
 		if kind.Open.GetSurvey() {
-			s.Survey(ctx, t.Name, kind.Open.GetBackupId())
+			s.Survey(ctx, t.Name, kind.Open)
 		}
 		return nil
 	case *metapb.BackupJob_Verify_:

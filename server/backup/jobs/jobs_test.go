@@ -58,7 +58,7 @@ func TestMuteTargetFailsWithItsName(t *testing.T) {
 		r := Repositories{fileWith(dir), metadata.New().View, func(ctx context.Context, _ *metapb.RecordRepositoryRequest) (string, error) {
 			<-ctx.Done()
 			return "", ctx.Err()
-		}}
+		}, nil}
 		_, err := r.Open(t.Context(), "offsite", Write)
 		if !errors.Is(err, block.ErrUnavailable) || !strings.Contains(err.Error(), `target "offsite"`) || !strings.Contains(err.Error(), dir) {
 			t.Error(err)

@@ -85,41 +85,44 @@ func (s *Server) relay(ctx context.Context, n *metapb.Node, job *metapb.BackupJo
 
 // Probe returns why a server cannot open the known repository of a target.
 func (s *Server) Probe(ctx context.Context, n *metapb.Node, target string) error {
-	return s.relayOpen(ctx, n, target, &metapb.BackupJob_Open{})
+	_, err := s.relayOpen(ctx, n, target, &metapb.BackupJob_Open{})
+	return err
 }
 
-// checkAbandoned refuses to replace a repository that another server still has. This server then only
-// lacks a mount, and the backups would move to its own disk.
-func (s *Server) checkAbandoned(ctx context.Context, target string) error {
+// elsewhereWait bounds the wait for a server that may have just failed.
+const elsewhereWait = 10 * time.Second
+
+// elsewhere implements Repositories.Elsewhere.
+func (s *Server) elsewhere(ctx context.Context, target string) (node, repositoryID string) {
 	v := s.View()
-	if _, err := s.Repositories().Open(ctx, target, Read); !errors.Is(err, ErrOtherRepository) {
-		return nil
-	}
 	for _, n := range v.Nodes() {
-		if v.Outage(n.GetName()) == nil && s.Probe(ctx, n, target) == nil {
-			return fmt.Errorf("%w: node %q still has the repository of target %q: mount its share on node %q, or first change the target on all servers",
-				block.ErrPrecondition, n.GetName(), target, s.Node)
+		if n.GetName() == s.Node || v.Outage(n.GetName()) != nil {
+			continue
+		}
+		ctx, cancel := context.WithTimeout(ctx, elsewhereWait)
+		id, err := s.relayOpen(ctx, n, target, &metapb.BackupJob_Open{})
+		if cancel(); err == nil {
+			return n.GetName(), id
 		}
 	}
-	return ctx.Err()
+	return "", ""
 }
 
-func (s *Server) relayOpen(ctx context.Context, n *metapb.Node, target string, open *metapb.BackupJob_Open) error {
-	job := &metapb.BackupJob{Target: target, Kind: &metapb.BackupJob_Open_{Open: open}}
-	_, err := s.relay(ctx, n, job, "", func(*metapb.BackupJobUpdate) error { return nil })
-	return err
+func (s *Server) relayOpen(ctx context.Context, n *metapb.Node, target string, open *metapb.BackupJob_Open) (repositoryID string, _ error) {
+	var result remote.Result
+	_, err := s.relay(ctx, n, &metapb.BackupJob{Target: target, Kind: &metapb.BackupJob_Open_{Open: open}}, "", result.Add)
+	return result.Repository, err
 }
 
 // surveyWait is how long a job waits for the status to show its outcome.
 const surveyWait = 2 * time.Second
 
-// tellLeader has the leader look into a target whose backups a job has changed, verified or found
-// damaged. verified is the id of a backup, or empty.
-func (s *Server) tellLeader(ctx context.Context, target, verified string) {
+// tellLeader has the leader look into a target whose backups a job has changed, verified or found damaged.
+func (s *Server) tellLeader(ctx context.Context, target string, news *metapb.BackupJob_Open) {
 	ctx, cancel := context.WithTimeout(ctx, surveyWait)
 	defer cancel()
 	if leader := s.View().Node(s.Leader()); leader != nil {
-		_ = s.relayOpen(ctx, leader, target, &metapb.BackupJob_Open{Survey: true, BackupId: verified}) // otherwise its next survey does
+		_, _ = s.relayOpen(ctx, leader, target, news) // otherwise its next survey does
 	}
 }
 

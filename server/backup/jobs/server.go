@@ -43,7 +43,7 @@ type Config struct {
 	Leader  func() string // empty if unknown
 	Targets func() (targets.Set, error)
 	// Survey renews what this server knows of a target's backups, if it leads. It returns when ctx ends.
-	Survey func(ctx context.Context, target, backupID string)
+	Survey func(ctx context.Context, target string, news *metapb.BackupJob_Open)
 	Rate   int64 // bytes of volume data per second, for all jobs together; 0: no limit
 	Log    *slog.Logger
 }
@@ -179,10 +179,6 @@ func (s *Server) serve(ctx context.Context, job *metapb.BackupJob, send Send) er
 		return err
 	case job.GetLocate() != nil:
 		return send(s.started(defined.String(), ""))
-	case job.GetOpen().GetInit():
-		if err := s.checkAbandoned(ctx, job.GetTarget()); err != nil {
-			return err
-		}
 	}
 	t, err := s.Repositories().Open(ctx, job.GetTarget(), useOf(job))
 	switch {
@@ -218,7 +214,7 @@ func (s *Server) Repositories() Repositories {
 		}
 		defer c.Close()
 		return remote.RecordRepository(ctx, c.API, in)
-	}}
+	}, s.elsewhere}
 }
 
 // askLeader passes on a job whose target this server lacks, since schedules use the leader's file.

@@ -52,6 +52,8 @@ type Repositories struct {
 	View    func() *metadata.View
 	// Record asks the leader, as remote.RecordRepository does.
 	Record func(context.Context, *metapb.RecordRepositoryRequest) (string, error)
+	// Elsewhere returns a server that can open the target, and the id of its repository, if there is one.
+	Elsewhere func(ctx context.Context, target string) (node, repositoryID string)
 }
 
 // Open opens a target as the file defines it now, if it holds the repository that the cluster knows.
@@ -94,7 +96,13 @@ func (r Repositories) open(ctx context.Context, name string, t backup.Target, us
 	switch {
 	case absent && use != Init && (known != "" || InUse(v, name)):
 		err = otherRepository(name, t, "no repository")
-	case absent:
+	case absent && use == Write:
+		repository, err = r.start(ctx, name, t)
+	case use == Init && (absent || known != ""):
+		// If another server has the repository, this one only lacks a mount.
+		if node, _ := r.Elsewhere(ctx, name); node != "" {
+			return nil, fmt.Errorf("%w: node %q still has the repository: mount its share on this server, or first change the target on all servers", block.ErrPrecondition, node)
+		}
 		repository, err = backup.OpenOrCreate(ctx, t)
 	case use != Init && known == "" && records:
 		err = recognize(ctx, v, name, t, repository)
@@ -105,6 +113,23 @@ func (r Repositories) open(ctx context.Context, name string, t backup.Target, us
 	}
 	if err == nil && known != "" && known != repository.ID() {
 		err = otherRepository(name, t, "the repository "+repository.ID()+" in place of "+known)
+	}
+	return repository, err
+}
+
+// start starts a target's first repository, unless another server finds one. The cluster then knows that
+// one, which this server may also find by now.
+func (r Repositories) start(ctx context.Context, name string, t backup.Target) (*backup.Repository, error) {
+	_, id := r.Elsewhere(ctx, name)
+	if id == "" {
+		return backup.OpenOrCreate(ctx, t)
+	}
+	if _, err := r.Record(ctx, &metapb.RecordRepositoryRequest{Target: name, RepositoryId: id}); err != nil {
+		return nil, err
+	}
+	repository, err := backup.Open(ctx, t)
+	if errors.Is(err, block.ErrNotFound) {
+		return nil, otherRepository(name, t, "no repository")
 	}
 	return repository, err
 }

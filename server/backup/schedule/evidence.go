@@ -24,9 +24,8 @@ type examination struct {
 	*watch
 	view   *metadata.View
 	target jobs.Target
-	list   bool   // refresh the catalog
-	check  bool   // also look again for the objects of the backups that the last survey found
-	again  string // the id of a backup to check in any case
+	list   bool // refresh the catalog
+	check  bool // also look again for the objects of the backups that the last survey found
 }
 
 // survey returns the evidence and the findings. A target that awaits its first backup has none.
@@ -43,6 +42,10 @@ func (x *examination) survey(ctx context.Context) (*metapb.TargetSurvey, error) 
 		if err == nil {
 			s.Findings = inspection{x.view, x.name, &x.catalog, x.Clock(), x.last.GetFindings()}.findings()
 			s.Volumes, err = x.ofAll(ctx, progress)
+		}
+		if err == nil && len(s.Volumes) > 0 && x.view.Repository(x.name) == "" && x.view.Level() >= metadata.RepositoryLevel {
+			// An earlier release, or a client, has made those backups.
+			_, err = x.Record(ctx, &metapb.RecordRepositoryRequest{Target: x.name, RepositoryId: x.target.ID()})
 		}
 		return err
 	})
@@ -128,7 +131,11 @@ func (x *examination) ofVolume(ctx context.Context, vol *metapb.Volume, oldestFi
 
 // look records in e when the target has shown a backup's objects, and the state of the backup's scrub.
 func (x *examination) look(ctx context.Context, id string, e, previous *metapb.BackupEvidence) error {
-	if !x.check && id != x.again && previous.GetBackupId() == id && previous.GetError() == "" {
+	verified := x.verdicts.CompareAndDelete(id, false)
+	if damaged, _ := x.verdicts.Load(id); damaged == true {
+		return block.ErrCorrupt
+	}
+	if !x.check && !verified && previous.GetBackupId() == id && previous.GetError() == "" {
 		e.SeenAt, e.ScrubBeganAt, e.Verified = previous.GetSeenAt(), previous.GetScrubBeganAt(), previous.GetVerified()
 		return nil
 	}
@@ -136,6 +143,8 @@ func (x *examination) look(ctx context.Context, id string, e, previous *metapb.B
 	scrub, err := x.target.Check(ctx, id, x.turn)
 	if err == nil {
 		e.SeenAt, e.ScrubBeganAt, e.Verified = began.UnixNano(), scrub.BeganAt.UnixNano(), scrub.Verified
+	} else if errors.Is(err, block.ErrCorrupt) {
+		x.verdicts.Store(id, true)
 	}
 	return err
 }

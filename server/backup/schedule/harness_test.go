@@ -30,6 +30,7 @@ type world struct {
 	intercept func(context.Context, *metapb.Volume) error
 	unchecked bool   // skip the invariants
 	level     uint32 // of the servers
+	elsewhere string // the repository that another server finds
 	down      string // the id of an unavailable volume
 
 	mu    sync.Mutex
@@ -62,7 +63,7 @@ func (w *world) newTarget() targets.Target {
 
 func (w *world) newLeader() {
 	w.runner = newRunner(Config{
-		Repositories: jobs.Repositories{Targets: func() (targets.Set, error) { return w.targets, nil }, View: w.state.View, Record: w.recordRepository},
+		Repositories: jobs.Repositories{Targets: func() (targets.Set, error) { return w.targets, nil }, View: w.state.View, Record: w.recordRepository, Elsewhere: w.findElsewhere},
 		Metadata:     w, Transfers: w, Clock: w.clock, Log: slog.New(slog.DiscardHandler),
 	})
 }
@@ -271,4 +272,11 @@ func (oneBlock) ReadAt(_ context.Context, p []byte, offset int64) error {
 func (oneBlock) Comparable(context.Context, string) (bool, error) { return false, nil }
 func (oneBlock) Changes(context.Context, string, int64) iter.Seq2[backup.Change, error] {
 	return func(yield func(backup.Change, error) bool) { yield(backup.Change{Length: 4096}, nil) }
+}
+
+func (w *world) findElsewhere(context.Context, string) (node, repositoryID string) {
+	if w.elsewhere == "" {
+		return "", ""
+	}
+	return "n2", w.elsewhere
 }

@@ -209,3 +209,16 @@ func TestReturningBackupCountsAgain(t *testing.T) {
 	w.wait(checkEvery)
 	w.wantRestorable(db)
 }
+
+func TestVerdictCountsThatTheTargetCannotRecord(t *testing.T) {
+	w := newSurveyed(t)
+	db := w.create("db", &metapb.Policy{BackupSchedule: "1d"})
+	w.passInGroup(units.Day)
+	id := w.lastBackup(db).ID
+	for _, damaged := range []bool{true, false} {
+		w.watch("default").verdicts.Store(id, damaged)
+		if w.survey(); (w.evidence(db).GetBackupId() != id) != damaged {
+			t.Errorf("damaged is %t, but the evidence is {%v}", damaged, w.evidence(db))
+		}
+	}
+}

@@ -18,7 +18,9 @@ import (
 // passes on, because schedules, retention and standbys need the leader to see the repository.
 func (w *watch) probeIfDue(ctx context.Context) {
 	v, every := w.View(), w.every
-	if w.troubled() || v.Repository(w.name) != w.probed {
+	if w.steady {
+		every = min(every, maxFailurePause)
+	} else if w.troubled() || v.Repository(w.name) != w.probed {
 		every = min(every, minSurveyPause)
 	}
 	if !w.passed(every, w.probedAt) {
@@ -29,8 +31,10 @@ func (w *watch) probeIfDue(ctx context.Context) {
 	}
 	problems := w.probe(ctx, v)
 	w.mu.Lock()
+	same := maps.Equal(problems, w.problems)
 	w.problems = problems
 	w.mu.Unlock()
+	w.steady = same && w.troubled() && w.probed != ""
 	if !w.troubled() || !anyOpens(problems) {
 		return
 	}

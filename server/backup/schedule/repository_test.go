@@ -192,3 +192,18 @@ func TestLeaderMakesWayToAServerWithAllRepositories(t *testing.T) {
 		}
 	}
 }
+
+// After a disaster, a new cluster may make its first backup on a server without the share.
+func TestFirstUseYieldsToAnotherServersRepository(t *testing.T) {
+	w := newWorld(t)
+	w.elsewhere = "0123456789abcdef"
+	for _, use := range []jobs.Use{jobs.Init, jobs.Write} {
+		_, err := w.runner.Open(t.Context(), "default", use)
+		if !errors.Is(err, block.ErrPrecondition) || backup.IsRepository(w.targets["default"].URL) {
+			t.Fatalf("use %d: %v", use, err)
+		}
+	}
+	if known := w.state.View().Repository("default"); known != w.elsewhere {
+		t.Errorf("the cluster knows the repository %q", known)
+	}
+}

@@ -91,14 +91,14 @@ func (s *Surveyor) Surveys() (list []*metapb.TargetSurvey) {
 }
 
 // Survey returns when a survey of the target that began after the call has ended, or when ctx ends.
-// That survey checks the backup with the id again, unless the id is empty.
-func (s *Surveyor) Survey(ctx context.Context, target, backupID string) {
+// The news, which may be nil, can have the outcome of a verification.
+func (s *Surveyor) Survey(ctx context.Context, target string, news *metapb.BackupJob_Open) {
 	w := s.current()[target]
 	if w == nil {
 		return
 	}
-	if backupID != "" {
-		w.verified.Store(&backupID)
+	if id := news.GetBackupId(); id != "" {
+		w.verdicts.Store(id, news.GetDamaged())
 	}
 	w.outdated.Store(true)
 	for range 2 { // the watch receives only between surveys

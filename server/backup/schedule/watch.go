@@ -1,7 +1,6 @@
 package schedule
 
 import (
-	"cmp"
 	"context"
 	"sync"
 	"sync/atomic"
@@ -35,11 +34,14 @@ type watch struct {
 	since    time.Time
 	stop     func()
 	wake     chan struct{}
-	outdated atomic.Bool            // the target has changed since the last survey began
-	verified atomic.Pointer[string] // a backup whose scrub may have ended since then
+	outdated atomic.Bool // the target has changed since the last survey began
+	// verdicts has true for the id of a damaged backup, because the target may be unable to record that.
+	// It has false for a backup that was verified since its last check.
+	verdicts sync.Map
 
 	// Only the probes use these.
 	probedAt time.Time
+	steady   bool   // the last two probes have found the same problems
 	probed   string // the known repository at that time
 
 	upkeep     sync.Mutex       // held while it runs; guards scrubbedAt
@@ -109,7 +111,6 @@ func (w *watch) surveyIfDue(ctx context.Context) {
 		w.checkedAt, w.turn = began, w.turn+1
 	}
 	x := &examination{watch: w, view: v, list: outdated || w.changed || failed || w.passed(listEvery, w.listedAt), check: check || failed}
-	x.again = *cmp.Or(w.verified.Swap(nil), new(string))
 	next, err := x.survey(ctx)
 	w.changed, w.endedAt, w.pause = false, w.Clock(), max(surveyPauseRatio*w.Clock().Sub(began), minSurveyPause)
 	if err != nil {

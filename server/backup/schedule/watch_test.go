@@ -67,7 +67,7 @@ func TestHungTargetOrServerDelaysNoSurvey(t *testing.T) {
 		}
 		w.suspect(w.lastBackup(db))
 		began := time.Now()
-		w.surveyor.Survey(t.Context(), "default", "")
+		w.surveyor.Survey(t.Context(), "default", nil)
 		if e := w.surveyor.Surveys()[1].GetVolumes()[db.GetId()]; e.GetLostBackupId() == "" || time.Since(began) > 0 {
 			t.Errorf("a requested survey took %v, and found {%v}", time.Since(began), e)
 		}

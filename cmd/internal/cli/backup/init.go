@@ -64,7 +64,7 @@ func (p *place) openForBackup(ctx context.Context, api metapb.MetadataClient) (*
 	repo, err := backup.OpenKnown(ctx, p.Target, known)
 	if errors.Is(err, block.ErrNotFound) {
 		if known != "" && !p.Init {
-			return nil, fmt.Errorf("%w: %s no longer holds the cluster's backups; mount its file system, or start a new repository there with --init", block.ErrPrecondition, p.location)
+			return nil, fmt.Errorf("%w: %s holds no repository, but the cluster has backed up to that path; mount its file system, or start a new repository there with --init", block.ErrPrecondition, p.location)
 		}
 		repo, err = backup.OpenOrCreate(ctx, p.Target)
 	}
