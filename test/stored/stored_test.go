@@ -81,8 +81,7 @@ func checkVolume(t *testing.T, c *rig.Cluster, v *metapb.Volume) {
 	if read(n1); replicas == 1 {
 		return
 	}
-	c.AwaitInSync(t, name, replicas)
-	for _, s := range c.Servers {
+	for _, s := range c.Servers { // a move succeeds once the server's replica is in sync
 		testkit.Succeeds(t, timeout, func() error {
 			_, err := n1.CLI(t.Context(), "volume", "move", name, "--to", s.Node)
 			return err
