@@ -56,10 +56,10 @@ func resembles(a, b []byte) bool {
 
 func (r *Repository) opensBackup(ctx context.Context) (bool, error) {
 	for o, err := range r.store.list(ctx, recordRoot) {
-		if n, _ := parseKey(o.key); err == nil && n.record != startRecord {
+		if _, ours := parseKey(o.key); err == nil && !ours {
 			continue
-		} else if err == nil {
-			_, err = r.readRecord(ctx, n.id, startRecord)
+		} else if err == nil { // any record will do: an expiry by age may have left only manifests
+			_, _, err = r.read(ctx, o.key, maxSuspectRecord)
 		}
 		if !isDamage(err) {
 			return err == nil, err

@@ -172,3 +172,13 @@ func TestDirectoryIsKnownByItsConfiguration(t *testing.T) {
 		t.Error("the directory has kept its number")
 	}
 }
+
+// A start record is older than the rest of its backup.
+func TestExpiryOfAllStartRecordsLeavesTheRepository(t *testing.T) {
+	g := newRig(t, nil)
+	g.create(0)
+	maps.DeleteFunc(g.objects, func(key string, _ []byte) bool { return key == configKey || strings.HasSuffix(key, startRecord) })
+	if r := testkit.Must(g.open(nil, nil, g.template.id)); r.ID() != g.template.id {
+		t.Errorf("the repository has the id %s", r.ID())
+	}
+}
