@@ -95,6 +95,13 @@ func TestCopyReplacesNothingElse(t *testing.T) {
 	other.create(0)
 	encrypted.create(0)
 	id, key, newer := g.template.id, g.keys(copyRoot)[0], []byte(`{"format":3}`)
+	recordsFail := func(verb, key string, apply func()) error {
+		if verb == "get" && strings.HasPrefix(key, recordRoot) {
+			return errInjected
+		}
+		apply()
+		return nil
+	}
 	for name, c := range map[string]struct {
 		in      *rig
 		changes map[string][]byte // nil removes
@@ -108,7 +115,7 @@ func TestCopyReplacesNothingElse(t *testing.T) {
 		"a lost one of other backups":    {in: encrypted, changes: map[string][]byte{key: g.objects[key], configKey: nil}, want: block.ErrCorrupt},
 		"an emptied bucket":              {in: other, changes: map[string][]byte{configKey: nil, recordRoot: nil}, want: block.ErrNotFound},
 		"a copy with another name":       {in: g, changes: map[string][]byte{configKey: nil, key: nil, copyRoot + "0.json": g.objects[key]}, want: block.ErrCorrupt},
-		"a lost one, during some outage": {g, map[string][]byte{configKey: nil}, answering("get", idOf(g.list()[0]).record(startRecord), errInjected), errInjected},
+		"a lost one, during some outage": {g, map[string][]byte{configKey: nil}, recordsFail, errInjected},
 	} {
 		g := c.in.fork()
 		for changed, data := range c.changes {
