@@ -189,3 +189,15 @@ func TestExpiryOfAllStartRecordsLeavesTheRepository(t *testing.T) {
 		t.Errorf("the repository has the id %s", r.ID())
 	}
 }
+
+// A process may write one more record after the store was emptied.
+func TestEmptiedStoreWithALateRecordHasNoRepository(t *testing.T) {
+	secret := []byte(testSecret)
+	for _, kind := range []string{startRecord, manifestRecord} {
+		g := newRig(t, secret)
+		late := idOf(g.create(0)).record(kind)
+		maps.DeleteFunc(g.objects, func(key string, _ []byte) bool { return key != late })
+		_, err := g.open(nil, secret, g.template.id)
+		expectError(t, err, block.ErrNotFound)
+	}
+}

@@ -101,10 +101,15 @@ func initialize(ctx context.Context, s store, secret []byte, cost, format int) e
 	return c.write(ctx, s, s.putNew)
 }
 
+// holdsBackups reports whether a backup in the store has ended. A single record is no such backup: a
+// process that was at work when the store was emptied leaves one.
 func holdsBackups(ctx context.Context, s store) (bool, error) {
+	listed := recordSet{}
 	for o, err := range relist(ctx, s, recordRoot) {
-		if _, ours := parseKey(o.key); ours || err != nil {
-			return ours, err
+		n, _ := parseKey(o.key)
+		listed[n] = ""
+		if err != nil || listed.has(n.id, startRecord) && (listed.has(n.id, manifestRecord) || listed.has(n.id, incompleteRecord)) {
+			return err == nil, err
 		}
 	}
 	return false, nil

@@ -215,8 +215,10 @@ func (s *s3Site) emptiedBucket(t *testing.T) {
 	if status := s.cli(t, "status"); !strings.Contains(status, "0 of 1 volume can be restored") {
 		t.Errorf("the status is:\n%s", status)
 	}
-	if left := s.objects(t); len(left) > 0 {
-		t.Fatalf("the server has written %s without the operator's consent", left[0].Key)
+	for _, o := range s.objects(t) { // a scrub that was under way may have left its record
+		if !strings.HasSuffix(o.Key, ".scrub") && !strings.HasSuffix(o.Key, ".suspect") {
+			t.Fatalf("the server has written %s without the operator's consent", o.Key)
+		}
 	}
 
 	s.cli(t, "backup", "init")
