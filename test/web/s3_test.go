@@ -210,7 +210,7 @@ func (s *s3Site) emptiedBucket(t *testing.T) {
 	p.inspect("overview")
 	list := s.browser.open(t, s.site, s.ui, "#/backups")
 	list.await("#view-backups .problem", "gabion backup init")
-	list.awaitCount("#catalog [data-backup]", 0)
+	list.awaitCount("#catalog .badge.good", 0) // the rows of an earlier listing read "Unknown"
 	list.inspect("backups")
 	if status := s.cli(t, "status"); !strings.Contains(status, "0 of 1 volume can be restored") {
 		t.Errorf("the status is:\n%s", status)
