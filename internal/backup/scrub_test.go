@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"testing/cryptotest"
 	"time"
@@ -31,10 +32,14 @@ func createScrubbed(r *Repository, n int, source Source) (Backup, error) {
 	return r.Create(context.Background(), snapshotOf(n), source, CreateOptions{ScrubInterval: DefaultScrubInterval})
 }
 
-// reading returns a hook that reports the key of each read. The process must have one worker.
+// reading returns a hook that reports the key of each read, one at a time. Even with one worker, a scan
+// reads the next index beside a chunk.
 func reading(note func(key string)) hook {
+	var mu sync.Mutex
 	return func(verb, key string, apply func()) error {
 		if apply(); verb == "get" {
+			mu.Lock()
+			defer mu.Unlock()
 			note(key)
 		}
 		return nil
