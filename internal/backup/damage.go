@@ -65,7 +65,7 @@ func (r *Repository) recordedDamage(ctx context.Context, id backupID) (damageSet
 	data, _, err := r.read(ctx, id.record(suspectRecord), maxSuspectRecord)
 	if isMissing(err) {
 		return nil, nil
-	} else if err != nil && !isDamage(err) && !isBadSector(err) {
+	} else if err != nil && !isUnreadable(err) {
 		return nil, err
 	}
 	return parseSuspect(data), nil
@@ -98,6 +98,8 @@ func (r *Repository) distrustChanges(ctx context.Context, wrong known) error {
 	return err
 }
 
+var errUnrecorded = errors.New("the target is full or read-only, so the damage is not recorded")
+
 // verdict records the damage that the scan has found, and returns it as an error. The damage counts
 // even if the target is full or read-only.
 func (s *scan) verdict(ctx context.Context) error {
@@ -105,8 +107,11 @@ func (s *scan) verdict(ctx context.Context) error {
 	if len(s.found) == 0 || err != nil && !errors.Is(err, block.ErrNoSpace) && !errors.Is(err, block.ErrPermission) {
 		return err
 	}
-	s.unrecorded = err != nil
-	return fmt.Errorf("backup %s: %w", s.id, damaged(slices.Max(s.found.keys()), "is missing or damaged"))
+	damage := fmt.Errorf("backup %s: %w", s.id, damaged(slices.Max(s.found.keys()), "is missing or damaged"))
+	if err != nil {
+		return fmt.Errorf("%w; %w", damage, errUnrecorded)
+	}
+	return damage
 }
 
 // record marks every backup of the group that uses an object which the scan has found damaged. It lists
@@ -167,7 +172,7 @@ func (r *Repository) markUser(ctx context.Context, k known, used []string) error
 func (r *Repository) damageIn(ctx context.Context, k known, found damageSet) (used []string, err error) {
 	g := k.id.group
 	root, err := r.readRoot(ctx, g, *k.Root, k.Size)
-	if key := g.key(rootPlace, *k.Root); isDamage(err) || isBadSector(err) || found[key] {
+	if key := g.key(rootPlace, *k.Root); isUnreadable(err) || found[key] {
 		used, err = []string{key}, nil
 	}
 	if key := k.id.record(startRecord); found[key] && k.state != Unfinished {
@@ -176,7 +181,7 @@ func (r *Repository) damageIn(ctx context.Context, k known, found damageSet) (us
 	for _, shard := range found.shards(root) {
 		key := g.key(place(shard), root[shard].ref)
 		x, err := r.readShard(ctx, g, shard, root[shard].ref, k.Size)
-		if isDamage(err) || isBadSector(err) || found[key] {
+		if isUnreadable(err) || found[key] {
 			used = append(used, key)
 		} else if err != nil {
 			return nil, err

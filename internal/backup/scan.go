@@ -29,11 +29,10 @@ type scan struct {
 	// objects. Only a scrub allows any, because it must get past such an object.
 	outages atomic.Int32
 
-	gaps       Ranges // that a restore does not write
-	found      damageSet
-	unrecorded bool // the target has refused the record of found
-	objects    int64
-	progress   Progress
+	gaps     Ranges // that a restore does not write
+	found    damageSet
+	objects  int64
+	progress Progress
 }
 
 func (s *scan) run(ctx context.Context) error {
@@ -169,6 +168,8 @@ func (s *scan) mayBeDamage(err error) bool {
 func isBadSector(err error) bool {
 	return errors.Is(err, syscall.EIO) || errors.Is(err, syscall.EBADMSG) || errors.Is(err, syscall.EUCLEAN)
 }
+
+func isUnreadable(err error) bool { return isDamage(err) || isBadSector(err) }
 
 // check handles the result of reading the object that supplies some ascending ranges.
 func (s *scan) check(err error, ranges ...Range) error {

@@ -48,7 +48,7 @@ func (s Scrub) dueUntil(size int64, interval time.Duration, now time.Time) int64
 // readScrub starts a round if the backup has no valid record.
 func (r *Repository) readScrub(ctx context.Context, k known) (s Scrub, err error) {
 	data, _, err := r.read(ctx, k.id.record(scrubRecord), maxRecord)
-	if err != nil && !isDamage(err) && !isBadSector(err) {
+	if err != nil && !isUnreadable(err) {
 		return Scrub{}, err
 	}
 	return parseScrub(data, k.record), nil
@@ -104,16 +104,14 @@ func (r *Repository) scrub(ctx context.Context, k known, source Source, interval
 	for end := state.dueUntil(k.Size, interval, now); err == nil && state.Offset < end; {
 		s.from, s.to, s.found = state.Offset, min(state.Offset+scrubStep, end), nil
 		c := &comparison{scan: &s, source: source, stored: make([]bool, chunksIn(s.to-s.from))}
-		if err = c.run(ctx); isDamage(err) {
+		// The offset does not pass unrecorded damage, because the next scrub must find it again.
+		if err = c.run(ctx); isDamage(err) && !errors.Is(err, errUnrecorded) {
 			damage = err
 		} else if err != nil {
 			break
 		}
 		if state.Offset = s.to; s.to == end {
 			state.AdvancedAt = now
-		}
-		if s.unrecorded {
-			break // the next scrub must find the damage again
 		}
 		err = r.writeScrub(ctx, k, state)
 	}

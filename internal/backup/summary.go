@@ -117,7 +117,7 @@ func (r *Repository) readSummary(ctx context.Context, g group) ([]byte, error) {
 		return nil, nil
 	}
 	data, _, err := r.read(ctx, g.summary(), maxSummary)
-	if isDamage(err) || isBadSector(err) {
+	if isUnreadable(err) {
 		return nil, nil
 	}
 	return data, err

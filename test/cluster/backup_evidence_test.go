@@ -195,7 +195,7 @@ func TestDecayedRecordsAreRepaired(t *testing.T) {
 						flipByte(t, path, at)
 					}
 					mentions(t, cli(t, s.Server, "backup", "verify", id), "is intact")
-					// A manifest is sealed anew, so only its length is the same.
+					// The repair encrypts a manifest with a new nonce, so only its length stays the same.
 					if got := bytesOfFile(t, path); len(got) != len(intact) || strings.HasSuffix(file, ".json") && !bytes.Equal(got, intact) {
 						t.Fatalf("after damage at %v, %s is %q, want %q", at, file, got, intact)
 					}

@@ -181,7 +181,7 @@ func TestRetentionKeepsTheLastGoodBackup(t *testing.T) {
 	}
 }
 
-// Somebody finds the damage between a backup and its retention.
+// A check marks the new backup as suspect after it has finished, and before retention runs.
 func TestDamagedNewBackupDisplacesNoGoodOne(t *testing.T) {
 	day := time.Date(2027, 1, 1, 0, 0, 0, 0, time.UTC)
 	for _, p := range []metapb.SchedulePolicy{{Keep: 1}, {Keep: 1, Daily: 1}, {Keep: 1, Weekly: 2, Monthly: 1}} {
