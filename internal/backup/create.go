@@ -25,6 +25,9 @@ type CreateOptions struct {
 	// with their snapshots. With 0, a backup reads nothing back.
 	ScrubInterval time.Duration
 	Progress      ProgressFunc
+	// ScrubFailed receives the error of a scrub that an outage has ended. The backup is finished
+	// anyway, and the next one continues the scrub. It may be nil.
+	ScrubFailed func(error)
 }
 
 // errAgain means that the repository changed, and that a new attempt will choose differently.
@@ -57,8 +60,11 @@ func (r *Repository) Create(ctx context.Context, snapshot Snapshot, source Sourc
 				err = errAgain
 			case errors.Is(err, errDiffers): // the source has omitted a change, so no base can be trusted
 				c.options.Full, err = true, cmp.Or(r.distrustChanges(ctx, k), errAgain)
-			case ctx.Err() == nil && (errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrPermission) || errors.Is(err, block.ErrIO) || errors.Is(err, block.ErrNoSpace)):
-				err = nil // the backup is finished, and the next one continues the scrub
+			case ctx.Err() == nil && isOutage(err):
+				if options.ScrubFailed != nil {
+					options.ScrubFailed(err)
+				}
+				err = nil
 			}
 		}
 		if err == nil {
@@ -69,6 +75,11 @@ func (r *Repository) Create(ctx context.Context, snapshot Snapshot, source Sourc
 		}
 	}
 	return Backup{}, fmt.Errorf("%w: the backups of volume %s keep being deleted or damaged; try again, or make a full backup", block.ErrUnavailable, snapshot.VolumeName)
+}
+
+// isOutage reports whether the target or the source has failed a request.
+func isOutage(err error) bool {
+	return slices.ContainsFunc([]error{block.ErrUnavailable, block.ErrPermission, block.ErrIO, block.ErrNoSpace}, func(kind error) bool { return errors.Is(err, kind) })
 }
 
 // creation is one call of Create.

@@ -338,3 +338,21 @@ func TestScrubReplacesAnObjectThatTheTargetRefuses(t *testing.T) {
 		expectContent(t, r, testkit.Must(createScrubbed(r, 1, sourceOf(1))).ID, history()[1])
 	}
 }
+
+func TestOutageDuringTheScrubIsReportedAndFailsNoBackup(t *testing.T) {
+	g := newRig(t, nil)
+	now := g.useClock()
+	testkit.Must(createScrubbed(g.process(nil), 0, sourceOf(0)))
+	*now = now.Add(DefaultScrubInterval)
+	r := g.process(func(verb, key string, apply func()) error {
+		if verb == "get" && strings.HasPrefix(key, dataRoot) && g.chunksOf(key, false) != nil {
+			return block.ErrIO
+		}
+		apply()
+		return nil
+	})
+	var reported error
+	b := testkit.Must(r.Create(t.Context(), snapshotOf(1), sourceOf(1), CreateOptions{ScrubInterval: DefaultScrubInterval, ScrubFailed: func(err error) { reported = err }}))
+	expectError(t, reported, block.ErrIO)
+	g.check(b.ID)
+}

@@ -50,7 +50,12 @@ func backUpDevice(ctx context.Context, repo *backup.Repository, d *device, o Bac
 		return backup.Backup{}, err
 	}
 	about.Schedule = o.Schedule
-	return repo.Create(ctx, about, source{d}, backup.CreateOptions{Full: o.Full, AllowIncomplete: o.AllowIncomplete, ScrubInterval: o.ScrubInterval, Progress: o.Progress})
+	return repo.Create(ctx, about, source{d}, backup.CreateOptions{
+		Full: o.Full, AllowIncomplete: o.AllowIncomplete, ScrubInterval: o.ScrubInterval, Progress: o.Progress,
+		ScrubFailed: func(err error) {
+			d.cluster.noticef("the backup is finished, but could not be read back; the next one tries again: %v", err)
+		},
+	})
 }
 
 // backupAttempts bounds how often a backup starts again because a concurrent one interfered.
