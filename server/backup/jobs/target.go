@@ -79,16 +79,22 @@ func InUse(v *metadata.View, target string) bool {
 	return v.Repository(target) != "" || v.HasBackedUpTo(target)
 }
 
-func (r Repositories) open(ctx context.Context, name string, t backup.Target, use Use) (*backup.Repository, error) {
-	v := r.View()
+func (r Repositories) open(ctx context.Context, name string, t backup.Target, use Use) (repository *backup.Repository, err error) {
+	v, request := r.View(), &metapb.RecordRepositoryRequest{Target: name, Replace: use == Init}
 	known, records := v.Repository(name), v.Level() >= metadata.RepositoryLevel
-	repository, err := backup.OpenKnown(ctx, t, known)
+	// This server's view may be stale. The leader's answer comes before the look into the target, or
+	// else a repository that another job starts in between would count as missing.
+	if use != Read && !InUse(v, name) {
+		if known, err = r.Record(ctx, request); err != nil {
+			return nil, err
+		}
+	}
+	repository, err = backup.OpenKnown(ctx, t, known)
 	absent := errors.Is(err, block.ErrNotFound)
 	if err != nil && !absent || !absent && repository.ID() == known || use == Read && (!InUse(v, name) || !absent && !records) {
 		return repository, err
 	}
-	request := &metapb.RecordRepositoryRequest{Target: name, Replace: use == Init}
-	if !absent || use == Init || !InUse(v, name) { // this server's view may be stale
+	if !absent { // an operator may have just replaced the record
 		if known, err = r.Record(ctx, request); err != nil {
 			return nil, err
 		}

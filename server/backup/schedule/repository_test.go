@@ -1,6 +1,7 @@
 package schedule
 
 import (
+	"context"
 	"errors"
 	"os"
 	"slices"
@@ -205,5 +206,18 @@ func TestFirstUseYieldsToAnotherServersRepository(t *testing.T) {
 	}
 	if known := w.state.View().Repository("default"); known != w.elsewhere {
 		t.Errorf("the cluster knows the repository %q", known)
+	}
+}
+
+// The first jobs of a policy start together.
+func TestFirstUseBesideAnother(t *testing.T) {
+	w := newWorld(t)
+	slow := w.runner.Repositories
+	slow.Record = func(ctx context.Context, in *metapb.RecordRepositoryRequest) (string, error) {
+		testkit.Must(w.open(jobs.Write))
+		return w.recordRepository(ctx, in)
+	}
+	if target, err := slow.Open(t.Context(), "default", jobs.Write); err != nil || target.ID() != w.state.View().Repository("default") {
+		t.Errorf("the second use: %v", err)
 	}
 }
