@@ -321,21 +321,35 @@ func TestFinishScrubResumes(t *testing.T) {
 	}
 }
 
+// refusingChunks returns a process whose reads of the repository's present chunks fail.
+func (g *rig) refusingChunks(refusal error) *Repository {
+	chunks := slices.DeleteFunc(g.keys(dataRoot), func(key string) bool {
+		content, _, err := g.process(nil).read(g.t.Context(), key, maxShardIndex)
+		return err != nil || len(content) <= markOffset
+	})
+	if len(chunks) == 0 {
+		g.t.Fatal("the repository has no chunk")
+	}
+	return g.process(func(verb, key string, apply func()) error {
+		if verb == "get" && slices.Contains(chunks, key) {
+			return refusal
+		}
+		apply()
+		return nil
+	})
+}
+
 func TestScrubReplacesAnObjectThatTheTargetRefuses(t *testing.T) {
 	for _, refusal := range []error{block.ErrPermission, block.ErrUnavailable} {
 		g := newRig(t, nil)
 		now := g.useClock()
 		first := testkit.Must(createScrubbed(g.process(nil), 0, sourceOf(0)))
-		inherited := g.keys(dataRoot + string(idOf(first).group) + "/00002/")
-		r := g.process(func(verb, key string, apply func()) error {
-			if verb == "get" && slices.Contains(inherited, key) && g.chunksOf(key, false) != nil {
-				return refusal
-			}
-			apply()
-			return nil
-		})
+		r := g.refusingChunks(refusal)
 		*now = now.Add(DefaultScrubInterval)
 		expectContent(t, r, testkit.Must(createScrubbed(r, 1, sourceOf(1))).ID, history()[1])
+		if !testkit.Must(r.Get(t.Context(), first.ID)).Suspect {
+			t.Errorf("after %v, the first backup is not suspect", refusal)
+		}
 	}
 }
 
@@ -344,15 +358,9 @@ func TestOutageDuringTheScrubIsReportedAndFailsNoBackup(t *testing.T) {
 	now := g.useClock()
 	testkit.Must(createScrubbed(g.process(nil), 0, sourceOf(0)))
 	*now = now.Add(DefaultScrubInterval)
-	r := g.process(func(verb, key string, apply func()) error {
-		if verb == "get" && strings.HasPrefix(key, dataRoot) && g.chunksOf(key, false) != nil {
-			return block.ErrIO
-		}
-		apply()
-		return nil
-	})
 	var reported error
-	b := testkit.Must(r.Create(t.Context(), snapshotOf(1), sourceOf(1), CreateOptions{ScrubInterval: DefaultScrubInterval, ScrubFailed: func(err error) { reported = err }}))
+	options := CreateOptions{ScrubInterval: DefaultScrubInterval, ScrubFailed: func(err error) { reported = err }}
+	b := testkit.Must(g.refusingChunks(block.ErrIO).Create(t.Context(), snapshotOf(1), sourceOf(1), options))
 	expectError(t, reported, block.ErrIO)
 	g.check(b.ID)
 }
