@@ -47,6 +47,7 @@ func (r records) requireEqual(t *testing.T, released records) {
 // manifest is what levels 11 and 12 add to the manifest of a backup.
 type manifest struct {
 	ID              string `json:"id"`
+	VolumeName      string `json:"volume_name"`
 	Schedule        string `json:"schedule"`
 	VolumeCreatedAt string `json:"volume_created_at"`
 	RestoredFrom    string `json:"restored_from"`
@@ -254,7 +255,8 @@ func (l *level11) check(t *testing.T) {
 		return
 	}
 	l.lasting(t).requireEqual(t, l.records)
-	if got := l.listManifests(t); !slices.Equal(got, l.manifests) {
+	got := slices.DeleteFunc(l.listManifests(t), func(m manifest) bool { return m.VolumeName == scheduledVolume })
+	if !slices.Equal(got, l.manifests) {
 		t.Errorf("the backups are\n%+v, want\n%+v", got, l.manifests)
 	}
 	l.chains.check(t)

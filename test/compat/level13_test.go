@@ -16,6 +16,9 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// scheduledVolume names the only volume that gets new backups in serverTarget during an upgrade.
+const scheduledVolume = "scheduled"
+
 // schedule is a volume that the servers back up every minute during a rolling upgrade.
 type schedule struct {
 	*populated
@@ -24,7 +27,7 @@ type schedule struct {
 }
 
 func (p *populated) startSchedule(t *testing.T) *schedule {
-	v := p.create(t, "scheduled", "--backup-schedule", "1m", "--backup-target", serverTarget)
+	v := p.create(t, scheduledVolume, "--backup-schedule", "1m", "--backup-target", serverTarget)
 	v.write(t, p.servers[0], p.random, groupSize)
 	return &schedule{p, v, time.Now()}
 }
