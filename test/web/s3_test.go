@@ -69,9 +69,12 @@ func (s *s3Site) backUpRarely(t *testing.T) {
 		return s.volume(t, "db").GetVolume().GetSchedules().GetBackup().GetLast() != nil
 	})
 	s.cli(t, "volume", "set", "db", "--backup-schedule", "7d")
+	// A job that was already due can still begin, and no state shows that job. A restart ends it.
+	testkit.Check(t, s.Servers[0].Stop())
+	testkit.Check(t, s.Servers[0].Start(t.Context()))
 	testkit.Eventually(t, timeout, "no job of the first schedule runs", func() bool {
 		b := s.volume(t, "db").GetVolume().GetSchedules().GetBackup()
-		return b.GetRunning() == nil && time.Until(time.Unix(0, b.GetTiming().GetDueAt())) > time.Minute
+		return b.GetRunning() == nil && b.GetFailure() == nil && time.Until(time.Unix(0, b.GetTiming().GetDueAt())) > time.Minute
 	})
 	for _, b := range s.backups(t) {
 		s.known = append(s.known, b.ID)
