@@ -180,10 +180,15 @@ func (c *testCluster) level(t *testing.T) uint32 {
 // waitCurrentLevel waits until a fully upgraded cluster has enabled the newest features.
 func (c *testCluster) waitCurrentLevel(t *testing.T) {
 	t.Helper()
+	c.waitLevel(t, metadata.Level)
+}
+
+func (c *testCluster) waitLevel(t *testing.T, want uint32) {
+	t.Helper()
 	testkit.Succeeds(t, timeout, func() error {
 		status, err := c.api.GetStatus(bounded(t), &metapb.GetStatusRequest{})
-		if level := status.GetFeatureLevel(); err == nil && level != metadata.Level {
-			return fmt.Errorf("the feature level is %d, want %d", level, metadata.Level)
+		if level := status.GetFeatureLevel(); err == nil && level != want {
+			return fmt.Errorf("the feature level is %d, want %d", level, want)
 		}
 		return err
 	})

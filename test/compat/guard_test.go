@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -96,8 +97,8 @@ func filesIn(t *testing.T, roots []string) map[string]string {
 	return files
 }
 
-// A server that is absent from a full stop does not hold the feature level down. If it returns with
-// its old binary, it exits, and can still be upgraded.
+// A server that is absent from a full stop holds the feature level only at the oldest supported one.
+// If the server returns with its old binary, it exits, and can still be upgraded.
 func TestFullStopWithoutOneNode(t *testing.T) {
 	inParallel(t, oldReleases(), func(t *testing.T, released *build) {
 		c, random := newCluster(t, released, "--extent-size", fmt.Sprint(extentSize)), seeded(t)
@@ -108,7 +109,7 @@ func TestFullStopWithoutOneNode(t *testing.T) {
 		stopAll(t, c.servers)
 
 		c.startCurrent(t, n1, n2)
-		c.waitCurrentLevel(t)
+		c.waitLevel(t, metadata.OldestLevel)
 		v.verifyAt(t, n1)
 		v.write(t, n2, random, volumeSize)
 		snapshot := v.snapshot(t, "logged")
@@ -117,6 +118,7 @@ func TestFullStopWithoutOneNode(t *testing.T) {
 		requireExit(t, n3)
 		v.write(t, n1, random, volumeSize)
 		c.startCurrent(t, n3)
+		c.waitCurrentLevel(t)
 		c.waitReady(t)
 		v.verify(t)
 		snapshot.verify(t)
@@ -143,7 +145,7 @@ func TestRollingUpgradeBesideADeadOldNode(t *testing.T) {
 			v.write(t, s, random, volumeSize)
 			waitForNodes(t, survivors)
 		}
-		c.waitCurrentLevel(t)
+		c.waitLevel(t, metadata.OldestLevel)
 		v.verifyAt(t, survivors[0])
 	})
 }
