@@ -34,7 +34,7 @@ func TestOnlyServersMountTheBackupSecret(t *testing.T) {
 }
 
 func TestServersReadTheChartsBackupPolicies(t *testing.T) {
-	objects := render(t, `backups: {policies: [{schedule: "@daily", keepWeekly: 4, skipTemporary: true, expirePurged: 30d}, {namespace: "123", schedule: none}]}`)
+	objects := render(t, `backups: {secret: vault, policies: [{schedule: "@daily", keepWeekly: 4, skipTemporary: true, expirePurged: 30d}, {namespace: "123", schedule: none}]}`)
 	pod := pods(t, objects)["StatefulSet/gabion-server"]
 	at := slices.IndexFunc(pod.Volumes, func(v corev1.Volume) bool { return v.ConfigMap != nil && v.ConfigMap.Name == "gabion-backup-policies" })
 	if at < 0 || !slices.ContainsFunc(pod.Containers[0].VolumeMounts, func(m corev1.VolumeMount) bool {
@@ -45,6 +45,13 @@ func TestServersReadTheChartsBackupPolicies(t *testing.T) {
 	const want = "policies:\n- expire-purged: 30d\n  keep-weekly: 4\n  schedule: '@daily'\n  skip-temporary: true\n- namespace: \"123\"\n  schedule: none"
 	if got := objects["ConfigMap/gabion-backup-policies"].(*corev1.ConfigMap).Data["policies.yaml"]; got != want {
 		t.Errorf("the file is\n%s", got)
+	}
+}
+
+func TestPoliciesWithTargetsFromAFlag(t *testing.T) {
+	objects := render(t, "backups: {policies: [{schedule: daily}]}\nserver: {extraArgs: [--backup-targets=/own/targets.yaml]}")
+	if objects["ConfigMap/gabion-backup-policies"] == nil {
+		t.Error("the servers get no policies")
 	}
 }
 
@@ -59,6 +66,9 @@ func TestNoBackupTargetsByDefault(t *testing.T) {
 func TestBadBackupValues(t *testing.T) {
 	for values, want := range map[string]string{
 		"backups: {secret: Not a name}":                           "/backups/secret",
+		"backups: {secret: a, policies: [{schedule: nightly}]}":   `backups.policies[0].schedule is "nightly", but it must be a cron`,
+		"backups: {secret: a, policies: [{schedule: 0 2 * *}]}":   `backups.policies[0].schedule is "0 2 * *"`,
+		"backups: {policies: [{schedule: none}, {schedule: 1h}]}": "backups.policies[1].schedule needs a backup target",
 		"backups: {secrets: vault}":                               "secrets",
 		"backups: {policies: [{keep: 3}]}":                        "schedule",
 		"backups: {policies: [{schedule: 1h, expirePurged: 30}]}": "/backups/policies/0/expirePurged",
