@@ -60,3 +60,33 @@ func TestResyncOfAMissedSnapshotWaitsForItsReference(t *testing.T) {
 		t.Error("it does not wait one minute for a reference that is out")
 	}
 }
+
+// The older snapshot still has the dirty bits of its first resync, and is the reference of the newer one.
+func TestSnapshotsDoNotWaitForEachOther(t *testing.T) {
+	s, n1 := onThree(t, 1)
+	out := s.on(2)
+	miss := func(name string, bytes int64) *sim {
+		s.away(n1, out, 1)
+		for off := int64(0); off < bytes; off += X {
+			s.do(n1, write(off, min(bytes, X)))
+		}
+		o := s.clone(name, true)
+		s.until("the snapshot is taken", func() bool { return !o.pending() })
+		return o
+	}
+	s.clone("first", true)
+	s.run(time.Minute)
+	older := miss("older", 8*X)
+	out.host.server.start()
+	older.joins(out)
+	newer := miss("newer", 2*blockSize)
+	older.leaves(out)
+	out.compared = 0
+	out.host.server.start()
+	s.within(10*time.Second, "the resyncs", func() bool { return s.isIn(out) && older.isIn(out) && newer.isIn(out) })
+	for _, o := range []*sim{older, newer} {
+		if err := o.alike(); err != nil {
+			t.Error(err)
+		}
+	}
+}

@@ -55,18 +55,22 @@ const (
 // standings returns the standing of any volume, for the data that a hold was asked about.
 type standings func(block.VolumeID) standing
 
-// HoldsResync reports whether the snapshot's resync of so many bytes must wait.
+// HoldsResync reports whether the snapshot's resync of so many bytes must wait. It waits only for
+// relatives that are earlier in one order, so waits form no cycle: the source, then the snapshots that
+// the disk has, then those that it has missed. Within each kind, the newest is first.
 func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 	v := h.order.view()
 	if bytes < min(v.Geometry().ExtentSize, v.Volume(h.snapshot).GetSize()) {
 		return false
 	}
-	last := usableReplicas(v, h.snapshot) == 1
+	last, has := usableReplicas(v, h.snapshot) == 1, h.onDisk(v, h.snapshot)
 	of := func(id block.VolumeID) standing {
-		if s := h.ofReplica(v, id); s != due || !last || usableReplicas(v, id) == 1 {
-			return s
+		s := h.ofReplica(v, id)
+		lessUrgent := last && usableReplicas(v, id) > 1
+		if s == due && (lessUrgent || has && v.Volume(id).GetSnapshot() && !h.onDisk(v, id)) {
+			return elsewhere
 		}
-		return elsewhere // it is less urgent
+		return s
 	}
 	if h.holds(v, now, bytes, of) {
 		return true
@@ -88,9 +92,7 @@ func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 // reference returns the nearest older snapshot that the disk has, if it has missed this one. Even if the
 // reference is marked out, its resync is short.
 func (h *Hold) reference(v *metadata.View) block.VolumeID {
-	has := func(id block.VolumeID) bool {
-		return slices.ContainsFunc(v.Replicas(id), func(m *metapb.Replica) bool { return m.GetDiskId() == h.disk && !m.Missed() })
-	}
+	has := func(id block.VolumeID) bool { return h.onDisk(v, id) }
 	if has(h.snapshot) {
 		return block.VolumeID{}
 	}
@@ -99,6 +101,11 @@ func (h *Hold) reference(v *metadata.View) block.VolumeID {
 		return l.Older[i]
 	}
 	return block.VolumeID{}
+}
+
+// onDisk reports whether the disk has a replica of a volume that was in sync at some time.
+func (h *Hold) onDisk(v *metadata.View, id block.VolumeID) bool {
+	return slices.ContainsFunc(v.Replicas(id), func(m *metapb.Replica) bool { return m.GetDiskId() == h.disk && !m.Missed() })
 }
 
 // usableReplicas counts a volume's in-sync replicas whose disks and nodes are not known to be down.
