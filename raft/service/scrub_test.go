@@ -260,3 +260,37 @@ func TestScrubOfADegradedVolume(t *testing.T) {
 	g.after(2 * scrubStuckAfter)
 	g.scrubbing("a")
 }
+
+// A snapshot is read in full while its source's last scrub was partial.
+func TestScrubOfASnapshotWaitsForItsSource(t *testing.T) {
+	t.Parallel()
+	for name, release := range map[string]func(*guarded, *primary){
+		"the source is scrubbed": func(g *guarded, p *primary) {
+			g.mustScrub("a", false)
+			p.report(&metapb.Scrub{}, true)
+			g.after(time.Second)
+		},
+		"the source stays degraded": func(g *guarded, p *primary) {
+			p.refresh()
+			testkit.Check(g.t, p.markOut(g.disks[1], true))
+			g.after(DefaultScrubInterval/4 - time.Minute)
+			g.scrubbing()
+			g.after(time.Minute)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			g := newGuarded(t, 2)
+			p := g.filled("a", g.disks...)
+			g.clock.pass(time.Second)
+			p.snapshotNow("a", "snap", true)
+			g.after(DefaultScrubInterval)
+			g.scrubbing("a")
+			p.report(&metapb.Scrub{Partial: true}, true)
+			g.after(time.Second)
+			g.scrubbing()
+			release(g, p)
+			g.scrubbing("snap")
+		})
+	}
+}

@@ -86,7 +86,7 @@ func (s *ScrubScheduler) decide(v *metadata.View, now time.Time) (commands []*me
 	for id, vol := range v.Scrubbable() {
 		running := vol.GetIntegrity().GetRunning()
 		if running == nil {
-			if at, ever := scrubDue(vol, s.Interval); ever && now.Before(at) {
+			if at, ever := s.dueAt(v, vol); ever && now.Before(at) {
 				s.lull.EndBy(at)
 			} else if ever {
 				// A cancelled scrub goes to the back, so that stuck volumes cannot take every turn.
@@ -119,6 +119,21 @@ func (s *ScrubScheduler) decide(v *metadata.View, now time.Time) (commands []*me
 		s.updateBacklog(v, now, append(started, due...))
 	}
 	return append(commands, s.startScrubs(v, due, busy)...)
+}
+
+// dueAt is scrubDue, but gives a snapshot's source a quarter of an interval to become fit to share its
+// scrub. Until then, the snapshot would be read in full. A source waits for no snapshot.
+func (s *ScrubScheduler) dueAt(v *metadata.View, vol *metapb.Volume) (at time.Time, ever bool) {
+	at, ever = scrubDue(vol, s.Interval)
+	if !ever || !vol.GetSnapshot() || !vol.GetIntegrity().GetComplete() || s.Clock().Before(at) {
+		return at, ever
+	}
+	source := query.ID(vol.GetSource().GetVolumeId())
+	out := func(m *metapb.Replica) bool { return m.GetState() == metapb.Replica_OUT }
+	if v.Volume(source).GetIntegrity().GetPartials() > 0 || slices.ContainsFunc(v.Replicas(source), out) {
+		at = at.Add(s.Interval / 4)
+	}
+	return at, true
 }
 
 // startScrubs orders the scrubs whose disks are free. The first that must wait reserves its
