@@ -13,13 +13,14 @@ import (
 	"syscall"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // ListenTCP binds host:port; port 0 selects a free port. Errors name flag as the remedy. A port
 // that is already bound yields ErrInUse.
 func ListenTCP(host string, port int, flag string) (net.Listener, error) {
 	address := net.JoinHostPort(host, strconv.Itoa(port))
-	l, err := net.Listen("tcp", address)
+	l, err := socket.Listen(address)
 	switch {
 	case err == nil:
 		return l, nil

@@ -3,6 +3,7 @@ package mtu
 
 import (
 	"cmp"
+	"log/slog"
 	"net"
 	"syscall"
 
@@ -22,9 +23,13 @@ func Small(_, _ string, raw syscall.RawConn) error {
 	return cmp.Or(err, set)
 }
 
-// Limit does the same for the connections that a TCP listener accepts from now on. A socket that
-// lacks the option works as before.
-func Limit(l net.Listener) { _ = socket.Control(l.(*net.TCPListener), limitSegments) }
+// Limit does the same for the connections that a listener of socket.Listen accepts from now on. If
+// the kernel refuses, Limit logs that, and the listener works as before.
+func Limit(l net.Listener, log *slog.Logger) {
+	if err := socket.Control(l.(*net.TCPListener), limitSegments); err != nil {
+		log.Warn("cannot limit the segment size; an MTU mismatch would block this port", "address", l.Addr().String(), "err", err)
+	}
+}
 
 func limitSegments(fd int) error {
 	return unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_MAXSEG, smallSegment)

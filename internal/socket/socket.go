@@ -48,6 +48,14 @@ func Control(conn syscall.Conn, f func(fd int) error) error {
 	return err
 }
 
+// Listen is net.Listen for TCP without Multipath TCP, which Go uses by default. Before Linux 6.17,
+// such a socket refuses options that Gabion depends on.
+func Listen(address string) (net.Listener, error) {
+	var config net.ListenConfig
+	config.SetMultipathTCP(false)
+	return config.Listen(context.Background(), "tcp", address)
+}
+
 // retryAfter is the delay before accepting again when no file descriptor is free.
 const retryAfter = time.Second
 

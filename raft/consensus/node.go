@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"os"
 	"path/filepath"
 	"sync"
@@ -16,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/mtu"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // Node is one server's part in the replication of a machine. All methods may
@@ -126,11 +126,11 @@ func (n *Node) openStores() (_ contents, err error) {
 }
 
 func (n *Node) listen() error {
-	listener, err := net.Listen("tcp", n.config.Listen)
+	listener, err := socket.Listen(n.config.Listen)
 	if err != nil {
 		return fmt.Errorf("%w: raft port: %w", block.ErrInUse, err)
 	}
-	mtu.Limit(listener) // an MTU mismatch must not stop the service that reports it
+	mtu.Limit(listener, n.log) // an MTU mismatch must not stop the service that reports it
 	address, err := advertised(listener, n.config.Advertise)
 	if err != nil {
 		return errors.Join(err, listener.Close())

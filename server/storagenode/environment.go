@@ -92,7 +92,7 @@ func (e *environment) listen(context.Context) (err error) {
 			return err
 		}
 	}
-	mtu.Limit(e.listeners.metadata) // an MTU mismatch must not stop the service that reports it
+	mtu.Limit(e.listeners.metadata, e.log) // an MTU mismatch must not stop the service that reports it
 	if e.listeners.local, err = trust.ListenLocal(e.listeners.metadata); err != nil {
 		e.log.Warn("the CLI on this machine cannot find this server's credentials, and needs --credentials", "err", err)
 	}

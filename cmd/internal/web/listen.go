@@ -13,6 +13,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/raft/security/pki"
 )
 
@@ -38,7 +39,7 @@ func Listen(a Access) (*Listener, error) {
 	if err != nil {
 		return nil, err
 	}
-	l, err := net.Listen("tcp", address)
+	l, err := socket.Listen(address)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %v: choose another port with --listen; port 0 selects a free one", block.ErrUnavailable, err)
 	}

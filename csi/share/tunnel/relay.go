@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/wait"
 )
 
@@ -50,12 +51,12 @@ var errNoExporter = errors.New("no node exports it")
 // Listen starts a relay without a route. It calls ended whenever a connection to a server has
 // ended.
 func Listen(at netip.AddrPort, links *Links, ended func()) (*Relay, error) {
-	l, err := net.ListenTCP("tcp4", net.TCPAddrFromAddrPort(at))
+	l, err := socket.Listen(at.String())
 	if err != nil {
 		return nil, fmt.Errorf("%w: the relay for NFS: %w", block.ErrUnavailable, err)
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	r := &Relay{listener: l, links: links, ended: ended, stop: stop}
+	r := &Relay{listener: l.(*net.TCPListener), links: links, ended: ended, stop: stop}
 	r.route.ctx, r.route.cancel = context.WithCancel(context.Background())
 	r.running.Go(func() { r.accept(ctx) })
 	return r, nil
