@@ -35,6 +35,7 @@ var faults = []fault{
 	{"no-outbound", 57, (*run).blockOutbound},
 	{"replica-port", 57, (*run).blockReplicaPort},
 	{"slow-link", 57, (*run).slowLink},
+	{"trickle", 50, (*run).trickle},
 	{"mtu", 40, (*run).dropLargeFrames},
 	{"hung-disk", 62, (*run).hangDisk},
 	{"slow-disk", 72, (*run).slowDisk},

@@ -88,6 +88,16 @@ func (r *Rack) Limit(rate int64) error {
 		batch("tc", r.Namespace(), "qdisc replace dev uplink root "+qdisc))
 }
 
+// Trickle queues the packets of 2 KiB or more to one of the rack's TCP ports, and passes so many bytes
+// per second. Connections and small requests still work. It needs Switch.Jumbo, and Limit(0) ends it.
+func (r *Rack) Trickle(port int, rate int64) error {
+	filter := "filter add dev " + r.port + " parent 1: protocol ip "
+	return batch("tc", 0, "qdisc replace dev "+r.port+" root handle 2: pfifo", "qdisc replace dev "+r.port+" root handle 1: htb",
+		fmt.Sprintf("class add dev %s parent 1: classid 1:1 htb rate %dbps quantum 9000", r.port, rate),
+		filter+"prio 1 u32 match u16 0 0xf800 at 2 flowid 1:0", // by the IP header's length field
+		filter+fmt.Sprintf("prio 2 u32 match ip dport %d 0xffff flowid 1:1", port))
+}
+
 // SetPortMTU makes the switch's port silently drop larger frames, in both directions. The rack keeps
 // its own MTU; see Switch.Jumbo.
 func (r *Rack) SetPortMTU(mtu int) error {
