@@ -13,6 +13,6 @@ func (r *run) trickle(random *rand.Rand) {
 	r.Must(n.rack.Trickle(ports.Replica, 16<<10))
 	r.Pass(5 * time.Second)
 	r.startServer(n)
-	r.Pass(20 * time.Second)
+	r.Pass(15 * time.Second)
 	r.Must(n.rack.Limit(0))
 }
