@@ -188,6 +188,9 @@ func (o *opening) relay(ctx context.Context, address string) (block.Device, erro
 		w = &watchdog{servers: servers, address: address, replaced: o.replaced(address)}
 		err = socket.LimitDelivery(conn.tcp, 0) // TCP would also give up on a primary that only reads late
 	}
+	if err == nil {
+		err = conn.tcp.SetLinger(0) // a close must discard the unsent requests
+	}
 	if err != nil {
 		conn.close()
 		if ended(ctx) {
