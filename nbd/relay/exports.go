@@ -78,6 +78,13 @@ func (e *Exports) Open(ctx context.Context, name string, s block.Stream) (block.
 	}
 }
 
+// Reaches reports whether the server at an address greets a new connection before ctx ends, or shows
+// another sign of life to a relay meanwhile. A full link can lose the first, but not both.
+func (e *Exports) Reaches(ctx context.Context, address string) bool {
+	began := time.Now()
+	return alive.Greet(ctx, address) == nil || e.servers.HeardSince(address, began)
+}
+
 // ended reports whether ctx is cancelled or past its deadline. A dial can notice the deadline
 // before ctx.Err does.
 func ended(ctx context.Context) bool {

@@ -77,6 +77,17 @@ func (r *Rack) Cut() error { return ip(0, "link set "+r.port+" master "+nobody) 
 // Heal undoes Cut.
 func (r *Rack) Heal() error { return ip(0, "link set "+r.port+" master "+bridge) }
 
+// CutPath silently drops the packets between two racks. Both still reach all others.
+func (r *Rack) CutPath(to *Rack) error {
+	const astray = " dev uplink lladdr 02:00:00:00:00:02 nud permanent" // no link has this address
+	return errors.Join(ip(r.Namespace(), "neigh replace "+to.Address+astray), ip(to.Namespace(), "neigh replace "+r.Address+astray))
+}
+
+// HealPath undoes CutPath.
+func (r *Rack) HealPath(to *Rack) error {
+	return errors.Join(ip(r.Namespace(), "neigh del "+to.Address+" dev uplink"), ip(to.Namespace(), "neigh del "+r.Address+" dev uplink"))
+}
+
 // Limit lets the link carry so many bytes per second in each direction, headers included. Each end
 // buffers 20 ms, and drops the rest. A rate of 0 ends the limit.
 func (r *Rack) Limit(rate int64) error {

@@ -114,7 +114,11 @@ func (s *sim) keepLeading(until, scrubInterval time.Duration) {
 		for _, cmd := range loops.Scrubs(scrubInterval) {
 			s.control.apply("scheduled scrub", cmd)
 		}
-		for _, in := range loops.Handovers() {
+		handovers, grants := loops.Handovers()
+		for _, g := range grants {
+			s.control.submit("detour", &metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: g}}, func(metadata.Result, error) {})
+		}
+		for _, in := range handovers {
 			s.tracef("leader: volume %.8s goes to %s: %s", in.VolumeId, in.To, in.Why)
 			id := volumeID(in.VolumeId)
 			s.net.named(s.view().Grant(id).GetNode()).handOverTo(id, in.To)

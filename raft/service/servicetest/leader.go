@@ -53,9 +53,21 @@ func (l *Leader) Heartbeat(node string, disks []*metapb.Disk) {
 	l.env.Nodes.Heard(l.env.View(), node, disks)
 }
 
-// Handovers runs a round of the balancer, and returns its requests to primaries by volume id.
-func (l *Leader) Handovers() (requests []*metapb.HandOverRequest) {
+// ReportCutPaths acts like the call of that name.
+func (l *Leader) ReportCutPaths(in *metapb.ReportCutPathsRequest) {
+	l.balancer.Paths.Record(in, l.env.Clock())
+}
+
+// Handovers runs a round of the balancer, and returns its requests to primaries and its own grants,
+// both by volume id.
+func (l *Leader) Handovers() (requests []*metapb.HandOverRequest, grants []*metapb.GrantPrimary) {
 	var mu sync.Mutex
+	l.balancer.Propose = func(_ context.Context, c *metapb.Command) (metadata.Result, error) {
+		mu.Lock()
+		defer mu.Unlock()
+		grants = append(grants, c.GetGrantPrimary())
+		return metadata.Result{}, nil
+	}
 	l.balancer.HandOver = func(_ context.Context, _ *metapb.Node, in *metapb.HandOverRequest) error {
 		mu.Lock()
 		defer mu.Unlock()
@@ -64,7 +76,8 @@ func (l *Leader) Handovers() (requests []*metapb.HandOverRequest) {
 	}
 	l.balancer.Round(context.Background(), term)
 	slices.SortFunc(requests, func(a, b *metapb.HandOverRequest) int { return cmp.Compare(a.GetVolumeId(), b.GetVolumeId()) })
-	return requests
+	slices.SortFunc(grants, func(a, b *metapb.GrantPrimary) int { return cmp.Compare(a.GetVolumeId(), b.GetVolumeId()) })
+	return requests, grants
 }
 
 // Scrubs runs a round of the schedule with a --scrub-interval, and returns its commands.
