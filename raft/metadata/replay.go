@@ -76,6 +76,9 @@ func (r rules) reclaimsSnapshots() bool { return r >= 12 }
 // archivesDoubtAsLoss: the archive keeps BlocksUnverified with the losses.
 func (r rules) archivesDoubtAsLoss() bool { return r >= 13 }
 
+// keepsCrossCertificates: the end of a CA rotation keeps its cross-certificate for NBD clients.
+func (r rules) keepsCrossCertificates() bool { return r >= 13 }
+
 // raise raises the state's level to the command's, and migrates an older state. Only
 // a command that changes the state may call it, because a voter of 0.5.0 does not raise its level
 // for any other.
