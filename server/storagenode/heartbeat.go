@@ -187,6 +187,7 @@ func (s *Server) heartbeatDetails() func(*metapb.ReportDisksRequest, []replica.R
 		busy := s.manager.BusyDisks()
 		in.BusyDisks, in.Unready = view.All(block.DiskID.String, busy[:min(len(busy), maxBusyDisks)]), s.Readiness() != nil
 		traffic.addTo(in, time.Now())
+		s.stalls.follow(func(id block.VolumeID) string { return s.machine.View().Grant(id).GetNode() })
 		relayed := s.stalls.sample(s.traffic.Progress(), s.relaysUnlimited, time.Now())
 		addSlowness(in, disks, append(primaryWaits(s.manager.Status()), relayed...), volumeLatencies(s.manager.Latencies()))
 	}
