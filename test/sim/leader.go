@@ -188,7 +188,7 @@ func placing(v *metadata.View, id block.VolumeID) placement.Request {
 	return placement.Request{
 		Volume: id, Policy: v.Volume(id).Wanted(), ExtentSize: v.Geometry().ExtentSize,
 		Replicas: v.ReplicaRecords(id), Generation: v.Grant(id).GetGeneration(),
-		Sets: v.ReplicaSets(id), Size: v.Volume(id).WantedSize, AllowFull: true,
+		Sets: v.ReplicaSets(id), OwnType: v.DiskTypes(id).Own(), Size: v.Volume(id).WantedSize, AllowFull: true,
 	}
 }
 

@@ -137,6 +137,7 @@ func Plan(v State, o Observed) Result {
 	}
 	r.review(metapb.Move_BALANCE)
 	if r.historyComplete() {
+		r.unmix()
 		r.balance()
 		r.gather()
 	}

@@ -105,6 +105,7 @@ func (p part) leastValuable() *disk {
 			by(func(d *disk) bool { return !p.allows(d.class) }),
 			by(func(d *disk) bool { return p.inRack(d.rack, d) }),
 			by(func(d *disk) bool { return !slices.Contains(p.family.consumers, d.Node) }),
+			by(p.strays),
 			by(func(d *disk) bool { return d.rack != p.home }),
 			slices.Index(p.disks, b)-slices.Index(p.disks, a),
 		)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
+	"github.com/gabion-storage/gabion/raft/placement"
 )
 
 // offersPerPool is how many fitting disks of a pool are compared, beginning with the emptiest.
@@ -90,6 +91,7 @@ func (j *job) compare(a, b offer) int {
 		by(func(o offer) bool { return slices.Contains(j.family.targets, o.to) }),
 		by(func(o offer) bool { return slices.Contains(j.family.disks, o.to) && (!j.urgent || fill(o) <= ceiling) }),
 		by(func(o offer) bool { return fill(o) <= lowWater }),
+		placement.Speed(b.to.diskType)-placement.Speed(a.to.diskType),
 		len(b.groups)-len(a.groups),
 		by(func(o offer) bool { return o.to.hasSlot(j, o.size) }),
 		cmp.Compare(fill(a), fill(b)),
@@ -137,6 +139,9 @@ func (j *job) helps(group uint32, freed int64) bool {
 
 // place finds a target for all of a job, or else for as much as it takes.
 func (r *round) place(j *job) *transfer {
+	if t := r.placeOnOwnType(j); t != nil {
+		return t
+	}
 	limit, enough := j.limit(), int64(math.MaxInt64)
 	if j.goal == freeSpace {
 		limit, enough = ceiling, j.from.least()-j.from.level(lowWater)

@@ -18,6 +18,7 @@ type volume struct {
 	layout   []part            // one for each replica set
 	home     string            // the rack that should hold a replica, or all with access SAME_RACK
 	racks    map[string]bool   // that have undrained disks of its type
+	ownType  string            // that of its policy, or else of its layout
 	move     *metapb.Move      // stored
 	local    locality
 	stalls   []*disk
@@ -45,6 +46,7 @@ type family struct {
 	retained     bool     // it has only deleted volumes and their snapshots, apart from live relatives
 	yielded      []string // the ids of the disks that it has left since it was deleted
 	needsReplica bool     // it needs a replica added or replaced
+	mixed        bool     // a volume of any type has disks of several
 	cloning      bool     // it has a pending clone
 	loading      bool     // a restore or an import will add data that no report shows yet
 	consumers    []string // the nodes that its volumes follow
@@ -77,6 +79,7 @@ func (r *round) loadVolumes() {
 		if v.restricted() && v.home == "" {
 			v.home = r.view.RackOf(v.id)
 		}
+		r.loadType(v)
 		r.loadLocality(v)
 		f.needsReflink = f.needsReflink || v.id != f.id && !v.Snapshot
 		f.loading = f.loading || v.Loading() && v.Standby().GetApplied() == nil
