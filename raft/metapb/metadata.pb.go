@@ -526,6 +526,7 @@ type GetVolumeResponse struct {
 	Checksums        bool                   `protobuf:"varint,9,opt,name=checksums,proto3" json:"checksums,omitempty"`         // as in VolumeMap
 	Preallocation    *Preallocation         `protobuf:"bytes,10,opt,name=preallocation,proto3" json:"preallocation,omitempty"` // of all replicas together; absent for a thin volume
 	Restorability    *Restorability         `protobuf:"bytes,11,opt,name=restorability,proto3" json:"restorability,omitempty"`
+	AtLimit          string                 `protobuf:"bytes,12,opt,name=at_limit,json=atLimit,proto3" json:"at_limit,omitempty"` // as in VolumeTraffic
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -635,6 +636,13 @@ func (x *GetVolumeResponse) GetRestorability() *Restorability {
 		return x.Restorability
 	}
 	return nil
+}
+
+func (x *GetVolumeResponse) GetAtLimit() string {
+	if x != nil {
+		return x.AtLimit
+	}
+	return ""
 }
 
 // The location of a replica's disk. All fields are empty if no node has the disk.
@@ -5058,7 +5066,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10GetVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
 	"\n" +
-	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\x9f\x04\n" +
+	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\xba\x04\n" +
 	"\x11GetVolumeResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x127\n" +
 	"\vattachments\x18\x02 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12&\n" +
@@ -5073,7 +5081,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\tchecksums\x18\t \x01(\bR\tchecksums\x12>\n" +
 	"\rpreallocation\x18\n" +
 	" \x01(\v2\x18.gabion.v1.PreallocationR\rpreallocation\x12>\n" +
-	"\rrestorability\x18\v \x01(\v2\x18.gabion.v1.RestorabilityR\rrestorability\"\xcd\x02\n" +
+	"\rrestorability\x18\v \x01(\v2\x18.gabion.v1.RestorabilityR\rrestorability\x12\x19\n" +
+	"\bat_limit\x18\f \x01(\tR\aatLimit\"\xcd\x02\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x12\n" +

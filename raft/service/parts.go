@@ -85,7 +85,7 @@ func (s *Service) connectVolumes(gate *access.Gate) {
 		store: s.store, observer: s.observer, nodes: l.Nodes, selector: l.Selector, lifetime: s.lifetime,
 	}
 	s.volumeAPI = volumeAPI{
-		store: s.store, observer: s.observer, confirmer: confirmer, nodes: l.Nodes, space: l.Space,
+		store: s.store, observer: s.observer, confirmer: confirmer, nodes: l.Nodes, traffic: &l.Traffic, space: l.Space,
 		keepTime: l.KeepTime, deleteRetention: c.DeleteRetention, clock: c.Clock, faults: c.Faults,
 	}
 	s.attachmentAPI = attachmentAPI{

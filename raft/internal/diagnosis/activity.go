@@ -16,8 +16,13 @@ import (
 	"github.com/gabion-storage/gabion/raft/placement"
 )
 
-// rebuildTrials bounds the placements that a status tries, to learn whether a rebuild could start.
-const rebuildTrials = 64
+const (
+	// rebuildTrials bounds the placements that a status tries, to learn whether a rebuild could start.
+	rebuildTrials = 64
+	// nearLimit is the fraction of their rate limit from which it counts as the bottleneck of moves. The
+	// measured rate is too low, because it counts only whole extent groups.
+	nearLimit = 2.0 / 3
+)
 
 // describeActivity says what the cluster does about each cause that concerns disks.
 func (d *diagnoser) describeActivity() {
@@ -92,6 +97,10 @@ func (d *diagnoser) describeMoves(c *cause, planned plannedWork) {
 	switch {
 	case c.obstacle == "":
 		c.left = d.Estimates.left[task{reason: planned.reason}]
+		if rate := d.View.Rebalance().GetRate(); rate > 0 && c.left > 0 && planned.reason < metapb.Move_RELIEF &&
+			float64(planned.bytes)/c.left.Seconds() >= nearLimit*float64(rate) {
+			c.nextStep += fmt.Sprintf(" The limit of %s/s sets the pace: `gabion rebalance limit none` lifts it.", block.FormatSize(rate))
+		}
 	case c.kind == rebuilding:
 		c.nextStep = c.obstacle
 	default:

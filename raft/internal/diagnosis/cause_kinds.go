@@ -35,6 +35,7 @@ const (
 	volumeProblem
 	policyUnmet
 	policyChange
+	mixedTypes
 	cloneSlow
 	revertSlow
 	loading
@@ -98,6 +99,7 @@ func (k causeKind) about() (name, several string) {
 		volumeProblem:    {"VolumeProblem", "volumes have a similar problem"},
 		policyUnmet:      {"PolicyUnmet", "volumes cannot be placed according to their policy"},
 		policyChange:     {"PolicyChange", "volumes are not yet placed according to their policy"},
+		mixedTypes:       {"MixedDiskTypes", "volumes are on several types of disk"},
 		cloneSlow:        {"CloneSlow", "snapshots or clones are taking a long time to create"},
 		revertSlow:       {"RevertSlow", "volumes are taking a long time to revert"},
 		loading:          {"Loading", "volumes have an unfinished restore or import"},

@@ -85,6 +85,9 @@ func failureKind(disk *metapb.Disk) causeKind {
 func (d *diagnoser) diskConditions(disks []*metapb.Disk) (list []*metapb.Condition) {
 	for _, disk := range disks {
 		if x := d.stateCondition(disk); x != nil {
+			if len(list) < conditionsNamed { // each takes a pass over all disks
+				d.addCulprit(x, disk)
+			}
 			d.diskState(disk).explains(x)
 			list = append(list, x)
 		}

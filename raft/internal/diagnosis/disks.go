@@ -23,7 +23,7 @@ import (
 
 // spaceRemedy names the disk's own node, because the others may all have a replica already.
 func spaceRemedy(d *metapb.Disk) string {
-	return "To make room, add a disk (`gabion disk add " + text.ShellWord(d.LastNode()) + " PATH`), delete snapshots or volumes, trim volumes, " +
+	return "To make room, add a disk of the same type (`gabion disk add " + text.ShellWord(d.LastNode()) + " PATH`), delete snapshots or volumes, trim volumes, " +
 		"or enlarge the device. A trim frees nothing that a snapshot holds. Gabion grows only the file systems that it made."
 }
 
@@ -82,6 +82,28 @@ func (in *Input) stateCondition(d *metapb.Disk) *metapb.Condition {
 			"`gabion rebalance` shows whether data is moving to other disks. "+spaceRemedy(d))
 	}
 	return nil
+}
+
+// addCulprit adds to the condition of a disk that lacks space what takes most of it, and a cure that
+// deletes nothing. It leaves other conditions alone.
+func (in *Input) addCulprit(x *metapb.Condition, d *metapb.Disk) *metapb.Condition {
+	if x == nil || in.Space == nil || d.GetState() == metapb.Disk_FAILED {
+		return x
+	}
+	c, what, snapshots := in.Space().Culprit(d), "Files outside its volumes take", ""
+	if c.Volume != nil {
+		what = "Volume " + volumeName(c.Volume) + " takes"
+	}
+	if c.Snapshots > 0 {
+		snapshots = ", including " + block.FormatSize(c.Snapshots) + " for its snapshots"
+	}
+	if c.Bytes > 0 {
+		x.Problem += fmt.Sprintf(" %s the most: %s of %s%s.", what, block.FormatSize(c.Bytes), block.FormatSize(d.GetCapacity()), snapshots)
+	}
+	if c.Volume != nil && placement.OfType(d, c.Volume.Wanted()) { // otherwise it is leaving already
+		x.Remedy = strings.TrimSpace(in.otherTypeAdvice(c.Volume, placement.DiskType(d)) + " " + x.Remedy)
+	}
+	return x
 }
 
 // impairmentProblem is the problem that `gabion disk list` shows for an impaired disk.
