@@ -15,15 +15,14 @@ func TestAddedHDDsSlowNoVolumeDown(t *testing.T) {
 	t.Parallel()
 	spec := siteSpec(3, rig.SmallestXFS)
 	spec.Flags = []string{"--disk-type", "nvme"}
+	hdds := []string{rig.Mount(t, "xfs", 1<<30), rig.Mount(t, "xfs", 1<<30), rig.Mount(t, "xfs", 1<<30)}
 	c := rig.Start(t, spec)
 	n1, n3 := c.Servers[0], c.Servers[2]
 	for i := range 4 {
 		createFilled(t, n1, fmt.Sprint("old", i), 16, "--replicas", "3")
 	}
-	var hdds []string
-	for _, s := range c.Servers {
-		hdds = append(hdds, rig.Mount(t, "xfs", 2<<30))
-		cli(t, n1, "disk", "add", s.Node, hdds[len(hdds)-1], "--type", "hdd")
+	for i, s := range c.Servers {
+		cli(t, n1, "disk", "add", s.Node, hdds[i], "--type", "hdd")
 	}
 	for i := range 4 {
 		createFilled(t, n1, fmt.Sprint("new", i), 1, "--replicas", "3")
@@ -48,10 +47,11 @@ func TestAddedHDDsSlowNoVolumeDown(t *testing.T) {
 
 func TestAdviceNamesTheVolumeThatFilledADisk(t *testing.T) {
 	t.Parallel()
+	hdd := rig.Mount(t, "xfs", 1<<30)
 	s := retainingServer(t, "--disk-type", "nvme")
 	createFilled(t, s, "db", 4)
 	createFilled(t, s, "staging", 192)
-	cli(t, s, "disk", "add", s.Node, rig.Mount(t, "xfs", 2<<30), "--type", "hdd")
+	cli(t, s, "disk", "add", s.Node, hdd, "--type", "hdd")
 	leaveFree(t, s.Disks[0], 1)
 	next := adviceOf(t, s, "DiskFull", "room for volume staging")
 	mentions(t, cli(t, s, "volume", "show", "db"), "Volume staging takes the most")
@@ -115,10 +115,11 @@ func TestAdviceForARebuildThatATypeBlocks(t *testing.T) {
 // An extent group has 4 MiB, so that the status soon has an estimate.
 func TestAdviceForADrainAtItsRateLimit(t *testing.T) {
 	t.Parallel()
+	spare := rig.Mount(t, "xfs", rig.SmallestXFS)
 	s := start(t, "--extent-size", "256KiB", "--default-replicas", "1")
 	createFilled(t, s, "v", 96)
 	cli(t, s, "rebalance", "limit", "1MiB")
-	cli(t, s, "disk", "add", s.Node, rig.Mount(t, "xfs", rig.SmallestXFS))
+	cli(t, s, "disk", "add", s.Node, spare)
 	cli(t, s, "disk", "drain", s.Node+":"+s.Disks[0])
 	asAdvised(t, s, adviceOf(t, s, "Drain", "The limit of 1MiB/s sets the pace"), "rebalance limit")
 	adviceOf(t, s, "DiskEmpty", "")
