@@ -152,7 +152,7 @@ backups: setup-test build ## test backups, schedules, reverts, quorum recovery a
 monitoring: setup-test build ## test status, events, top, the support bundle, alerts and the dashboard on real servers
 	@$(TEST) -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,monitoring)'
 
-faults: setup-test build ## test hung, slow and reverted disks, flapping servers, and a full or hung --data
+faults: setup-test build ## test hung, slow, partly dead and reverted disks, flapping servers, and a full or hung --data
 	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,faults))'
 
 saturation: setup-test build ## overload the links and disks of real servers; LONG=1 for two minutes each

@@ -125,7 +125,7 @@ func (x LookupVolumeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LookupVolumeResponse_State.Descriptor instead.
 func (LookupVolumeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{60, 0}
+	return file_metadata_proto_rawDescGZIP(), []int{61, 0}
 }
 
 type CreateVolumeRequest struct {
@@ -3047,10 +3047,11 @@ type ReportDisksRequest struct {
 	Waits           []*Wait                  `protobuf:"bytes,33,rep,name=waits,proto3" json:"waits,omitempty"`                                                                                                                // the longest, if too many
 	// The nodes that fail in replica_ports because only small packets pass, and the MTU that this
 	// server uses towards each.
-	MtuMismatches map[string]uint32 `protobuf:"bytes,34,rep,name=mtu_mismatches,json=mtuMismatches,proto3" json:"mtu_mismatches,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	SentAt        int64             `protobuf:"varint,40,opt,name=sent_at,json=sentAt,proto3" json:"sent_at,omitempty"` // by the server's clock
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MtuMismatches   map[string]uint32 `protobuf:"bytes,34,rep,name=mtu_mismatches,json=mtuMismatches,proto3" json:"mtu_mismatches,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	SentAt          int64             `protobuf:"varint,40,opt,name=sent_at,json=sentAt,proto3" json:"sent_at,omitempty"`                           // by the server's clock
+	MissingReplicas []*MissingReplica `protobuf:"bytes,41,rep,name=missing_replicas,json=missingReplicas,proto3" json:"missing_replicas,omitempty"` // of its primaries; some, if too many
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ReportDisksRequest) Reset() {
@@ -3251,6 +3252,74 @@ func (x *ReportDisksRequest) GetSentAt() int64 {
 	return 0
 }
 
+func (x *ReportDisksRequest) GetMissingReplicas() []*MissingReplica {
+	if x != nil {
+		return x.MissingReplicas
+	}
+	return nil
+}
+
+// A replica that is out, as its primary sees it.
+type MissingReplica struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	DiskId        string                 `protobuf:"bytes,2,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	Left          int64                  `protobuf:"varint,3,opt,name=left,proto3" json:"left,omitempty"` // bytes that its resync has yet to compare; 0 if none is comparing
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MissingReplica) Reset() {
+	*x = MissingReplica{}
+	mi := &file_metadata_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MissingReplica) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MissingReplica) ProtoMessage() {}
+
+func (x *MissingReplica) ProtoReflect() protoreflect.Message {
+	mi := &file_metadata_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MissingReplica.ProtoReflect.Descriptor instead.
+func (*MissingReplica) Descriptor() ([]byte, []int) {
+	return file_metadata_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *MissingReplica) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *MissingReplica) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
+}
+
+func (x *MissingReplica) GetLeft() int64 {
+	if x != nil {
+		return x.Left
+	}
+	return 0
+}
+
 // The space used by the replicas on a disk.
 type DiskContent struct {
 	state          protoimpl.MessageState    `protogen:"open.v1"`
@@ -3264,7 +3333,7 @@ type DiskContent struct {
 
 func (x *DiskContent) Reset() {
 	*x = DiskContent{}
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3276,7 +3345,7 @@ func (x *DiskContent) String() string {
 func (*DiskContent) ProtoMessage() {}
 
 func (x *DiskContent) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3289,7 +3358,7 @@ func (x *DiskContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskContent.ProtoReflect.Descriptor instead.
 func (*DiskContent) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{44}
+	return file_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DiskContent) GetDiskId() string {
@@ -3330,7 +3399,7 @@ type ReportDisksResponse struct {
 
 func (x *ReportDisksResponse) Reset() {
 	*x = ReportDisksResponse{}
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3342,7 +3411,7 @@ func (x *ReportDisksResponse) String() string {
 func (*ReportDisksResponse) ProtoMessage() {}
 
 func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3355,7 +3424,7 @@ func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDisksResponse.ProtoReflect.Descriptor instead.
 func (*ReportDisksResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{45}
+	return file_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReportDisksResponse) GetUsageVersion() uint64 {
@@ -3381,7 +3450,7 @@ type ReportEventRequest struct {
 
 func (x *ReportEventRequest) Reset() {
 	*x = ReportEventRequest{}
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3393,7 +3462,7 @@ func (x *ReportEventRequest) String() string {
 func (*ReportEventRequest) ProtoMessage() {}
 
 func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3406,7 +3475,7 @@ func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventRequest.ProtoReflect.Descriptor instead.
 func (*ReportEventRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{46}
+	return file_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ReportEventRequest) GetEvent() *Event {
@@ -3424,7 +3493,7 @@ type ReportEventResponse struct {
 
 func (x *ReportEventResponse) Reset() {
 	*x = ReportEventResponse{}
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3436,7 +3505,7 @@ func (x *ReportEventResponse) String() string {
 func (*ReportEventResponse) ProtoMessage() {}
 
 func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3449,7 +3518,7 @@ func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventResponse.ProtoReflect.Descriptor instead.
 func (*ReportEventResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{47}
+	return file_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 type GetPrimaryRequest struct {
@@ -3462,7 +3531,7 @@ type GetPrimaryRequest struct {
 
 func (x *GetPrimaryRequest) Reset() {
 	*x = GetPrimaryRequest{}
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3474,7 +3543,7 @@ func (x *GetPrimaryRequest) String() string {
 func (*GetPrimaryRequest) ProtoMessage() {}
 
 func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3487,7 +3556,7 @@ func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryRequest.ProtoReflect.Descriptor instead.
 func (*GetPrimaryRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{48}
+	return file_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GetPrimaryRequest) GetVolumeId() string {
@@ -3513,7 +3582,7 @@ type GetPrimaryResponse struct {
 
 func (x *GetPrimaryResponse) Reset() {
 	*x = GetPrimaryResponse{}
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3525,7 +3594,7 @@ func (x *GetPrimaryResponse) String() string {
 func (*GetPrimaryResponse) ProtoMessage() {}
 
 func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3538,7 +3607,7 @@ func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryResponse.ProtoReflect.Descriptor instead.
 func (*GetPrimaryResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{49}
+	return file_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *GetPrimaryResponse) GetPrimary() *Endpoint {
@@ -3558,7 +3627,7 @@ type ReportCutPathsRequest struct {
 
 func (x *ReportCutPathsRequest) Reset() {
 	*x = ReportCutPathsRequest{}
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3570,7 +3639,7 @@ func (x *ReportCutPathsRequest) String() string {
 func (*ReportCutPathsRequest) ProtoMessage() {}
 
 func (x *ReportCutPathsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3583,7 +3652,7 @@ func (x *ReportCutPathsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportCutPathsRequest.ProtoReflect.Descriptor instead.
 func (*ReportCutPathsRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{50}
+	return file_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReportCutPathsRequest) GetNode() string {
@@ -3612,7 +3681,7 @@ type CutPaths struct {
 
 func (x *CutPaths) Reset() {
 	*x = CutPaths{}
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3624,7 +3693,7 @@ func (x *CutPaths) String() string {
 func (*CutPaths) ProtoMessage() {}
 
 func (x *CutPaths) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3637,7 +3706,7 @@ func (x *CutPaths) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CutPaths.ProtoReflect.Descriptor instead.
 func (*CutPaths) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{51}
+	return file_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *CutPaths) GetVolumeId() string {
@@ -3669,7 +3738,7 @@ type ReportCutPathsResponse struct {
 
 func (x *ReportCutPathsResponse) Reset() {
 	*x = ReportCutPathsResponse{}
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3681,7 +3750,7 @@ func (x *ReportCutPathsResponse) String() string {
 func (*ReportCutPathsResponse) ProtoMessage() {}
 
 func (x *ReportCutPathsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3694,7 +3763,7 @@ func (x *ReportCutPathsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportCutPathsResponse.ProtoReflect.Descriptor instead.
 func (*ReportCutPathsResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{52}
+	return file_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 type GrantRequest struct {
@@ -3708,7 +3777,7 @@ type GrantRequest struct {
 
 func (x *GrantRequest) Reset() {
 	*x = GrantRequest{}
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3720,7 +3789,7 @@ func (x *GrantRequest) String() string {
 func (*GrantRequest) ProtoMessage() {}
 
 func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3733,7 +3802,7 @@ func (x *GrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
 func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{53}
+	return file_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GrantRequest) GetVolumeId() string {
@@ -3770,7 +3839,7 @@ type ResignRequest struct {
 
 func (x *ResignRequest) Reset() {
 	*x = ResignRequest{}
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3782,7 +3851,7 @@ func (x *ResignRequest) String() string {
 func (*ResignRequest) ProtoMessage() {}
 
 func (x *ResignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3795,7 +3864,7 @@ func (x *ResignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignRequest.ProtoReflect.Descriptor instead.
 func (*ResignRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{54}
+	return file_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ResignRequest) GetVolumeId() string {
@@ -3842,7 +3911,7 @@ type ResignResponse struct {
 
 func (x *ResignResponse) Reset() {
 	*x = ResignResponse{}
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3854,7 +3923,7 @@ func (x *ResignResponse) String() string {
 func (*ResignResponse) ProtoMessage() {}
 
 func (x *ResignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3867,7 +3936,7 @@ func (x *ResignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignResponse.ProtoReflect.Descriptor instead.
 func (*ResignResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{55}
+	return file_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ResignResponse) GetNode() string {
@@ -3889,7 +3958,7 @@ type HandOverRequest struct {
 
 func (x *HandOverRequest) Reset() {
 	*x = HandOverRequest{}
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3901,7 +3970,7 @@ func (x *HandOverRequest) String() string {
 func (*HandOverRequest) ProtoMessage() {}
 
 func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3914,7 +3983,7 @@ func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
 func (*HandOverRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{56}
+	return file_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *HandOverRequest) GetVolumeId() string {
@@ -3953,7 +4022,7 @@ type HandOverResponse struct {
 
 func (x *HandOverResponse) Reset() {
 	*x = HandOverResponse{}
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3965,7 +4034,7 @@ func (x *HandOverResponse) String() string {
 func (*HandOverResponse) ProtoMessage() {}
 
 func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3978,7 +4047,7 @@ func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
 func (*HandOverResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{57}
+	return file_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 type ReadMapRequest struct {
@@ -3991,7 +4060,7 @@ type ReadMapRequest struct {
 
 func (x *ReadMapRequest) Reset() {
 	*x = ReadMapRequest{}
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4003,7 +4072,7 @@ func (x *ReadMapRequest) String() string {
 func (*ReadMapRequest) ProtoMessage() {}
 
 func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4016,7 +4085,7 @@ func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadMapRequest.ProtoReflect.Descriptor instead.
 func (*ReadMapRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{58}
+	return file_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ReadMapRequest) GetVolumeId() string {
@@ -4042,7 +4111,7 @@ type LookupVolumeRequest struct {
 
 func (x *LookupVolumeRequest) Reset() {
 	*x = LookupVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4054,7 +4123,7 @@ func (x *LookupVolumeRequest) String() string {
 func (*LookupVolumeRequest) ProtoMessage() {}
 
 func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4067,7 +4136,7 @@ func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeRequest.ProtoReflect.Descriptor instead.
 func (*LookupVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{59}
+	return file_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *LookupVolumeRequest) GetVolumeId() string {
@@ -4088,7 +4157,7 @@ type LookupVolumeResponse struct {
 
 func (x *LookupVolumeResponse) Reset() {
 	*x = LookupVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4100,7 +4169,7 @@ func (x *LookupVolumeResponse) String() string {
 func (*LookupVolumeResponse) ProtoMessage() {}
 
 func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4113,7 +4182,7 @@ func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeResponse.ProtoReflect.Descriptor instead.
 func (*LookupVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{60}
+	return file_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *LookupVolumeResponse) GetClusterId() string {
@@ -4157,7 +4226,7 @@ type VolumeMap struct {
 
 func (x *VolumeMap) Reset() {
 	*x = VolumeMap{}
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4169,7 +4238,7 @@ func (x *VolumeMap) String() string {
 func (*VolumeMap) ProtoMessage() {}
 
 func (x *VolumeMap) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4182,7 +4251,7 @@ func (x *VolumeMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VolumeMap.ProtoReflect.Descriptor instead.
 func (*VolumeMap) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{61}
+	return file_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *VolumeMap) GetIndex() uint64 {
@@ -4281,7 +4350,7 @@ type PendingClone struct {
 
 func (x *PendingClone) Reset() {
 	*x = PendingClone{}
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4293,7 +4362,7 @@ func (x *PendingClone) String() string {
 func (*PendingClone) ProtoMessage() {}
 
 func (x *PendingClone) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4306,7 +4375,7 @@ func (x *PendingClone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PendingClone.ProtoReflect.Descriptor instead.
 func (*PendingClone) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{62}
+	return file_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *PendingClone) GetVolume() *Volume {
@@ -4341,7 +4410,7 @@ type PlaceRunsRequest struct {
 
 func (x *PlaceRunsRequest) Reset() {
 	*x = PlaceRunsRequest{}
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4353,7 +4422,7 @@ func (x *PlaceRunsRequest) String() string {
 func (*PlaceRunsRequest) ProtoMessage() {}
 
 func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4366,7 +4435,7 @@ func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsRequest.ProtoReflect.Descriptor instead.
 func (*PlaceRunsRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{63}
+	return file_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *PlaceRunsRequest) GetVolumeId() string {
@@ -4399,7 +4468,7 @@ type PlaceRunsResponse struct {
 
 func (x *PlaceRunsResponse) Reset() {
 	*x = PlaceRunsResponse{}
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4411,7 +4480,7 @@ func (x *PlaceRunsResponse) String() string {
 func (*PlaceRunsResponse) ProtoMessage() {}
 
 func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4424,7 +4493,7 @@ func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsResponse.ProtoReflect.Descriptor instead.
 func (*PlaceRunsResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{64}
+	return file_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *PlaceRunsResponse) GetExtentGroups() []*ExtentGroup {
@@ -4445,7 +4514,7 @@ type ReplaceDiskRequest struct {
 
 func (x *ReplaceDiskRequest) Reset() {
 	*x = ReplaceDiskRequest{}
-	mi := &file_metadata_proto_msgTypes[65]
+	mi := &file_metadata_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4457,7 +4526,7 @@ func (x *ReplaceDiskRequest) String() string {
 func (*ReplaceDiskRequest) ProtoMessage() {}
 
 func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[65]
+	mi := &file_metadata_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4470,7 +4539,7 @@ func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceDiskRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceDiskRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{65}
+	return file_metadata_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ReplaceDiskRequest) GetVolumeId() string {
@@ -4517,7 +4586,7 @@ type ProposeRequest struct {
 
 func (x *ProposeRequest) Reset() {
 	*x = ProposeRequest{}
-	mi := &file_metadata_proto_msgTypes[66]
+	mi := &file_metadata_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4529,7 +4598,7 @@ func (x *ProposeRequest) String() string {
 func (*ProposeRequest) ProtoMessage() {}
 
 func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[66]
+	mi := &file_metadata_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4542,7 +4611,7 @@ func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeRequest.ProtoReflect.Descriptor instead.
 func (*ProposeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{66}
+	return file_metadata_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ProposeRequest) GetFence() *Fence {
@@ -4738,7 +4807,7 @@ type ProposeResponse struct {
 
 func (x *ProposeResponse) Reset() {
 	*x = ProposeResponse{}
-	mi := &file_metadata_proto_msgTypes[67]
+	mi := &file_metadata_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4750,7 +4819,7 @@ func (x *ProposeResponse) String() string {
 func (*ProposeResponse) ProtoMessage() {}
 
 func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[67]
+	mi := &file_metadata_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4763,7 +4832,7 @@ func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeResponse.ProtoReflect.Descriptor instead.
 func (*ProposeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{67}
+	return file_metadata_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ProposeResponse) GetIndex() uint64 {
@@ -4789,7 +4858,7 @@ type GetProgressRequest struct {
 
 func (x *GetProgressRequest) Reset() {
 	*x = GetProgressRequest{}
-	mi := &file_metadata_proto_msgTypes[68]
+	mi := &file_metadata_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4801,7 +4870,7 @@ func (x *GetProgressRequest) String() string {
 func (*GetProgressRequest) ProtoMessage() {}
 
 func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[68]
+	mi := &file_metadata_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4814,7 +4883,7 @@ func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressRequest.ProtoReflect.Descriptor instead.
 func (*GetProgressRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{68}
+	return file_metadata_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *GetProgressRequest) GetNode() string {
@@ -4838,7 +4907,7 @@ type GetProgressResponse struct {
 
 func (x *GetProgressResponse) Reset() {
 	*x = GetProgressResponse{}
-	mi := &file_metadata_proto_msgTypes[69]
+	mi := &file_metadata_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4850,7 +4919,7 @@ func (x *GetProgressResponse) String() string {
 func (*GetProgressResponse) ProtoMessage() {}
 
 func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[69]
+	mi := &file_metadata_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4863,7 +4932,7 @@ func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressResponse.ProtoReflect.Descriptor instead.
 func (*GetProgressResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{69}
+	return file_metadata_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *GetProgressResponse) GetLastContact() int64 {
@@ -4921,7 +4990,7 @@ type LocateRequest struct {
 
 func (x *LocateRequest) Reset() {
 	*x = LocateRequest{}
-	mi := &file_metadata_proto_msgTypes[70]
+	mi := &file_metadata_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4933,7 +5002,7 @@ func (x *LocateRequest) String() string {
 func (*LocateRequest) ProtoMessage() {}
 
 func (x *LocateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[70]
+	mi := &file_metadata_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4946,7 +5015,7 @@ func (x *LocateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateRequest.ProtoReflect.Descriptor instead.
 func (*LocateRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{70}
+	return file_metadata_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *LocateRequest) GetClusterId() string {
@@ -4994,7 +5063,7 @@ type LocateResponse struct {
 
 func (x *LocateResponse) Reset() {
 	*x = LocateResponse{}
-	mi := &file_metadata_proto_msgTypes[71]
+	mi := &file_metadata_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5006,7 +5075,7 @@ func (x *LocateResponse) String() string {
 func (*LocateResponse) ProtoMessage() {}
 
 func (x *LocateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[71]
+	mi := &file_metadata_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5019,7 +5088,7 @@ func (x *LocateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateResponse.ProtoReflect.Descriptor instead.
 func (*LocateResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{71}
+	return file_metadata_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LocateResponse) GetRaftAddresses() map[string]string {
@@ -5296,7 +5365,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\xed\x0e\n" +
+	"extentSize\"\xb3\x0f\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -5327,7 +5396,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10volume_latencies\x18  \x03(\v2\x18.gabion.v1.VolumeLatencyR\x0fvolumeLatencies\x12%\n" +
 	"\x05waits\x18! \x03(\v2\x0f.gabion.v1.WaitR\x05waits\x12W\n" +
 	"\x0emtu_mismatches\x18\" \x03(\v20.gabion.v1.ReportDisksRequest.MtuMismatchesEntryR\rmtuMismatches\x12\x17\n" +
-	"\asent_at\x18( \x01(\x03R\x06sentAt\x1a?\n" +
+	"\asent_at\x18( \x01(\x03R\x06sentAt\x12D\n" +
+	"\x10missing_replicas\x18) \x03(\v2\x19.gabion.v1.MissingReplicaR\x0fmissingReplicas\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +
@@ -5351,7 +5421,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x12.gabion.v1.LatencyR\x05value:\x028\x01\x1a@\n" +
 	"\x12MtuMismatchesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xd8\x03\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"Z\n" +
+	"\x0eMissingReplica\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x17\n" +
+	"\adisk_id\x18\x02 \x01(\tR\x06diskId\x12\x12\n" +
+	"\x04left\x18\x03 \x01(\x03R\x04left\"\xd8\x03\n" +
 	"\vDiskContent\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x124\n" +
 	"\x04used\x18\x02 \x03(\v2 .gabion.v1.DiskContent.UsedEntryR\x04used\x12=\n" +
@@ -5621,7 +5695,7 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 90)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 91)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),            // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),    // 1: gabion.v1.LookupVolumeResponse.State
@@ -5669,504 +5743,506 @@ var file_metadata_proto_goTypes = []any{
 	(*RegisterNodeRequest)(nil),        // 43: gabion.v1.RegisterNodeRequest
 	(*RegisterNodeResponse)(nil),       // 44: gabion.v1.RegisterNodeResponse
 	(*ReportDisksRequest)(nil),         // 45: gabion.v1.ReportDisksRequest
-	(*DiskContent)(nil),                // 46: gabion.v1.DiskContent
-	(*ReportDisksResponse)(nil),        // 47: gabion.v1.ReportDisksResponse
-	(*ReportEventRequest)(nil),         // 48: gabion.v1.ReportEventRequest
-	(*ReportEventResponse)(nil),        // 49: gabion.v1.ReportEventResponse
-	(*GetPrimaryRequest)(nil),          // 50: gabion.v1.GetPrimaryRequest
-	(*GetPrimaryResponse)(nil),         // 51: gabion.v1.GetPrimaryResponse
-	(*ReportCutPathsRequest)(nil),      // 52: gabion.v1.ReportCutPathsRequest
-	(*CutPaths)(nil),                   // 53: gabion.v1.CutPaths
-	(*ReportCutPathsResponse)(nil),     // 54: gabion.v1.ReportCutPathsResponse
-	(*GrantRequest)(nil),               // 55: gabion.v1.GrantRequest
-	(*ResignRequest)(nil),              // 56: gabion.v1.ResignRequest
-	(*ResignResponse)(nil),             // 57: gabion.v1.ResignResponse
-	(*HandOverRequest)(nil),            // 58: gabion.v1.HandOverRequest
-	(*HandOverResponse)(nil),           // 59: gabion.v1.HandOverResponse
-	(*ReadMapRequest)(nil),             // 60: gabion.v1.ReadMapRequest
-	(*LookupVolumeRequest)(nil),        // 61: gabion.v1.LookupVolumeRequest
-	(*LookupVolumeResponse)(nil),       // 62: gabion.v1.LookupVolumeResponse
-	(*VolumeMap)(nil),                  // 63: gabion.v1.VolumeMap
-	(*PendingClone)(nil),               // 64: gabion.v1.PendingClone
-	(*PlaceRunsRequest)(nil),           // 65: gabion.v1.PlaceRunsRequest
-	(*PlaceRunsResponse)(nil),          // 66: gabion.v1.PlaceRunsResponse
-	(*ReplaceDiskRequest)(nil),         // 67: gabion.v1.ReplaceDiskRequest
-	(*ProposeRequest)(nil),             // 68: gabion.v1.ProposeRequest
-	(*ProposeResponse)(nil),            // 69: gabion.v1.ProposeResponse
-	(*GetProgressRequest)(nil),         // 70: gabion.v1.GetProgressRequest
-	(*GetProgressResponse)(nil),        // 71: gabion.v1.GetProgressResponse
-	(*LocateRequest)(nil),              // 72: gabion.v1.LocateRequest
-	(*LocateResponse)(nil),             // 73: gabion.v1.LocateResponse
-	nil,                                // 74: gabion.v1.ListNodesResponse.StandingsEntry
-	nil,                                // 75: gabion.v1.ListDisksResponse.SpacesEntry
-	nil,                                // 76: gabion.v1.ListDisksResponse.LatenciesEntry
-	nil,                                // 77: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	nil,                                // 78: gabion.v1.RegisterNodeRequest.TraitsEntry
-	nil,                                // 79: gabion.v1.RegisterNodeRequest.LocationsEntry
-	nil,                                // 80: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	nil,                                // 81: gabion.v1.ReportDisksRequest.TraitsEntry
-	nil,                                // 82: gabion.v1.ReportDisksRequest.ErrorsEntry
-	nil,                                // 83: gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	nil,                                // 84: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	nil,                                // 85: gabion.v1.ReportDisksRequest.LocationsEntry
-	nil,                                // 86: gabion.v1.ReportDisksRequest.DiskLatenciesEntry
-	nil,                                // 87: gabion.v1.ReportDisksRequest.MtuMismatchesEntry
-	nil,                                // 88: gabion.v1.DiskContent.UsedEntry
-	nil,                                // 89: gabion.v1.DiskContent.DetailsEntry
-	nil,                                // 90: gabion.v1.DiskContent.PreallocationsEntry
-	nil,                                // 91: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                     // 92: gabion.v1.Policy
-	(*Claim)(nil),                      // 93: gabion.v1.Claim
-	(*Load)(nil),                       // 94: gabion.v1.Load
-	(*Volume)(nil),                     // 95: gabion.v1.Volume
-	(*Attachment)(nil),                 // 96: gabion.v1.Attachment
-	(*Grant)(nil),                      // 97: gabion.v1.Grant
-	(*Replica)(nil),                    // 98: gabion.v1.Replica
-	(*Move)(nil),                       // 99: gabion.v1.Move
-	(*Preallocation)(nil),              // 100: gabion.v1.Preallocation
-	(*Restorability)(nil),              // 101: gabion.v1.Restorability
-	(*Latency)(nil),                    // 102: gabion.v1.Latency
-	(*VolumeHealth)(nil),               // 103: gabion.v1.VolumeHealth
-	(*Deletion)(nil),                   // 104: gabion.v1.Deletion
-	(Volume_Format)(0),                 // 105: gabion.v1.Volume.Format
-	(*Node)(nil),                       // 106: gabion.v1.Node
-	(*Disk)(nil),                       // 107: gabion.v1.Disk
-	(*TypeCapacity)(nil),               // 108: gabion.v1.TypeCapacity
-	(TLSMode)(0),                       // 109: gabion.v1.TLSMode
-	(*Cause)(nil),                      // 110: gabion.v1.Cause
-	(*Space)(nil),                      // 111: gabion.v1.Space
-	(*BackupSummary)(nil),              // 112: gabion.v1.BackupSummary
-	(*NodeTraffic)(nil),                // 113: gabion.v1.NodeTraffic
-	(*ServerSettings)(nil),             // 114: gabion.v1.ServerSettings
-	(*VolumeLatency)(nil),              // 115: gabion.v1.VolumeLatency
-	(*Wait)(nil),                       // 116: gabion.v1.Wait
-	(*Event)(nil),                      // 117: gabion.v1.Event
-	(*ExtentGroup)(nil),                // 118: gabion.v1.ExtentGroup
-	(*Fence)(nil),                      // 119: gabion.v1.Fence
-	(*Takeover)(nil),                   // 120: gabion.v1.Takeover
-	(*CommitExtentGroups)(nil),         // 121: gabion.v1.CommitExtentGroups
-	(*ConfirmSize)(nil),                // 122: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),              // 123: gabion.v1.ConfirmDetach
-	(*MarkOut)(nil),                    // 124: gabion.v1.MarkOut
-	(*MarkIn)(nil),                     // 125: gabion.v1.MarkIn
-	(*MoveExtentGroup)(nil),            // 126: gabion.v1.MoveExtentGroup
-	(*TakeClone)(nil),                  // 127: gabion.v1.TakeClone
-	(*FinishClone)(nil),                // 128: gabion.v1.FinishClone
-	(*DropReplica)(nil),                // 129: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),        // 130: gabion.v1.ConfirmWriteThrough
-	(*Standing)(nil),                   // 131: gabion.v1.Standing
-	(*DiskTraits)(nil),                 // 132: gabion.v1.DiskTraits
-	(*DiskLocation)(nil),               // 133: gabion.v1.DiskLocation
-	(*DiskErrors)(nil),                 // 134: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),               // 135: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                 // 136: gabion.v1.ImageUsage
-	(*UndeleteVolumeRequest)(nil),      // 137: gabion.v1.UndeleteVolumeRequest
-	(*PurgeVolumeRequest)(nil),         // 138: gabion.v1.PurgeVolumeRequest
-	(*AssignVolumeRequest)(nil),        // 139: gabion.v1.AssignVolumeRequest
-	(*RebindVolumeRequest)(nil),        // 140: gabion.v1.RebindVolumeRequest
-	(*RecordClaimRequest)(nil),         // 141: gabion.v1.RecordClaimRequest
-	(*OverwriteVolumeRequest)(nil),     // 142: gabion.v1.OverwriteVolumeRequest
-	(*ReserveSpaceRequest)(nil),        // 143: gabion.v1.ReserveSpaceRequest
-	(*ReleaseSnapshotRequest)(nil),     // 144: gabion.v1.ReleaseSnapshotRequest
-	(*DiffSnapshotsRequest)(nil),       // 145: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),        // 146: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),          // 147: gabion.v1.UpdateLoadRequest
-	(*BackupJob)(nil),                  // 148: gabion.v1.BackupJob
-	(*ReportFlushRequest)(nil),         // 149: gabion.v1.ReportFlushRequest
-	(*ShareVolumeRequest)(nil),         // 150: gabion.v1.ShareVolumeRequest
-	(*ReportSharesRequest)(nil),        // 151: gabion.v1.ReportSharesRequest
-	(*RecordOwnersRequest)(nil),        // 152: gabion.v1.RecordOwnersRequest
-	(*Consumer)(nil),                   // 153: gabion.v1.Consumer
-	(*SetDepartureRequest)(nil),        // 154: gabion.v1.SetDepartureRequest
-	(*CheckStopRequest)(nil),           // 155: gabion.v1.CheckStopRequest
-	(*PermitStopRequest)(nil),          // 156: gabion.v1.PermitStopRequest
-	(*AddDiskRequest)(nil),             // 157: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),          // 158: gabion.v1.RemoveDiskRequest
-	(*SwapDiskRequest)(nil),            // 159: gabion.v1.SwapDiskRequest
-	(*SetDiskRequest)(nil),             // 160: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),              // 161: gabion.v1.CordonRequest
-	(*ReadmitNodeRequest)(nil),         // 162: gabion.v1.ReadmitNodeRequest
-	(*SetMaintenanceRequest)(nil),      // 163: gabion.v1.SetMaintenanceRequest
-	(*SetBackupPolicyRequest)(nil),     // 164: gabion.v1.SetBackupPolicyRequest
-	(*RecordRepositoryRequest)(nil),    // 165: gabion.v1.RecordRepositoryRequest
-	(*DeleteBackupPolicyRequest)(nil),  // 166: gabion.v1.DeleteBackupPolicyRequest
-	(*ListBackupPoliciesRequest)(nil),  // 167: gabion.v1.ListBackupPoliciesRequest
-	(*GetRebalanceRequest)(nil),        // 168: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil),  // 169: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),          // 170: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),          // 171: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),      // 172: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),         // 173: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),          // 174: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),              // 175: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),        // 176: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),            // 177: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),     // 178: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),    // 179: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),              // 180: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),     // 181: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),     // 182: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),    // 183: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),        // 184: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),          // 185: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),         // 186: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),        // 187: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),           // 188: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),         // 189: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),          // 190: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),          // 191: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),          // 192: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),            // 193: gabion.v1.GetEpochRequest
-	(*ReserveSpaceResponse)(nil),       // 194: gabion.v1.ReserveSpaceResponse
-	(*ScrubVolumeResponse)(nil),        // 195: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),      // 196: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),            // 197: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),        // 198: gabion.v1.ReportFlushResponse
-	(*ShareClient)(nil),                // 199: gabion.v1.ShareClient
-	(*ReportSharesResponse)(nil),       // 200: gabion.v1.ReportSharesResponse
-	(*RecordOwnersResponse)(nil),       // 201: gabion.v1.RecordOwnersResponse
-	(*SetDepartureResponse)(nil),       // 202: gabion.v1.SetDepartureResponse
-	(*CheckStopResponse)(nil),          // 203: gabion.v1.CheckStopResponse
-	(*RemoveDiskResponse)(nil),         // 204: gabion.v1.RemoveDiskResponse
-	(*SwapProgress)(nil),               // 205: gabion.v1.SwapProgress
-	(*SetMaintenanceResponse)(nil),     // 206: gabion.v1.SetMaintenanceResponse
-	(*BackupPolicy)(nil),               // 207: gabion.v1.BackupPolicy
-	(*KnownRepository)(nil),            // 208: gabion.v1.KnownRepository
-	(*DeleteBackupPolicyResponse)(nil), // 209: gabion.v1.DeleteBackupPolicyResponse
-	(*ListBackupPoliciesResponse)(nil), // 210: gabion.v1.ListBackupPoliciesResponse
-	(*GetRebalanceResponse)(nil),       // 211: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),          // 212: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),         // 213: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),         // 214: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),     // 215: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),        // 216: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),         // 217: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),             // 218: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                      // 219: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),    // 220: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),   // 221: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),             // 222: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),          // 223: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),   // 224: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                  // 225: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),         // 226: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),        // 227: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),       // 228: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),          // 229: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),        // 230: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),         // 231: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),         // 232: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),         // 233: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),           // 234: gabion.v1.GetEpochResponse
+	(*MissingReplica)(nil),             // 46: gabion.v1.MissingReplica
+	(*DiskContent)(nil),                // 47: gabion.v1.DiskContent
+	(*ReportDisksResponse)(nil),        // 48: gabion.v1.ReportDisksResponse
+	(*ReportEventRequest)(nil),         // 49: gabion.v1.ReportEventRequest
+	(*ReportEventResponse)(nil),        // 50: gabion.v1.ReportEventResponse
+	(*GetPrimaryRequest)(nil),          // 51: gabion.v1.GetPrimaryRequest
+	(*GetPrimaryResponse)(nil),         // 52: gabion.v1.GetPrimaryResponse
+	(*ReportCutPathsRequest)(nil),      // 53: gabion.v1.ReportCutPathsRequest
+	(*CutPaths)(nil),                   // 54: gabion.v1.CutPaths
+	(*ReportCutPathsResponse)(nil),     // 55: gabion.v1.ReportCutPathsResponse
+	(*GrantRequest)(nil),               // 56: gabion.v1.GrantRequest
+	(*ResignRequest)(nil),              // 57: gabion.v1.ResignRequest
+	(*ResignResponse)(nil),             // 58: gabion.v1.ResignResponse
+	(*HandOverRequest)(nil),            // 59: gabion.v1.HandOverRequest
+	(*HandOverResponse)(nil),           // 60: gabion.v1.HandOverResponse
+	(*ReadMapRequest)(nil),             // 61: gabion.v1.ReadMapRequest
+	(*LookupVolumeRequest)(nil),        // 62: gabion.v1.LookupVolumeRequest
+	(*LookupVolumeResponse)(nil),       // 63: gabion.v1.LookupVolumeResponse
+	(*VolumeMap)(nil),                  // 64: gabion.v1.VolumeMap
+	(*PendingClone)(nil),               // 65: gabion.v1.PendingClone
+	(*PlaceRunsRequest)(nil),           // 66: gabion.v1.PlaceRunsRequest
+	(*PlaceRunsResponse)(nil),          // 67: gabion.v1.PlaceRunsResponse
+	(*ReplaceDiskRequest)(nil),         // 68: gabion.v1.ReplaceDiskRequest
+	(*ProposeRequest)(nil),             // 69: gabion.v1.ProposeRequest
+	(*ProposeResponse)(nil),            // 70: gabion.v1.ProposeResponse
+	(*GetProgressRequest)(nil),         // 71: gabion.v1.GetProgressRequest
+	(*GetProgressResponse)(nil),        // 72: gabion.v1.GetProgressResponse
+	(*LocateRequest)(nil),              // 73: gabion.v1.LocateRequest
+	(*LocateResponse)(nil),             // 74: gabion.v1.LocateResponse
+	nil,                                // 75: gabion.v1.ListNodesResponse.StandingsEntry
+	nil,                                // 76: gabion.v1.ListDisksResponse.SpacesEntry
+	nil,                                // 77: gabion.v1.ListDisksResponse.LatenciesEntry
+	nil,                                // 78: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                                // 79: gabion.v1.RegisterNodeRequest.TraitsEntry
+	nil,                                // 80: gabion.v1.RegisterNodeRequest.LocationsEntry
+	nil,                                // 81: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                                // 82: gabion.v1.ReportDisksRequest.TraitsEntry
+	nil,                                // 83: gabion.v1.ReportDisksRequest.ErrorsEntry
+	nil,                                // 84: gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	nil,                                // 85: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	nil,                                // 86: gabion.v1.ReportDisksRequest.LocationsEntry
+	nil,                                // 87: gabion.v1.ReportDisksRequest.DiskLatenciesEntry
+	nil,                                // 88: gabion.v1.ReportDisksRequest.MtuMismatchesEntry
+	nil,                                // 89: gabion.v1.DiskContent.UsedEntry
+	nil,                                // 90: gabion.v1.DiskContent.DetailsEntry
+	nil,                                // 91: gabion.v1.DiskContent.PreallocationsEntry
+	nil,                                // 92: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                     // 93: gabion.v1.Policy
+	(*Claim)(nil),                      // 94: gabion.v1.Claim
+	(*Load)(nil),                       // 95: gabion.v1.Load
+	(*Volume)(nil),                     // 96: gabion.v1.Volume
+	(*Attachment)(nil),                 // 97: gabion.v1.Attachment
+	(*Grant)(nil),                      // 98: gabion.v1.Grant
+	(*Replica)(nil),                    // 99: gabion.v1.Replica
+	(*Move)(nil),                       // 100: gabion.v1.Move
+	(*Preallocation)(nil),              // 101: gabion.v1.Preallocation
+	(*Restorability)(nil),              // 102: gabion.v1.Restorability
+	(*Latency)(nil),                    // 103: gabion.v1.Latency
+	(*VolumeHealth)(nil),               // 104: gabion.v1.VolumeHealth
+	(*Deletion)(nil),                   // 105: gabion.v1.Deletion
+	(Volume_Format)(0),                 // 106: gabion.v1.Volume.Format
+	(*Node)(nil),                       // 107: gabion.v1.Node
+	(*Disk)(nil),                       // 108: gabion.v1.Disk
+	(*TypeCapacity)(nil),               // 109: gabion.v1.TypeCapacity
+	(TLSMode)(0),                       // 110: gabion.v1.TLSMode
+	(*Cause)(nil),                      // 111: gabion.v1.Cause
+	(*Space)(nil),                      // 112: gabion.v1.Space
+	(*BackupSummary)(nil),              // 113: gabion.v1.BackupSummary
+	(*NodeTraffic)(nil),                // 114: gabion.v1.NodeTraffic
+	(*ServerSettings)(nil),             // 115: gabion.v1.ServerSettings
+	(*VolumeLatency)(nil),              // 116: gabion.v1.VolumeLatency
+	(*Wait)(nil),                       // 117: gabion.v1.Wait
+	(*Event)(nil),                      // 118: gabion.v1.Event
+	(*ExtentGroup)(nil),                // 119: gabion.v1.ExtentGroup
+	(*Fence)(nil),                      // 120: gabion.v1.Fence
+	(*Takeover)(nil),                   // 121: gabion.v1.Takeover
+	(*CommitExtentGroups)(nil),         // 122: gabion.v1.CommitExtentGroups
+	(*ConfirmSize)(nil),                // 123: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),              // 124: gabion.v1.ConfirmDetach
+	(*MarkOut)(nil),                    // 125: gabion.v1.MarkOut
+	(*MarkIn)(nil),                     // 126: gabion.v1.MarkIn
+	(*MoveExtentGroup)(nil),            // 127: gabion.v1.MoveExtentGroup
+	(*TakeClone)(nil),                  // 128: gabion.v1.TakeClone
+	(*FinishClone)(nil),                // 129: gabion.v1.FinishClone
+	(*DropReplica)(nil),                // 130: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),        // 131: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                   // 132: gabion.v1.Standing
+	(*DiskTraits)(nil),                 // 133: gabion.v1.DiskTraits
+	(*DiskLocation)(nil),               // 134: gabion.v1.DiskLocation
+	(*DiskErrors)(nil),                 // 135: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),               // 136: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                 // 137: gabion.v1.ImageUsage
+	(*UndeleteVolumeRequest)(nil),      // 138: gabion.v1.UndeleteVolumeRequest
+	(*PurgeVolumeRequest)(nil),         // 139: gabion.v1.PurgeVolumeRequest
+	(*AssignVolumeRequest)(nil),        // 140: gabion.v1.AssignVolumeRequest
+	(*RebindVolumeRequest)(nil),        // 141: gabion.v1.RebindVolumeRequest
+	(*RecordClaimRequest)(nil),         // 142: gabion.v1.RecordClaimRequest
+	(*OverwriteVolumeRequest)(nil),     // 143: gabion.v1.OverwriteVolumeRequest
+	(*ReserveSpaceRequest)(nil),        // 144: gabion.v1.ReserveSpaceRequest
+	(*ReleaseSnapshotRequest)(nil),     // 145: gabion.v1.ReleaseSnapshotRequest
+	(*DiffSnapshotsRequest)(nil),       // 146: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),        // 147: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),          // 148: gabion.v1.UpdateLoadRequest
+	(*BackupJob)(nil),                  // 149: gabion.v1.BackupJob
+	(*ReportFlushRequest)(nil),         // 150: gabion.v1.ReportFlushRequest
+	(*ShareVolumeRequest)(nil),         // 151: gabion.v1.ShareVolumeRequest
+	(*ReportSharesRequest)(nil),        // 152: gabion.v1.ReportSharesRequest
+	(*RecordOwnersRequest)(nil),        // 153: gabion.v1.RecordOwnersRequest
+	(*Consumer)(nil),                   // 154: gabion.v1.Consumer
+	(*SetDepartureRequest)(nil),        // 155: gabion.v1.SetDepartureRequest
+	(*CheckStopRequest)(nil),           // 156: gabion.v1.CheckStopRequest
+	(*PermitStopRequest)(nil),          // 157: gabion.v1.PermitStopRequest
+	(*AddDiskRequest)(nil),             // 158: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),          // 159: gabion.v1.RemoveDiskRequest
+	(*SwapDiskRequest)(nil),            // 160: gabion.v1.SwapDiskRequest
+	(*SetDiskRequest)(nil),             // 161: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),              // 162: gabion.v1.CordonRequest
+	(*ReadmitNodeRequest)(nil),         // 163: gabion.v1.ReadmitNodeRequest
+	(*SetMaintenanceRequest)(nil),      // 164: gabion.v1.SetMaintenanceRequest
+	(*SetBackupPolicyRequest)(nil),     // 165: gabion.v1.SetBackupPolicyRequest
+	(*RecordRepositoryRequest)(nil),    // 166: gabion.v1.RecordRepositoryRequest
+	(*DeleteBackupPolicyRequest)(nil),  // 167: gabion.v1.DeleteBackupPolicyRequest
+	(*ListBackupPoliciesRequest)(nil),  // 168: gabion.v1.ListBackupPoliciesRequest
+	(*GetRebalanceRequest)(nil),        // 169: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil),  // 170: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),          // 171: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),          // 172: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),      // 173: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),         // 174: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),          // 175: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),              // 176: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),        // 177: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),            // 178: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),     // 179: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),    // 180: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),              // 181: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),     // 182: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),     // 183: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),    // 184: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),        // 185: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),          // 186: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),         // 187: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),        // 188: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),           // 189: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),         // 190: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),          // 191: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),          // 192: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),          // 193: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),            // 194: gabion.v1.GetEpochRequest
+	(*ReserveSpaceResponse)(nil),       // 195: gabion.v1.ReserveSpaceResponse
+	(*ScrubVolumeResponse)(nil),        // 196: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),      // 197: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),            // 198: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),        // 199: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),                // 200: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),       // 201: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),       // 202: gabion.v1.RecordOwnersResponse
+	(*SetDepartureResponse)(nil),       // 203: gabion.v1.SetDepartureResponse
+	(*CheckStopResponse)(nil),          // 204: gabion.v1.CheckStopResponse
+	(*RemoveDiskResponse)(nil),         // 205: gabion.v1.RemoveDiskResponse
+	(*SwapProgress)(nil),               // 206: gabion.v1.SwapProgress
+	(*SetMaintenanceResponse)(nil),     // 207: gabion.v1.SetMaintenanceResponse
+	(*BackupPolicy)(nil),               // 208: gabion.v1.BackupPolicy
+	(*KnownRepository)(nil),            // 209: gabion.v1.KnownRepository
+	(*DeleteBackupPolicyResponse)(nil), // 210: gabion.v1.DeleteBackupPolicyResponse
+	(*ListBackupPoliciesResponse)(nil), // 211: gabion.v1.ListBackupPoliciesResponse
+	(*GetRebalanceResponse)(nil),       // 212: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),          // 213: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),         // 214: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),         // 215: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),     // 216: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),        // 217: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),         // 218: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),             // 219: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                      // 220: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),    // 221: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),   // 222: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),             // 223: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),          // 224: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),   // 225: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                  // 226: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),         // 227: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),        // 228: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),       // 229: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),          // 230: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),        // 231: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),         // 232: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),         // 233: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),         // 234: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),           // 235: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	92,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	93,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
-	94,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
+	93,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	94,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	95,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
 	6,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,   // 4: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
-	95,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
+	96,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
 	6,   // 6: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	95,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	96,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	97,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	98,  // 10: gabion.v1.GetVolumeResponse.replicas:type_name -> gabion.v1.Replica
+	96,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	97,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	98,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	99,  // 10: gabion.v1.GetVolumeResponse.replicas:type_name -> gabion.v1.Replica
 	39,  // 11: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	9,   // 12: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	99,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	100, // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
-	101, // 15: gabion.v1.GetVolumeResponse.restorability:type_name -> gabion.v1.Restorability
-	102, // 16: gabion.v1.Place.latency:type_name -> gabion.v1.Latency
-	102, // 17: gabion.v1.Place.disk_latency:type_name -> gabion.v1.Latency
-	95,  // 18: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	96,  // 19: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	103, // 20: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
+	100, // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	101, // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
+	102, // 15: gabion.v1.GetVolumeResponse.restorability:type_name -> gabion.v1.Restorability
+	103, // 16: gabion.v1.Place.latency:type_name -> gabion.v1.Latency
+	103, // 17: gabion.v1.Place.disk_latency:type_name -> gabion.v1.Latency
+	96,  // 18: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	97,  // 19: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	104, // 20: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
 	6,   // 21: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 22: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	92,  // 23: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	93,  // 23: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
 	6,   // 24: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	104, // 25: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
+	105, // 25: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
 	6,   // 26: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 27: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 28: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 29: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	95,  // 30: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	96,  // 31: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	96,  // 30: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	97,  // 31: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
 	22,  // 32: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
 	6,   // 33: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 34: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 35: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	105, // 36: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	106, // 37: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	74,  // 38: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
-	107, // 39: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	107, // 40: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	75,  // 41: gabion.v1.ListDisksResponse.spaces:type_name -> gabion.v1.ListDisksResponse.SpacesEntry
-	76,  // 42: gabion.v1.ListDisksResponse.latencies:type_name -> gabion.v1.ListDisksResponse.LatenciesEntry
+	106, // 36: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	107, // 37: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	75,  // 38: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
+	108, // 39: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	108, // 40: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	76,  // 41: gabion.v1.ListDisksResponse.spaces:type_name -> gabion.v1.ListDisksResponse.SpacesEntry
+	77,  // 42: gabion.v1.ListDisksResponse.latencies:type_name -> gabion.v1.ListDisksResponse.LatenciesEntry
 	39,  // 43: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	108, // 44: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	109, // 45: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	110, // 46: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
-	111, // 47: gabion.v1.GetStatusResponse.space:type_name -> gabion.v1.Space
-	112, // 48: gabion.v1.GetStatusResponse.backups:type_name -> gabion.v1.BackupSummary
+	109, // 44: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	110, // 45: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	111, // 46: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	112, // 47: gabion.v1.GetStatusResponse.space:type_name -> gabion.v1.Space
+	113, // 48: gabion.v1.GetStatusResponse.backups:type_name -> gabion.v1.BackupSummary
 	0,   // 49: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	92,  // 50: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	106, // 51: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	107, // 52: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	77,  // 53: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	78,  // 54: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	79,  // 55: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
-	107, // 56: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	93,  // 50: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	107, // 51: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	108, // 52: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	78,  // 53: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	79,  // 54: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	80,  // 55: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
+	108, // 56: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
 	39,  // 57: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	46,  // 58: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	80,  // 59: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	81,  // 60: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	82,  // 61: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	113, // 62: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	83,  // 63: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	84,  // 64: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	85,  // 65: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
-	114, // 66: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
-	86,  // 67: gabion.v1.ReportDisksRequest.disk_latencies:type_name -> gabion.v1.ReportDisksRequest.DiskLatenciesEntry
-	115, // 68: gabion.v1.ReportDisksRequest.volume_latencies:type_name -> gabion.v1.VolumeLatency
-	116, // 69: gabion.v1.ReportDisksRequest.waits:type_name -> gabion.v1.Wait
-	87,  // 70: gabion.v1.ReportDisksRequest.mtu_mismatches:type_name -> gabion.v1.ReportDisksRequest.MtuMismatchesEntry
-	88,  // 71: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	89,  // 72: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	90,  // 73: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
-	117, // 74: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	22,  // 75: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	53,  // 76: gabion.v1.ReportCutPathsRequest.volumes:type_name -> gabion.v1.CutPaths
-	1,   // 77: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	95,  // 78: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	97,  // 79: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	118, // 80: gabion.v1.VolumeMap.extent_groups:type_name -> gabion.v1.ExtentGroup
-	98,  // 81: gabion.v1.VolumeMap.replicas:type_name -> gabion.v1.Replica
-	96,  // 82: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	64,  // 83: gabion.v1.VolumeMap.pending_clones:type_name -> gabion.v1.PendingClone
-	99,  // 84: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	95,  // 85: gabion.v1.PendingClone.volume:type_name -> gabion.v1.Volume
-	118, // 86: gabion.v1.PlaceRunsResponse.extent_groups:type_name -> gabion.v1.ExtentGroup
-	119, // 87: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	120, // 88: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	121, // 89: gabion.v1.ProposeRequest.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
-	122, // 90: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	123, // 91: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	124, // 92: gabion.v1.ProposeRequest.mark_out:type_name -> gabion.v1.MarkOut
-	125, // 93: gabion.v1.ProposeRequest.mark_in:type_name -> gabion.v1.MarkIn
-	126, // 94: gabion.v1.ProposeRequest.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
-	127, // 95: gabion.v1.ProposeRequest.take_clone:type_name -> gabion.v1.TakeClone
-	128, // 96: gabion.v1.ProposeRequest.finish_clone:type_name -> gabion.v1.FinishClone
-	129, // 97: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	130, // 98: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	91,  // 99: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	131, // 100: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
-	111, // 101: gabion.v1.ListDisksResponse.SpacesEntry.value:type_name -> gabion.v1.Space
-	102, // 102: gabion.v1.ListDisksResponse.LatenciesEntry.value:type_name -> gabion.v1.Latency
-	132, // 103: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	133, // 104: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	132, // 105: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	134, // 106: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	135, // 107: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
-	133, // 108: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	102, // 109: gabion.v1.ReportDisksRequest.DiskLatenciesEntry.value:type_name -> gabion.v1.Latency
-	136, // 110: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	100, // 111: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
-	2,   // 112: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 113: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	4,   // 114: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
-	7,   // 115: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	10,  // 116: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	12,  // 117: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	13,  // 118: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	14,  // 119: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	137, // 120: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
-	138, // 121: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
-	139, // 122: gabion.v1.Metadata.AssignVolume:input_type -> gabion.v1.AssignVolumeRequest
-	140, // 123: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
-	141, // 124: gabion.v1.Metadata.RecordClaim:input_type -> gabion.v1.RecordClaimRequest
-	142, // 125: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
-	143, // 126: gabion.v1.Metadata.ReserveSpace:input_type -> gabion.v1.ReserveSpaceRequest
-	144, // 127: gabion.v1.Metadata.ReleaseSnapshot:input_type -> gabion.v1.ReleaseSnapshotRequest
-	16,  // 128: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	18,  // 129: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	19,  // 130: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	145, // 131: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	146, // 132: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	147, // 133: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	148, // 134: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
-	20,  // 135: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	23,  // 136: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	25,  // 137: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	26,  // 138: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	149, // 139: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
-	150, // 140: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
-	151, // 141: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
-	152, // 142: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
-	153, // 143: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	28,  // 144: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	29,  // 145: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	35,  // 146: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	31,  // 147: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	33,  // 148: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	154, // 149: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
-	155, // 150: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
-	156, // 151: gabion.v1.Metadata.PermitStop:input_type -> gabion.v1.PermitStopRequest
-	157, // 152: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	158, // 153: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	159, // 154: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
-	160, // 155: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	161, // 156: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	162, // 157: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
-	163, // 158: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
-	164, // 159: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
-	165, // 160: gabion.v1.Metadata.RecordRepository:input_type -> gabion.v1.RecordRepositoryRequest
-	166, // 161: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
-	167, // 162: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
-	168, // 163: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	169, // 164: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	37,  // 165: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	40,  // 166: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	42,  // 167: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	170, // 168: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	171, // 169: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	172, // 170: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	173, // 171: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	174, // 172: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	175, // 173: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	176, // 174: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	177, // 175: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	178, // 176: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	179, // 177: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	180, // 178: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	181, // 179: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	182, // 180: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	183, // 181: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	184, // 182: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	43,  // 183: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	45,  // 184: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	48,  // 185: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	50,  // 186: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	55,  // 187: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	56,  // 188: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	58,  // 189: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	60,  // 190: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	61,  // 191: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	65,  // 192: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	67,  // 193: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	52,  // 194: gabion.v1.Metadata.ReportCutPaths:input_type -> gabion.v1.ReportCutPathsRequest
-	185, // 195: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	186, // 196: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	187, // 197: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	188, // 198: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	189, // 199: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	190, // 200: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	68,  // 201: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	70,  // 202: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	72,  // 203: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	191, // 204: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	192, // 205: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	193, // 206: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	95,  // 207: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	95,  // 208: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 209: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 210: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 211: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	95,  // 212: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	95,  // 213: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 214: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	95,  // 215: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
-	15,  // 216: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	95,  // 217: gabion.v1.Metadata.AssignVolume:output_type -> gabion.v1.Volume
-	95,  // 218: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
-	95,  // 219: gabion.v1.Metadata.RecordClaim:output_type -> gabion.v1.Volume
-	95,  // 220: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
-	194, // 221: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
-	95,  // 222: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
-	17,  // 223: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	95,  // 224: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	195, // 225: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	196, // 226: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	95,  // 227: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	95,  // 228: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	197, // 229: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 230: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 231: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 232: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	95,  // 233: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	198, // 234: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	199, // 235: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
-	200, // 236: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
-	201, // 237: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
-	27,  // 238: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	153, // 239: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 240: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 241: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 242: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 243: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	202, // 244: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
-	203, // 245: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
-	203, // 246: gabion.v1.Metadata.PermitStop:output_type -> gabion.v1.CheckStopResponse
-	107, // 247: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	204, // 248: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	205, // 249: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
-	107, // 250: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	106, // 251: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	106, // 252: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
-	206, // 253: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
-	207, // 254: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
-	208, // 255: gabion.v1.Metadata.RecordRepository:output_type -> gabion.v1.KnownRepository
-	209, // 256: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
-	210, // 257: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
-	211, // 258: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	212, // 259: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 260: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 261: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	117, // 262: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	213, // 263: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	214, // 264: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	215, // 265: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	216, // 266: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	217, // 267: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	218, // 268: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	219, // 269: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	219, // 270: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	220, // 271: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	221, // 272: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	222, // 273: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	223, // 274: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	223, // 275: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	224, // 276: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	225, // 277: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 278: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	47,  // 279: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	49,  // 280: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	51,  // 281: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	63,  // 282: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	57,  // 283: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	59,  // 284: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	63,  // 285: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	62,  // 286: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	66,  // 287: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	118, // 288: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.ExtentGroup
-	54,  // 289: gabion.v1.Metadata.ReportCutPaths:output_type -> gabion.v1.ReportCutPathsResponse
-	226, // 290: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	227, // 291: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	228, // 292: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	229, // 293: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	230, // 294: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	231, // 295: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	69,  // 296: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	71,  // 297: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	73,  // 298: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	232, // 299: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	233, // 300: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	234, // 301: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	207, // [207:302] is the sub-list for method output_type
-	112, // [112:207] is the sub-list for method input_type
-	112, // [112:112] is the sub-list for extension type_name
-	112, // [112:112] is the sub-list for extension extendee
-	0,   // [0:112] is the sub-list for field type_name
+	47,  // 58: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	81,  // 59: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	82,  // 60: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	83,  // 61: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	114, // 62: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	84,  // 63: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	85,  // 64: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	86,  // 65: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
+	115, // 66: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
+	87,  // 67: gabion.v1.ReportDisksRequest.disk_latencies:type_name -> gabion.v1.ReportDisksRequest.DiskLatenciesEntry
+	116, // 68: gabion.v1.ReportDisksRequest.volume_latencies:type_name -> gabion.v1.VolumeLatency
+	117, // 69: gabion.v1.ReportDisksRequest.waits:type_name -> gabion.v1.Wait
+	88,  // 70: gabion.v1.ReportDisksRequest.mtu_mismatches:type_name -> gabion.v1.ReportDisksRequest.MtuMismatchesEntry
+	46,  // 71: gabion.v1.ReportDisksRequest.missing_replicas:type_name -> gabion.v1.MissingReplica
+	89,  // 72: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	90,  // 73: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	91,  // 74: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
+	118, // 75: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	22,  // 76: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	54,  // 77: gabion.v1.ReportCutPathsRequest.volumes:type_name -> gabion.v1.CutPaths
+	1,   // 78: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	96,  // 79: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	98,  // 80: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	119, // 81: gabion.v1.VolumeMap.extent_groups:type_name -> gabion.v1.ExtentGroup
+	99,  // 82: gabion.v1.VolumeMap.replicas:type_name -> gabion.v1.Replica
+	97,  // 83: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	65,  // 84: gabion.v1.VolumeMap.pending_clones:type_name -> gabion.v1.PendingClone
+	100, // 85: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	96,  // 86: gabion.v1.PendingClone.volume:type_name -> gabion.v1.Volume
+	119, // 87: gabion.v1.PlaceRunsResponse.extent_groups:type_name -> gabion.v1.ExtentGroup
+	120, // 88: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	121, // 89: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	122, // 90: gabion.v1.ProposeRequest.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
+	123, // 91: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	124, // 92: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	125, // 93: gabion.v1.ProposeRequest.mark_out:type_name -> gabion.v1.MarkOut
+	126, // 94: gabion.v1.ProposeRequest.mark_in:type_name -> gabion.v1.MarkIn
+	127, // 95: gabion.v1.ProposeRequest.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
+	128, // 96: gabion.v1.ProposeRequest.take_clone:type_name -> gabion.v1.TakeClone
+	129, // 97: gabion.v1.ProposeRequest.finish_clone:type_name -> gabion.v1.FinishClone
+	130, // 98: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	131, // 99: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	92,  // 100: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	132, // 101: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
+	112, // 102: gabion.v1.ListDisksResponse.SpacesEntry.value:type_name -> gabion.v1.Space
+	103, // 103: gabion.v1.ListDisksResponse.LatenciesEntry.value:type_name -> gabion.v1.Latency
+	133, // 104: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	134, // 105: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	133, // 106: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	135, // 107: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	136, // 108: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	134, // 109: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	103, // 110: gabion.v1.ReportDisksRequest.DiskLatenciesEntry.value:type_name -> gabion.v1.Latency
+	137, // 111: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	101, // 112: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
+	2,   // 113: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 114: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	4,   // 115: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
+	7,   // 116: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	10,  // 117: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	12,  // 118: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	13,  // 119: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	14,  // 120: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	138, // 121: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
+	139, // 122: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
+	140, // 123: gabion.v1.Metadata.AssignVolume:input_type -> gabion.v1.AssignVolumeRequest
+	141, // 124: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
+	142, // 125: gabion.v1.Metadata.RecordClaim:input_type -> gabion.v1.RecordClaimRequest
+	143, // 126: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
+	144, // 127: gabion.v1.Metadata.ReserveSpace:input_type -> gabion.v1.ReserveSpaceRequest
+	145, // 128: gabion.v1.Metadata.ReleaseSnapshot:input_type -> gabion.v1.ReleaseSnapshotRequest
+	16,  // 129: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	18,  // 130: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	19,  // 131: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	146, // 132: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	147, // 133: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	148, // 134: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	149, // 135: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
+	20,  // 136: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	23,  // 137: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	25,  // 138: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	26,  // 139: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	150, // 140: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
+	151, // 141: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
+	152, // 142: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
+	153, // 143: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
+	154, // 144: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	28,  // 145: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	29,  // 146: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	35,  // 147: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	31,  // 148: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	33,  // 149: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	155, // 150: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
+	156, // 151: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
+	157, // 152: gabion.v1.Metadata.PermitStop:input_type -> gabion.v1.PermitStopRequest
+	158, // 153: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	159, // 154: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	160, // 155: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
+	161, // 156: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	162, // 157: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	163, // 158: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
+	164, // 159: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
+	165, // 160: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
+	166, // 161: gabion.v1.Metadata.RecordRepository:input_type -> gabion.v1.RecordRepositoryRequest
+	167, // 162: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
+	168, // 163: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
+	169, // 164: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	170, // 165: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 166: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 167: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 168: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	171, // 169: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	172, // 170: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	173, // 171: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	174, // 172: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	175, // 173: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	176, // 174: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	177, // 175: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	178, // 176: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	179, // 177: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	180, // 178: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	181, // 179: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	182, // 180: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	183, // 181: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	184, // 182: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	185, // 183: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 184: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 185: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	49,  // 186: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	51,  // 187: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	56,  // 188: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	57,  // 189: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	59,  // 190: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	61,  // 191: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	62,  // 192: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	66,  // 193: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	68,  // 194: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	53,  // 195: gabion.v1.Metadata.ReportCutPaths:input_type -> gabion.v1.ReportCutPathsRequest
+	186, // 196: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	187, // 197: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	188, // 198: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	189, // 199: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	190, // 200: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	191, // 201: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	69,  // 202: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	71,  // 203: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	73,  // 204: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	192, // 205: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	193, // 206: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	194, // 207: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	96,  // 208: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	96,  // 209: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 210: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 211: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 212: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	96,  // 213: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	96,  // 214: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 215: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	96,  // 216: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
+	15,  // 217: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	96,  // 218: gabion.v1.Metadata.AssignVolume:output_type -> gabion.v1.Volume
+	96,  // 219: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
+	96,  // 220: gabion.v1.Metadata.RecordClaim:output_type -> gabion.v1.Volume
+	96,  // 221: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
+	195, // 222: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
+	96,  // 223: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
+	17,  // 224: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	96,  // 225: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	196, // 226: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	197, // 227: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	96,  // 228: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	96,  // 229: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	198, // 230: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 231: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 232: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 233: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	96,  // 234: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	199, // 235: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	200, // 236: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	201, // 237: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	202, // 238: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 239: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	154, // 240: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 241: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 242: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 243: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 244: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	203, // 245: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
+	204, // 246: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
+	204, // 247: gabion.v1.Metadata.PermitStop:output_type -> gabion.v1.CheckStopResponse
+	108, // 248: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	205, // 249: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	206, // 250: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
+	108, // 251: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	107, // 252: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	107, // 253: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
+	207, // 254: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
+	208, // 255: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
+	209, // 256: gabion.v1.Metadata.RecordRepository:output_type -> gabion.v1.KnownRepository
+	210, // 257: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
+	211, // 258: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
+	212, // 259: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	213, // 260: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 261: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 262: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	118, // 263: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	214, // 264: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	215, // 265: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	216, // 266: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	217, // 267: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	218, // 268: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	219, // 269: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	220, // 270: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	220, // 271: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	221, // 272: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	222, // 273: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	223, // 274: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	224, // 275: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	224, // 276: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	225, // 277: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	226, // 278: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 279: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	48,  // 280: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	50,  // 281: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	52,  // 282: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	64,  // 283: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	58,  // 284: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	60,  // 285: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	64,  // 286: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	63,  // 287: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	67,  // 288: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	119, // 289: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.ExtentGroup
+	55,  // 290: gabion.v1.Metadata.ReportCutPaths:output_type -> gabion.v1.ReportCutPathsResponse
+	227, // 291: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	228, // 292: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	229, // 293: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	230, // 294: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	231, // 295: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	232, // 296: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	70,  // 297: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	72,  // 298: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	74,  // 299: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	233, // 300: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	234, // 301: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	235, // 302: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	208, // [208:303] is the sub-list for method output_type
+	113, // [113:208] is the sub-list for method input_type
+	113, // [113:113] is the sub-list for extension type_name
+	113, // [113:113] is the sub-list for extension extendee
+	0,   // [0:113] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -6202,8 +6278,8 @@ func file_metadata_proto_init() {
 	file_voters_proto_init()
 	file_metadata_proto_msgTypes[7].OneofWrappers = []any{}
 	file_metadata_proto_msgTypes[37].OneofWrappers = []any{}
-	file_metadata_proto_msgTypes[58].OneofWrappers = []any{}
-	file_metadata_proto_msgTypes[66].OneofWrappers = []any{
+	file_metadata_proto_msgTypes[59].OneofWrappers = []any{}
+	file_metadata_proto_msgTypes[67].OneofWrappers = []any{
 		(*ProposeRequest_Takeover)(nil),
 		(*ProposeRequest_CommitExtentGroups)(nil),
 		(*ProposeRequest_ConfirmSize)(nil),
@@ -6222,7 +6298,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   90,
+			NumMessages:   91,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -67,7 +67,7 @@ func (s *Service) newLeader() *leader.Leader {
 		ProcessAt: s.peers.processAt, HandOver: s.peers.askToHandOver,
 		DiffImages: s.peers.askToDiff, ListImages: s.peers.askToListImages,
 
-		Initialise: s.initialise, RollBack: s.rollBack, NewToken: newToken, PublishOutages: s.observer.meter.SetOutages,
+		Initialise: s.initialise, RollBack: s.rollBack, NewToken: newToken,
 		Revoke: func(ctx context.Context, vol *metapb.Volume, a *metapb.Attachment) error {
 			return s.detach(ctx, query.ID(vol.GetId()), vol.GetName(), []*metapb.Attachment{a})
 		},

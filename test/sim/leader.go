@@ -27,6 +27,7 @@ type leader struct {
 
 type diskReport struct {
 	available int64
+	failing   bool
 	used      map[string]int64 // by volume id
 }
 
@@ -57,13 +58,22 @@ func (c *controlPlane) hear(s *server) {
 		}
 		report := d.report()
 		disks = append(disks, report)
-		r := diskReport{available: report.Available, used: map[string]int64{}}
+		r := diskReport{available: report.Available, used: map[string]int64{}, failing: d.store.Reports()[0].Failure != ""}
 		for id := range volumesOf(c.state.View()) {
 			r.used[id.String()] = d.allocated(id)
 		}
 		c.leader.reported[d.id.String()] = r
 	}
-	c.leader.loops.Heartbeat(s.node, disks)
+	c.leader.loops.Heartbeat(s.node, disks, adapt.MissingReplicas(s.statuses()))
+}
+
+func (s *server) statuses() (all []core.VolumeStatus) {
+	for _, v := range s.volumes {
+		if v.core != nil { // it is still opening
+			all = append(all, v.core.Status())
+		}
+	}
+	return all
 }
 
 // observed returns the nodes and disks as the leader last heard of them.
@@ -77,7 +87,9 @@ func (c *controlPlane) observed() (out placement.Cluster) {
 	for _, d := range v.Disks() {
 		if r, ok := c.leader.reported[d.Id]; ok && d.State != metapb.Disk_FAILED {
 			d = proto.CloneOf(d)
-			d.Available = r.available
+			if d.Available = r.available; r.failing {
+				d.Impairment = metapb.Disk_FAILING
+			}
 		}
 		out.Disks = append(out.Disks, d)
 	}
@@ -95,6 +107,9 @@ func (c *controlPlane) plan() {
 	l := c.leader
 	if c.down || l.busy || c.now < c.manualUntil {
 		return
+	}
+	if c.rebuilds {
+		l.planner.Overdue = l.loops.Overdue()
 	}
 	if changes := l.planner.Plan(c.state.View(), c.observed(), c.now); changes != nil {
 		l.busy = true

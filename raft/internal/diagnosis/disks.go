@@ -113,6 +113,8 @@ func impairmentProblem(d *metapb.Disk) string {
 		return "it completes no writes"
 	case metapb.Disk_SLOW:
 		return "a small write takes more than a second"
+	case metapb.Disk_FAILING:
+		return d.GetErrors().GetFailure()
 	case metapb.Disk_UNREACHABLE:
 		return "the replica port of node " + d.GetNode() + " is unreachable"
 	case metapb.Disk_FLAPPING:
@@ -129,6 +131,8 @@ func (d *diagnoser) impairment(disk *metapb.Disk) *cause {
 		return d.ofDisk(diskHung, disk)
 	case metapb.Disk_SLOW:
 		return d.ofDisk(diskSlow, disk)
+	case metapb.Disk_FAILING:
+		return d.ofDisk(diskFailing, disk)
 	case metapb.Disk_UNREACHABLE:
 		return d.ofNode(portUnreachable, disk.GetNode())
 	case metapb.Disk_FLAPPING:
@@ -167,16 +171,20 @@ func (d *diagnoser) impairmentConditions(disks []*metapb.Disk) (list []*metapb.C
 	return list
 }
 
-// progressCondition returns the condition of a disk that is hung or slow, and nil for any other.
+// progressCondition returns the condition of a disk that is hung, slow or failing, and nil for any other.
 func (in *Input) progressCondition(d *metapb.Disk) *metapb.Condition {
-	severity, problem := metapb.Condition_ERROR, "Disk %s is hung: %s.%s"
-	if d.GetImpairment() == metapb.Disk_SLOW {
+	severity, problem, check := metapb.Condition_ERROR, "Disk %s is hung: %s.%s", "whether the file system is frozen"
+	switch d.GetImpairment() {
+	case metapb.Disk_HUNG:
+	case metapb.Disk_SLOW:
 		severity, problem = metapb.Condition_WARNING, "Disk %s is very slow: %s, although the disk is not busy.%s"
-	} else if d.GetImpairment() != metapb.Disk_HUNG {
+	case metapb.Disk_FAILING:
+		problem, check = "Disk %s keeps failing, and gets no new replicas: %s.%s", "the file system's inodes and permissions"
+	default:
 		return nil
 	}
-	return condition(severity, "disk "+d.GetId(), fmt.Sprintf(problem, metadata.DiskName(d), impairmentProblem(d), drive(d)),
-		"Check the kernel log and the device, and whether the file system is frozen. "+
+	return condition(severity, "disk "+d.GetId(), fmt.Sprintf(problem, metadata.DiskName(d), NameDisks(in.View, impairmentProblem(d)), drive(d)),
+		"Check the kernel log and the device, and "+check+". "+
 			"The disk returns to service automatically when it recovers. If it is broken, "+in.replacement(d)+".")
 }
 

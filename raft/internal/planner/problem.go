@@ -64,6 +64,8 @@ func (j *job) cause(p part) string {
 		what = fmt.Sprintf("has data with no replica in its rack %q", p.home)
 	case j.from.Lost:
 		what = "has a replica on lost disk " + j.from.Id
+	case j.reason == metapb.Move_REBUILD && !j.from.aboveHighWater():
+		what = "has a replica that does not catch up on disk " + j.from.Id
 	case j.reason == metapb.Move_REBUILD:
 		what = "has an out-of-sync replica on full disk " + j.from.Id
 	case j.reason == metapb.Move_DRAIN && !j.from.Drained:

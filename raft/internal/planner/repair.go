@@ -43,7 +43,7 @@ func (p part) needs() (needs []need) {
 // mustLeave returns why the volume's replica cannot stay on a disk, if it cannot.
 func (v *volume) mustLeave(d *disk) metapb.Move_Reason {
 	switch {
-	case d.Lost, d.reachable && d.aboveHighWater() && !v.live(d):
+	case d.Lost, slices.Contains(v.overdue, d), d.reachable && d.aboveHighWater() && !v.live(d):
 		return metapb.Move_REBUILD
 	case d.Drained, v.displacedFrom(d):
 		return metapb.Move_DRAIN

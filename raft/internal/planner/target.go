@@ -85,6 +85,7 @@ func (j *job) compare(a, b offer) int {
 	by := func(good func(offer) bool) int { return query.TrueFirst(good(a), good(b)) }
 	fill := func(o offer) float64 { return o.to.fraction(o.to.most() + o.size) }
 	return cmp.Or(
+		by(func(o offer) bool { return !slices.Contains(p.overdue, j.from) || o.to.Node != j.from.Node }), // the node may be at fault
 		by(func(o offer) bool { return p.spreads() && !p.inRack(o.to.rack, j.from) }),
 		by(func(o offer) bool { return o.to.rack == p.home && !p.inRack(p.home, j.from) }),
 		by(func(o offer) bool { return o.to.reflink && cmp.Or(j.from, p.disks[0]).reflink }),

@@ -22,6 +22,7 @@ type volume struct {
 	move     *metapb.Move      // stored
 	local    locality
 	stalls   []*disk
+	overdue  []*disk // its replicas there have not caught up in time
 	arrived  []*disk // whose reports may lack groups that have just moved there
 
 	transfer *transfer // active in this round
@@ -85,6 +86,11 @@ func (r *round) loadVolumes() {
 		f.loading = f.loading || v.Loading() && v.Standby().GetApplied() == nil
 		f.cloning = f.cloning || len(v.PendingClones) > 0
 		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v
+	}
+	for m := range r.Overdue {
+		if v, d := r.volumeByID[m.Volume], r.diskByID[m.Disk]; v != nil && d != nil && v.replica(d).GetState() == metapb.Replica_OUT {
+			v.overdue = append(v.overdue, d)
+		}
 	}
 	for _, s := range r.Stalled {
 		if v, d := r.volumeByID[s.Volume], r.diskByID[s.Disk]; v != nil && d != nil {
