@@ -34,6 +34,7 @@ var faults = []fault{
 	{"unreachable-leader", 62, (*run).blockInboundOfLeader},
 	{"no-outbound", 57, (*run).blockOutbound},
 	{"replica-port", 57, (*run).blockReplicaPort},
+	{"cut-path", 57, (*run).cutPath},
 	{"slow-link", 57, (*run).slowLink},
 	{"trickle", 50, (*run).trickle},
 	{"mtu", 40, (*run).dropLargeFrames},
