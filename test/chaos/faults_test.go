@@ -41,6 +41,8 @@ var faults = []fault{
 	{"hung-disk", 62, (*run).hangDisk},
 	{"slow-disk", 72, (*run).slowDisk},
 	{"busy-disk", 62, (*run).occupyDisks},
+	{"failing-range", 70, (*run).failRange},
+	{"refusing-disk", 70, (*run).refuseFiles},
 	{"full-data", 57, (*run).fillData},
 	{"hung-data", 57, (*run).hangData},
 	{"reverted-disk", 60, (*run).revertDisk},
