@@ -31,9 +31,7 @@ func ServeWorker() {
 	// A child inherits no memory lock. It does inherit the limit and the capabilities, which the parent
 	// has found sufficient.
 	if locksMemory(os.Getppid()) {
-		if err := unix.Mlockall(unix.MCL_CURRENT | unix.MCL_FUTURE | unix.MCL_ONFAULT); err != nil {
-			fmt.Println("its pages may be evicted under memory pressure: mlockall:", err)
-		}
+		_ = unix.Mlockall(unix.MCL_CURRENT | unix.MCL_FUTURE | unix.MCL_ONFAULT)
 	}
 	for {
 		call, conn := nextCall()

@@ -96,7 +96,6 @@ type (
 		Conditions       []Condition  `json:"conditions"`
 		Move             *Move        `json:"move,omitempty"`
 		Integrity        Integrity    `json:"integrity"`
-		AtLimit          string       `json:"at_limit,omitempty"` // the rate limit that it runs at
 
 		Preallocation *Preallocation `json:"preallocation,omitempty"`
 	}
@@ -218,7 +217,7 @@ func DetailsOf(r *metapb.GetVolumeResponse) Details {
 		Volume: VolumeOf(r.GetVolume()), AllocatedExtents: r.GetAllocatedExtents(), Integrity: integrityOf(r), Preallocation: PreallocationOf(r),
 		Attachments: All(AttachmentOf, r.GetAttachments()), ReplicaList: []Replica{}, Conditions: All(ConditionOf, r.GetConditions()),
 	}
-	d.Restorability, d.AtLimit = RestorabilityOf(r.GetRestorability()), r.GetAtLimit()
+	d.Restorability = RestorabilityOf(r.GetRestorability())
 	if g := r.GetGrant(); g.GetNode() != "" {
 		d.Primary = &Primary{g.GetNode(), g.GetGeneration(), g.GetOpened(), g.GetPinned()}
 	}

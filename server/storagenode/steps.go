@@ -159,11 +159,9 @@ func (s *Server) startNBD(context.Context) (err error) {
 	if !s.AllowLocalDevices && s.ImageMode() != image.Direct {
 		exports = localDeviceGuard{exports, s.disks.store.Reports, &s.disks.localDevices}
 	}
-	s.relay = relay.New(exports, s.primaryAddress, s.identity.trust.Policy(trust.Relay))
-	exports = watchedExports{s.relay, &s.stalls, s.relaysUnlimited}
-	exports = watchedExports{exports, &s.paths.stalls, s.relays}
+	exports = watchedExports{relay.New(exports, s.primaryAddress, s.identity.trust.Policy(trust.Relay)), &s.stalls, s.relaysUnlimited}
 	config := nbd.Config{
-		Exports: exports, Authorize: s.ownerGuard().check, Observe: s.observe, Log: s.log, Fault: s.Faults, Budget: s.budget,
+		Exports: s.guardOwners(exports), Observe: s.observe, Log: s.log, Fault: s.Faults, Budget: s.budget,
 		Guard: s.identity.guards[trust.NBD], RelayGuard: s.identity.guards[trust.Relay],
 	}
 	if s.nbd, err = nbd.New(config); err != nil {

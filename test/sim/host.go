@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -61,7 +60,6 @@ type disk struct {
 
 	rolledBack bool // it was restored from a backup, with data that no metadata knows of any more
 
-	sick      sickness
 	harm      harm
 	bytesRead int64   // without head.idx, whose reads extend far past its end
 	compared  int64   // blocks that repairs have inspected or digested
@@ -135,7 +133,7 @@ func (d *disk) hook(op vfstest.Op) error {
 	if op.Kind == "read" && op.Name != "head.idx" {
 		d.bytesRead += op.Length
 	}
-	err := cmp.Or(d.sick.meet(op), d.meetBadBlocks(op))
+	err := d.meetBadBlocks(op)
 	if err == nil {
 		err = d.meetRules(op)
 	}

@@ -51,8 +51,7 @@ type Op struct {
 	startTime  time.Duration // of a large request that measures the window, or unknown
 	startTick  int
 
-	age   age   // see waiting.go
-	delay delay // see delay.go
+	age age // see waiting.go
 
 	refusal   *refusal      // of the disk or placement that last had no room for it, or nil
 	refusedAt time.Duration // when it was first refused
@@ -164,7 +163,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	if op.kind = kindOf(r); op.kind.large() {
 		c.queues.timing++
 	}
-	op.age, op.delay, op.unbuffered, op.restarts = age{}, delay{}, false, false
+	op.age, op.unbuffered, op.restarts = age{}, false, false
 	if r.Op != block.OpWrite {
 		c.timed++
 	}

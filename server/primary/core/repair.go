@@ -3,7 +3,6 @@ package core
 import (
 	"errors"
 	"slices"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -27,15 +26,13 @@ type repair struct {
 	selectedFrom int64
 
 	// Each of these belongs to one kind.
-	old          *Replica          // kindPartial: the preferred source, with the content before the write
-	stale        []*Replica        // kindPartial: never sources, because they failed the write
-	resyncing    *Replica          // kindResync: the only target
-	life         uint64            // kindResync: the target's life
-	regions      block.DirtyExtent // kindResync: of the step that it is a piece of
-	rest         int64             // kindResync: the bytes of that step that follow
-	delays       *resync           // kindSources: the migration that waits for it, or nil
-	step         *scrubStep        // kindScrub
-	verification *verification     // kindDrop
+	old          *Replica      // kindPartial: the preferred source, with the content before the write
+	stale        []*Replica    // kindPartial: never sources, because they failed the write
+	resyncing    *Replica      // kindResync: the only target
+	life         uint64        // kindResync: the target's life
+	delays       *resync       // kindSources: the migration that waits for it, or nil
+	step         *scrubStep    // kindScrub
+	verification *verification // kindDrop
 
 	// For repairs that precede the deletion of a replica; see verify.go.
 	leaving *Replica // that replica
@@ -51,9 +48,8 @@ type repair struct {
 	again bool     // one failed
 	full  *Replica // an in-sync target that had no room
 
-	turn  block.DiskID // AskTurn.To, if the next attempt has waited for its turn; else zero
-	pace  Turn
-	began time.Duration // when its turn came
+	turn block.DiskID // AskTurn.To, if the next attempt has waited for its turn; else zero
+	pace Turn
 }
 
 // readOnly reports whether the repair has not had to change any data. It then is no mutation.
@@ -127,9 +123,6 @@ func (c *Core) examineRepair(op *Op) {
 		}
 	}
 	if len(work) == 0 {
-		if op.differs() { // a paused replica may have the other content
-			c.noteMissed(op.window)
-		}
 		c.windowRepaired(op)
 		return
 	}
@@ -138,7 +131,7 @@ func (c *Core) examineRepair(op *Op) {
 		op.first = c.sequence
 		c.mutating++
 	}
-	m.waits, m.again, m.full, op.startTick = len(work), false, nil, c.ticks
+	m.waits, m.again, m.full = len(work), false, nil
 	m.turn = block.DiskID{} // its turn covers one attempt
 	c.epochs.enter(op)
 	c.setState(op, opRepairing)
@@ -222,7 +215,6 @@ func (c *Core) repairAnswered(op *Op, from, to *Replica, copied int64, of *Repli
 	}
 	if op.first != 0 && m.kind != kindResync { // a resync only removes differences
 		c.expiry.writes.note(op.window, c.info.Size, len(c.replicas))
-		c.noteMissed(op.window)
 	}
 	c.epochs.begun[op.epoch%2]--
 	switch {
@@ -316,7 +308,7 @@ func (c *Core) repaired(op *Op) {
 		m.delays.running--
 	case m.kind == kindScrub && c.over == nil:
 		c.scrub.stepEnded(c, m)
-	case m.kind == kindResync && !m.obsolete() && c.over == nil:
-		c.pieceEnded(m)
+	case m.kind == kindResync && !m.obsolete():
+		m.resyncing.resync.compared(m.copied)
 	}
 }
