@@ -51,6 +51,7 @@ func startScraped(t *testing.T) *scraped {
 	c.at, c.victim = c.Servers[0], c.Servers[2]
 	c.leader(t)
 	c.service = api(t, c.at)
+	cli(t, c.at, "backup", "policy", "set", "--schedule", "none") // or each volume without a backup raises an alert
 	for _, s := range c.Servers {
 		c.targets = append(c.targets, fmt.Sprint("127.0.0.1:", s.Ports.HTTP))
 	}
@@ -194,7 +195,8 @@ func (c *scraped) lintMetrics(t *testing.T) {
 func (c *scraped) findNamedMetrics(t *testing.T) {
 	known := promData[[]string](t, c.prometheus, "label/__name__/values", nil)
 	known = append(known, "gabion_cluster") // a label
-	// Only a plugin with kernel devices or NFS, or a cluster with a standby or a slow volume, reports these.
+	// Only a plugin with kernel devices or NFS, or a cluster with a standby, a slow volume or a verified
+	// backup, reports these.
 	for metric, file := range map[string]string{
 		"device_health":              "csi/plugin/metrics.go",
 		"share_exporting":            "csi/share/health.go",
@@ -203,6 +205,8 @@ func (c *scraped) findNamedMetrics(t *testing.T) {
 		"volume_wait_seconds":        "server/storagenode/metrics_cluster.go",
 		"volume_standby_failing":     "server/storagenode/metrics_cluster.go",
 		"volume_standby_lag_seconds": "server/storagenode/metrics_cluster.go",
+
+		"volume_backup_verified_timestamp_seconds": "server/storagenode/metrics_cluster.go",
 	} {
 		if regexp.MustCompile(`(Gauge|Counter)\("` + metric + `"`).MatchString(sourceFile(t, file)) {
 			known = append(known, "gabion_"+metric)
