@@ -152,7 +152,7 @@ backups: setup-test build ## test backups, schedules, reverts, quorum recovery a
 monitoring: setup-test build ## test status, events, top, the support bundle, alerts and the dashboard on real servers
 	@$(TEST) -count=1 -parallel 3 -timeout 20m ./test/cluster -run '$(call tests_in,monitoring)'
 
-faults: setup-test build ## test hung, slow and reverted disks, flapping servers, and a full or hung --data
+faults: setup-test build ## test hung, slow, partly dead and reverted disks, flapping servers, and a full or hung --data
 	@$(TEST) -count=1 -parallel 4 -timeout 20m -v ./test/cluster -run '$(or $(SCENARIO),$(call tests_in,faults))'
 
 saturation: setup-test build ## overload the links and disks of real servers; LONG=1 for two minutes each
@@ -238,7 +238,7 @@ conformance: setup-test+vm+kube+conformance build ## run Kubernetes' external st
 	$(TEST) -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance -focus '$(SCENARIO)'
 
 sim: ## simulate random schedules; SEED=n replays one
-	$(TEST) -count=1 -timeout 2h ./test/sim -run '^TestRandom(NeverIdle|WriteSet|Backlogged|Stranded|Posted|TightMemory|Abandoned)?$$|^TestGroupWriteOrder$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
+	$(TEST) -count=1 -timeout 2h ./test/sim -run '^TestRandom(NeverIdle|WriteSet|Backlogged|Stranded|Posted|TightMemory|Abandoned|CutPath)?$$|^TestGroupWriteOrder$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
 
 soak: setup-test build ## run the tests that take hours or thousands of rounds
 	GABION_SOAK=1 $(TEST) -count=1 -timeout 6h -v -p 1 $(PROCESSES)

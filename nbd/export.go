@@ -174,7 +174,17 @@ func (n *negotiation) describe(name string) (block.Info, error) {
 	defer n.srv.unnamed(n.conn)
 	ctx, cancel := n.callContext()
 	defer cancel()
+	if err := n.authorize(ctx, name); err != nil {
+		return block.Info{}, err
+	}
 	return n.srv.cfg.Exports.Describe(ctx, name)
+}
+
+func (n *negotiation) authorize(ctx context.Context, name string) error {
+	if n.srv.cfg.Authorize == nil || !n.usesTLS() {
+		return nil
+	}
+	return n.srv.cfg.Authorize(ctx, name, n.TLSState())
 }
 
 // loggable returns the volume id in an export name. The rest may be a token and is never logged.
@@ -195,7 +205,11 @@ func (n *negotiation) open(name string) error {
 	}
 	n.srv.named(n.conn)
 	ctx, cancel := n.callContext()
-	dev, err := n.srv.cfg.Exports.Open(ctx, name, n.conn)
+	var dev block.Device
+	err := n.authorize(ctx, name)
+	if err == nil {
+		dev, err = n.srv.cfg.Exports.Open(ctx, name, n.conn)
+	}
 	cancel()
 	if err != nil {
 		n.srv.unnamed(n.conn)

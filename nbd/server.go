@@ -3,6 +3,7 @@ package nbd
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -40,6 +41,9 @@ type Config struct {
 	// Guard decides which TCP clients are served, and RelayGuard which peers may relay sessions.
 	// Set both or neither; the caller closes them. The default is to admit all and offer no TLS.
 	Guard, RelayGuard *socket.Guard
+	// Authorize returns why a TLS client may not open or describe an export. Its context and its errors
+	// are like those of Exports. The default is to allow all.
+	Authorize func(ctx context.Context, name string, client *tls.ConnectionState) error
 
 	MaxConnections int // default 4096
 	MaxHandshakes  int // half-open connections, default 256

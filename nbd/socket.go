@@ -25,7 +25,9 @@ func prepareSocket(nc net.Conn) (syscall.RawConn, error) {
 		return s.SyscallConn()
 	case *net.UnixConn:
 		if setSendBuffer(s, unix.SO_SNDBUFFORCE) != nil {
-			_ = setSendBuffer(s, unix.SO_SNDBUF) // as much as the system allows
+			if err := setSendBuffer(s, unix.SO_SNDBUF); err != nil { // as much as the system allows
+				return nil, err
+			}
 		}
 		return s.SyscallConn()
 	}

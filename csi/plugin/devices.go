@@ -153,7 +153,8 @@ func claimNode(state, name string) error {
 		return fmt.Errorf("%w: this machine's devices belong to node %s: use --node %s, or remove %s when `gabion csi` and `gabion attachd` are stopped and no volume is attached",
 			block.ErrPrecondition, has, has, f.Name())
 	}
-	if _, err := f.WriteAt([]byte(name+"\n"), 0); err != nil {
+	_, err = f.WriteAt([]byte(name+"\n"), 0)
+	if err = errors.Join(err, f.Sync()); err != nil {
 		return fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	}
 	return nil

@@ -30,12 +30,13 @@ func (c *Config) completeNFS() error {
 func (p *Plugin) openShares(context.Context) error {
 	dir := filepath.Join(p.State, "nfs")
 	if !p.NFS {
-		if n := len(share.Records(dir)); n > 0 {
+		records, err := share.Records(dir)
+		if n := len(records); n > 0 {
 			err := fmt.Errorf("%w: this node has mounted %d shared file systems, but --nfs is missing: restore the chart value nfs.enabled", block.ErrPrecondition, n)
 			p.misconfigured = errors.Join(p.misconfigured, err)
 			p.log.Error("their I/O waits", "err", err)
 		}
-		return nil
+		return err
 	}
 	gateway, err := daemon.ListenTCP(p.NFSAddress, int(p.NFSPort), "--nfs-port")
 	if err != nil {

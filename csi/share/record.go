@@ -3,6 +3,7 @@ package share
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"maps"
 	"math/rand/v2"
@@ -71,15 +72,17 @@ func (r record) save(dir string) error {
 }
 
 // Records returns the state files of the shared volumes that are staged with a state directory.
-func Records(dir string) []string {
-	entries, _ := os.ReadDir(dir) // a missing directory has none
-	var paths []string
+func Records(dir string) (paths []string, _ error) {
+	entries, err := os.ReadDir(dir)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return nil, fmt.Errorf("%w: listing the shared volumes of this node: %w", block.ErrUnavailable, err)
+	}
 	for _, e := range entries {
 		if filepath.Ext(e.Name()) == ".json" {
 			paths = append(paths, filepath.Join(dir, e.Name()))
 		}
 	}
-	return paths
+	return paths, nil
 }
 
 // parseRecord never quotes the file, which may hold a secret.

@@ -84,8 +84,12 @@ func Open(cfg Config) (*Service, error) {
 	if err != nil {
 		return nil, err
 	}
+	records, err := Records(cfg.StateDir)
+	if err != nil {
+		return nil, err
+	}
 	s := &Service{NodeServer: cfg.Block, cfg: cfg, key: key, wake: make(chan struct{}, 1), volumes: map[block.VolumeID]*volume{}}
-	for _, path := range Records(cfg.StateDir) {
+	for _, path := range records {
 		if err := s.adopt(path); err != nil {
 			cfg.Log.Error("cannot continue a shared volume; its I/O waits until the plugin restarts or the node reboots", "file", path, "err", err)
 		}

@@ -73,8 +73,10 @@ func Publish(f *os.File, content []byte, path string, rename func(from, to strin
 // copyAccess gives f the owner, the group and their permissions from the file at path, if any.
 func copyAccess(f *os.File, path string) error {
 	var old syscall.Stat_t
-	if syscall.Stat(path, &old) != nil {
+	if err := syscall.Stat(path, &old); errors.Is(err, fs.ErrNotExist) {
 		return nil
+	} else if err != nil {
+		return &fs.PathError{Op: "stat", Path: path, Err: err}
 	}
 	_ = f.Chown(int(old.Uid), -1) // only root can give a file away
 	if err := f.Chown(-1, int(old.Gid)); err != nil && old.Mode&0o060 != 0 {

@@ -1,6 +1,7 @@
 package child
 
 import (
+	"bufio"
 	"errors"
 	"fmt"
 	"os"
@@ -76,7 +77,13 @@ func (w *worker) start() error {
 	if err != nil {
 		return errors.Join(err, ours.Close())
 	}
-	_, _, _ = p.Stdin.Close(), p.Stdout.Close(), w.control.Close()
+	_, _ = p.Stdin.Close(), w.control.Close()
+	go func() { // each line is a warning; it ends with the worker
+		defer p.Stdout.Close()
+		for lines := bufio.NewScanner(p.Stdout); lines.Scan(); {
+			w.warn(fmt.Errorf("%s: %s", workerName, lines.Text()))
+		}
+	}()
 	w.control = ours
 	w.pid.Store(int64(p.PID))
 	return nil

@@ -31,7 +31,9 @@ func ServeWorker() {
 	// A child inherits no memory lock. It does inherit the limit and the capabilities, which the parent
 	// has found sufficient.
 	if locksMemory(os.Getppid()) {
-		_ = unix.Mlockall(unix.MCL_CURRENT | unix.MCL_FUTURE | unix.MCL_ONFAULT)
+		if err := unix.Mlockall(unix.MCL_CURRENT | unix.MCL_FUTURE | unix.MCL_ONFAULT); err != nil {
+			fmt.Println("its pages may be evicted under memory pressure: mlockall:", err)
+		}
 	}
 	for {
 		call, conn := nextCall()

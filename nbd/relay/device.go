@@ -76,7 +76,6 @@ func newDevice(conn *upstream, s block.Stream, info block.Info, look func(contex
 	if d.watched {
 		w.d, in = d, w
 	}
-	_ = conn.tcp.SetLinger(0) // discard unsent requests on close
 	d.replies = replies{d: d, in: bufio.NewReaderSize(in, replyBuffer)}
 	go d.run()
 	return d

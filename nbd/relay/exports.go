@@ -78,6 +78,13 @@ func (e *Exports) Open(ctx context.Context, name string, s block.Stream) (block.
 	}
 }
 
+// Reaches reports whether the server at an address greets a new connection before ctx ends, or shows
+// another sign of life to a relay meanwhile. A full link can lose the first, but not both.
+func (e *Exports) Reaches(ctx context.Context, address string) bool {
+	began := time.Now()
+	return alive.Greet(ctx, address) == nil || e.servers.HeardSince(address, began)
+}
+
 // ended reports whether ctx is cancelled or past its deadline. A dial can notice the deadline
 // before ctx.Err does.
 func ended(ctx context.Context) bool {
@@ -187,6 +194,9 @@ func (o *opening) relay(ctx context.Context, address string) (block.Device, erro
 	default:
 		w = &watchdog{servers: servers, address: address, replaced: o.replaced(address)}
 		err = socket.LimitDelivery(conn.tcp, 0) // TCP would also give up on a primary that only reads late
+	}
+	if err == nil {
+		err = conn.tcp.SetLinger(0) // a close must discard the unsent requests
 	}
 	if err != nil {
 		conn.close()

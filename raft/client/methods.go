@@ -88,6 +88,7 @@ var kinds = map[string]kind{
 	metapb.Metadata_ChangeDisk_FullMethodName:         keyed,
 	metapb.Metadata_Cordon_FullMethodName:             keyed,
 	metapb.Metadata_ConfigureRebalance_FullMethodName: keyed,
+	metapb.Metadata_ReportCutPaths_FullMethodName:     keyed,
 	metapb.Metadata_ReportFull_FullMethodName:         keyed,
 	metapb.Metadata_ScrubVolume_FullMethodName:        keyed, // a repeated call joins the scrub
 	metapb.Metadata_ReportScrub_FullMethodName:        keyed,

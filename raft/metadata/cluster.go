@@ -186,10 +186,11 @@ func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error 
 	if known && proto.Equal(old.Disk, next) {
 		return nil
 	}
-	d.setDisk(id, next)
 	if old.GetLocation() == nil && next.Location != nil { // a disk that was only renamed replaces none
+		d.inheritType(next, known)
 		d.endSwapsAt(next)
 	}
+	d.setDisk(id, next)
 	if !known || old.State != next.State || old.Node != next.Node || old.Lost && !next.Lost {
 		d.emitDisk(next)
 	} else if d.rules.plansMoves() && filled(old.Disk) && !filled(next) { // wakes the primaries that wait for room
@@ -200,6 +201,22 @@ func (d *draft) storeDisk(id block.DiskID, next *metapb.Disk, moved bool) error 
 		d.emit(&metapb.Event{Type: DiskOnline, Node: next.Node, DiskId: next.Id}, "disk %s at %q of node %q is reachable again", next.Id, next.Path, next.Node)
 	}
 	return nil
+}
+
+// inheritType gives a new disk the assigned type of the last one in its place; see "Disk types" in
+// NODES.md. added says that a command has announced the disk.
+func (d *draft) inheritType(successor *metapb.Disk, added bool) {
+	if successor.AssignedType != "" || !d.rules.inheritsDiskTypes() {
+		return
+	}
+	for _, id := range slices.Backward(d.numbered) {
+		if old := d.Disk(id); old.GetId() != successor.Id && successor.TookPlaceOf(old) {
+			if old.ReportedType == successor.ReportedType && (!old.Removed || old.Swapping && !added) {
+				successor.AssignedType = old.AssignedType
+			}
+			return
+		}
+	}
 }
 
 // endSwapsAt ends the wait of the removed disks whose place a new disk has taken.

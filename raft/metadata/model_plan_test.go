@@ -115,7 +115,7 @@ func (m *model) plan(e *metapb.VolumeMove) error {
 	return nil
 }
 
-func (m *model) setPolicy(c *metapb.SetPolicy) error {
+func (m *model) setPolicy(c *metapb.SetPolicy, level uint32) error {
 	v := m.volumes[c.VolumeId]
 	if c.Changes.Checksums != nil {
 		v.setChecksums(*c.Changes.Checksums)
@@ -124,7 +124,7 @@ func (m *model) setPolicy(c *metapb.SetPolicy) error {
 	if wider := *v; c.Changes.Replicas > v.replicas {
 		wider.replicas = c.Changes.Replicas
 		delete(m.volumes, c.VolumeId)
-		err := m.provision(&wider)
+		err := m.provision(&wider, level)
 		if m.volumes[c.VolumeId] = v; err != nil {
 			return err
 		}

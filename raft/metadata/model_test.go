@@ -140,7 +140,7 @@ func (m *model) apply(c *metapb.Command) error {
 	case *metapb.Command_RecordOutage:
 		return m.recordOutage(k.RecordOutage)
 	case *metapb.Command_SetPolicy:
-		return m.setPolicy(k.SetPolicy)
+		return m.setPolicy(k.SetPolicy, c.Level)
 	case *metapb.Command_SetRebalance:
 		m.paused = k.SetRebalance.GetPaused()
 		return nil
@@ -317,7 +317,7 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	if level >= 9 {
 		v.ancestor = m.family(c.Source)
 	}
-	if err := m.provision(v); err != nil && !v.snapshot { // a snapshot takes what its source has
+	if err := m.provision(v, level); err != nil && !v.snapshot { // a snapshot takes what its source has
 		return err
 	}
 	v.load.origin = c.Load.GetOrigin()
@@ -334,7 +334,7 @@ func (m *model) create(c *metapb.CreateVolume, level uint32) error {
 	return nil
 }
 
-func (m *model) provision(v *modelVolume) error {
+func (m *model) provision(v *modelVolume, level uint32) error {
 	var usable, online int
 	racks := []string{""}
 	switch {
@@ -350,7 +350,7 @@ func (m *model) provision(v *modelVolume) error {
 	switch {
 	case usable < int(v.replicas) && v.pin() == "":
 		return block.ErrPrecondition
-	case online < int(v.replicas) || !v.snapshot && !m.fits(m.capacityByNode(), v, v.wanted):
+	case usable < int(v.replicas) || level < 13 && online < int(v.replicas) || !v.snapshot && !m.fits(m.capacityByNode(), v, v.wanted):
 		return block.ErrNoSpace
 	}
 	return nil

@@ -70,7 +70,7 @@ func (d *draft) checkPolicy(v *volume, wanted *metapb.Policy) error {
 	if v.Snapshot {
 		size = 0
 	}
-	return d.placementView().CheckCreate(others.ProvisionedSizes(), wanted, pinnedTo(wanted, v.Rack), size)
+	return d.checkCreate(others.ProvisionedSizes(), wanted, pinnedTo(wanted, v.Rack), size)
 }
 
 // want stores a volume's wanted policy, and puts in effect what needs no work of its primary.

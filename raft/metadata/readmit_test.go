@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -86,6 +87,44 @@ func TestReadmissionLosesDisks(t *testing.T) {
 		}
 		if next := readmissionAfter(before.Readmission).Stage; next != row.next || d.Disk(d3).Lost != row.lost || !slices.Equal(events, row.events) {
 			t.Errorf("%+v: got the stage %v, the disk {%v} and the events %v", row, next, d.Disk(d3), events)
+		}
+	}
+}
+
+// A new disk appears at /new of node n3, where an old one of type "gold" was.
+func TestSuccessorInheritsTheType(t *testing.T) {
+	v := newRevertLab(t).View()
+	for _, row := range []struct {
+		name  string
+		edit  func(old, successor *metapb.Disk)
+		added *metapb.AddDisk
+		level rules
+		want  string
+	}{
+		{name: "after a readmission", want: "gold"},
+		{name: "with disk add", added: &metapb.AddDisk{}, want: "gold"},
+		{name: "in a swap", edit: func(old, _ *metapb.Disk) { old.Removed, old.Swapping = true, true }, want: "gold"},
+		{name: "with a type of its own", added: &metapb.AddDisk{Type: "bronze"}, want: "bronze"},
+		{name: "with disk replace --type auto", edit: func(old, _ *metapb.Disk) { old.Removed, old.Swapping = true, true }, added: &metapb.AddDisk{}},
+		{name: "after a removal", edit: func(old, _ *metapb.Disk) { old.Removed = true }},
+		{name: "other hardware", edit: func(_, successor *metapb.Disk) { successor.ReportedType = "hdd" }},
+		{name: "another place", edit: func(_, successor *metapb.Disk) { successor.Path = "/other" }},
+		{name: "another node", edit: func(old, _ *metapb.Disk) { old.Location.Node = "n2" }},
+		{name: "at level 12", level: 12},
+	} {
+		d := &draft{View: *v, rules: cmp.Or(row.level, Level)}
+		old := &metapb.Disk{Id: id("d8"), Path: "/new", State: metapb.Disk_FAILED, AssignedType: "gold", Location: &metapb.DiskLocation{Node: "n3"}}
+		successor := &metapb.Disk{Id: id("d9"), Path: "/new", State: metapb.Disk_ONLINE, Location: &metapb.DiskLocation{Node: "n3"}}
+		if row.edit != nil {
+			row.edit(old, successor)
+		}
+		d.setDisk(testkit.Must(parseDisk(old.Id)), old)
+		if row.added != nil {
+			testkit.Check(t, d.addDisk(&metapb.AddDisk{DiskId: successor.Id, Node: "n3", Path: "/new", Type: row.added.Type}))
+		}
+		testkit.Check(t, d.putDisks(&metapb.PutDisks{Node: "n3", Disks: []*metapb.Disk{successor}}))
+		if got := d.Disk(testkit.Must(parseDisk(successor.Id))).AssignedType; got != row.want {
+			t.Errorf("%s: the type is %q, want %q", row.name, got, row.want)
 		}
 	}
 }

@@ -1,5 +1,15 @@
 package metadata
 
+import (
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
 // This file has every rule that depends on a level. A clean stop takes no
 // snapshot, so a server may replay entries of any release. Servers replay different ranges of the
 // log, and agree only if each entry keeps the effect that it had in its release. That includes its
@@ -75,6 +85,31 @@ func (r rules) reclaimsSnapshots() bool { return r >= 12 }
 
 // archivesDoubtAsLoss: the archive keeps BlocksUnverified with the losses.
 func (r rules) archivesDoubtAsLoss() bool { return r >= 13 }
+
+// keepsCrossCertificates: the end of a CA rotation keeps its cross-certificate for NBD clients.
+func (r rules) keepsCrossCertificates() bool { return r >= 13 }
+
+// inheritsDiskTypes: a disk that takes the place of another gets its assigned type.
+func (r rules) inheritsDiskTypes() bool { return r >= 13 }
+
+// checkCreate checks that a new volume fits. Before level 13, each replica also needed a node with a
+// disk that was not full.
+func (d *draft) checkCreate(provisioned placement.Provisioned, p *metapb.Policy, rack string, size int64) error {
+	c := d.placementView()
+	if err := c.CheckCreate(provisioned, p, rack, size); err != nil || d.rules >= 13 {
+		return err
+	}
+	for i, disk := range c.Disks {
+		if disk.State == metapb.Disk_FULL {
+			c.Disks[i] = proto.CloneOf(disk)
+			c.Disks[i].Drained = true
+		}
+	}
+	if c.CheckCreate(provisioned, p, rack, 0) != nil {
+		return fmt.Errorf("%w: too few nodes have a disk that is not full: try again, or add disks or delete data", block.ErrNoSpace)
+	}
+	return nil
+}
 
 // raise raises the state's level to the command's, and migrates an older state. Only
 // a command that changes the state may call it, because a voter of 0.5.0 does not raise its level

@@ -55,7 +55,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume, group *metapb.SnapshotGroup
 		}
 	}
 	if !v.Snapshot {
-		if err := d.placementView().CheckCreate(d.ProvisionedSizes(), v.Policy, pinnedTo(v.Policy, v.Rack), v.Size); err != nil {
+		if err := d.checkCreate(d.ProvisionedSizes(), v.Policy, pinnedTo(v.Policy, v.Rack), v.Size); err != nil {
 			return nil, fmt.Errorf("volume %q: %w", v.Name, err)
 		}
 	}

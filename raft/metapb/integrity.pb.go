@@ -395,6 +395,7 @@ type DiskErrors struct {
 	CorruptBlocks uint64                 `protobuf:"varint,1,opt,name=corrupt_blocks,json=corruptBlocks,proto3" json:"corrupt_blocks,omitempty"` // that did not match their checksum
 	DamagedPages  uint64                 `protobuf:"varint,2,opt,name=damaged_pages,json=damagedPages,proto3" json:"damaged_pages,omitempty"`    // of checksum files
 	ReadErrors    uint64                 `protobuf:"varint,3,opt,name=read_errors,json=readErrors,proto3" json:"read_errors,omitempty"`
+	Failure       string                 `protobuf:"bytes,4,opt,name=failure,proto3" json:"failure,omitempty"` // its latest error, while it keeps failing or refusing replicas
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -448,6 +449,13 @@ func (x *DiskErrors) GetReadErrors() uint64 {
 		return x.ReadErrors
 	}
 	return 0
+}
+
+func (x *DiskErrors) GetFailure() string {
+	if x != nil {
+		return x.Failure
+	}
+	return ""
 }
 
 // A disk's history of corruption.
@@ -980,13 +988,14 @@ const file_integrity_proto_rawDesc = "" +
 	"\x06Damage\x12\x19\n" +
 	"\bfound_at\x18\x01 \x01(\x03R\afoundAt\x12\x14\n" +
 	"\x05scrub\x18\x02 \x01(\x04R\x05scrub\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\"y\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"\x93\x01\n" +
 	"\n" +
 	"DiskErrors\x12%\n" +
 	"\x0ecorrupt_blocks\x18\x01 \x01(\x04R\rcorruptBlocks\x12#\n" +
 	"\rdamaged_pages\x18\x02 \x01(\x04R\fdamagedPages\x12\x1f\n" +
 	"\vread_errors\x18\x03 \x01(\x04R\n" +
-	"readErrors\"\x8d\x01\n" +
+	"readErrors\x12\x18\n" +
+	"\afailure\x18\x04 \x01(\tR\afailure\"\x8d\x01\n" +
 	"\n" +
 	"Corruption\x12\x1c\n" +
 	"\tincidents\x18\x01 \x03(\x03R\tincidents\x12\x18\n" +

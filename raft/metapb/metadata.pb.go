@@ -125,7 +125,7 @@ func (x LookupVolumeResponse_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LookupVolumeResponse_State.Descriptor instead.
 func (LookupVolumeResponse_State) EnumDescriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{57, 0}
+	return file_metadata_proto_rawDescGZIP(), []int{61, 0}
 }
 
 type CreateVolumeRequest struct {
@@ -526,6 +526,7 @@ type GetVolumeResponse struct {
 	Checksums        bool                   `protobuf:"varint,9,opt,name=checksums,proto3" json:"checksums,omitempty"`         // as in VolumeMap
 	Preallocation    *Preallocation         `protobuf:"bytes,10,opt,name=preallocation,proto3" json:"preallocation,omitempty"` // of all replicas together; absent for a thin volume
 	Restorability    *Restorability         `protobuf:"bytes,11,opt,name=restorability,proto3" json:"restorability,omitempty"`
+	AtLimit          string                 `protobuf:"bytes,12,opt,name=at_limit,json=atLimit,proto3" json:"at_limit,omitempty"` // as in VolumeTraffic
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -635,6 +636,13 @@ func (x *GetVolumeResponse) GetRestorability() *Restorability {
 		return x.Restorability
 	}
 	return nil
+}
+
+func (x *GetVolumeResponse) GetAtLimit() string {
+	if x != nil {
+		return x.AtLimit
+	}
+	return ""
 }
 
 // The location of a replica's disk. All fields are empty if no node has the disk.
@@ -3039,10 +3047,11 @@ type ReportDisksRequest struct {
 	Waits           []*Wait                  `protobuf:"bytes,33,rep,name=waits,proto3" json:"waits,omitempty"`                                                                                                                // the longest, if too many
 	// The nodes that fail in replica_ports because only small packets pass, and the MTU that this
 	// server uses towards each.
-	MtuMismatches map[string]uint32 `protobuf:"bytes,34,rep,name=mtu_mismatches,json=mtuMismatches,proto3" json:"mtu_mismatches,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	SentAt        int64             `protobuf:"varint,40,opt,name=sent_at,json=sentAt,proto3" json:"sent_at,omitempty"` // by the server's clock
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MtuMismatches   map[string]uint32 `protobuf:"bytes,34,rep,name=mtu_mismatches,json=mtuMismatches,proto3" json:"mtu_mismatches,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	SentAt          int64             `protobuf:"varint,40,opt,name=sent_at,json=sentAt,proto3" json:"sent_at,omitempty"`                           // by the server's clock
+	MissingReplicas []*MissingReplica `protobuf:"bytes,41,rep,name=missing_replicas,json=missingReplicas,proto3" json:"missing_replicas,omitempty"` // of its primaries; some, if too many
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ReportDisksRequest) Reset() {
@@ -3243,6 +3252,74 @@ func (x *ReportDisksRequest) GetSentAt() int64 {
 	return 0
 }
 
+func (x *ReportDisksRequest) GetMissingReplicas() []*MissingReplica {
+	if x != nil {
+		return x.MissingReplicas
+	}
+	return nil
+}
+
+// A replica that is out, as its primary sees it.
+type MissingReplica struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	DiskId        string                 `protobuf:"bytes,2,opt,name=disk_id,json=diskId,proto3" json:"disk_id,omitempty"`
+	Left          int64                  `protobuf:"varint,3,opt,name=left,proto3" json:"left,omitempty"` // bytes that its resync has yet to compare; 0 if none is comparing
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MissingReplica) Reset() {
+	*x = MissingReplica{}
+	mi := &file_metadata_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MissingReplica) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MissingReplica) ProtoMessage() {}
+
+func (x *MissingReplica) ProtoReflect() protoreflect.Message {
+	mi := &file_metadata_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MissingReplica.ProtoReflect.Descriptor instead.
+func (*MissingReplica) Descriptor() ([]byte, []int) {
+	return file_metadata_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *MissingReplica) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *MissingReplica) GetDiskId() string {
+	if x != nil {
+		return x.DiskId
+	}
+	return ""
+}
+
+func (x *MissingReplica) GetLeft() int64 {
+	if x != nil {
+		return x.Left
+	}
+	return 0
+}
+
 // The space used by the replicas on a disk.
 type DiskContent struct {
 	state          protoimpl.MessageState    `protogen:"open.v1"`
@@ -3256,7 +3333,7 @@ type DiskContent struct {
 
 func (x *DiskContent) Reset() {
 	*x = DiskContent{}
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3268,7 +3345,7 @@ func (x *DiskContent) String() string {
 func (*DiskContent) ProtoMessage() {}
 
 func (x *DiskContent) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[44]
+	mi := &file_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3281,7 +3358,7 @@ func (x *DiskContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskContent.ProtoReflect.Descriptor instead.
 func (*DiskContent) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{44}
+	return file_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DiskContent) GetDiskId() string {
@@ -3322,7 +3399,7 @@ type ReportDisksResponse struct {
 
 func (x *ReportDisksResponse) Reset() {
 	*x = ReportDisksResponse{}
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3334,7 +3411,7 @@ func (x *ReportDisksResponse) String() string {
 func (*ReportDisksResponse) ProtoMessage() {}
 
 func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[45]
+	mi := &file_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3347,7 +3424,7 @@ func (x *ReportDisksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDisksResponse.ProtoReflect.Descriptor instead.
 func (*ReportDisksResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{45}
+	return file_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReportDisksResponse) GetUsageVersion() uint64 {
@@ -3373,7 +3450,7 @@ type ReportEventRequest struct {
 
 func (x *ReportEventRequest) Reset() {
 	*x = ReportEventRequest{}
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3385,7 +3462,7 @@ func (x *ReportEventRequest) String() string {
 func (*ReportEventRequest) ProtoMessage() {}
 
 func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[46]
+	mi := &file_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3398,7 +3475,7 @@ func (x *ReportEventRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventRequest.ProtoReflect.Descriptor instead.
 func (*ReportEventRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{46}
+	return file_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ReportEventRequest) GetEvent() *Event {
@@ -3416,7 +3493,7 @@ type ReportEventResponse struct {
 
 func (x *ReportEventResponse) Reset() {
 	*x = ReportEventResponse{}
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3428,7 +3505,7 @@ func (x *ReportEventResponse) String() string {
 func (*ReportEventResponse) ProtoMessage() {}
 
 func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[47]
+	mi := &file_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3441,7 +3518,7 @@ func (x *ReportEventResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportEventResponse.ProtoReflect.Descriptor instead.
 func (*ReportEventResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{47}
+	return file_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 type GetPrimaryRequest struct {
@@ -3454,7 +3531,7 @@ type GetPrimaryRequest struct {
 
 func (x *GetPrimaryRequest) Reset() {
 	*x = GetPrimaryRequest{}
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3466,7 +3543,7 @@ func (x *GetPrimaryRequest) String() string {
 func (*GetPrimaryRequest) ProtoMessage() {}
 
 func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[48]
+	mi := &file_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3479,7 +3556,7 @@ func (x *GetPrimaryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryRequest.ProtoReflect.Descriptor instead.
 func (*GetPrimaryRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{48}
+	return file_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *GetPrimaryRequest) GetVolumeId() string {
@@ -3505,7 +3582,7 @@ type GetPrimaryResponse struct {
 
 func (x *GetPrimaryResponse) Reset() {
 	*x = GetPrimaryResponse{}
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3517,7 +3594,7 @@ func (x *GetPrimaryResponse) String() string {
 func (*GetPrimaryResponse) ProtoMessage() {}
 
 func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[49]
+	mi := &file_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3530,7 +3607,7 @@ func (x *GetPrimaryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPrimaryResponse.ProtoReflect.Descriptor instead.
 func (*GetPrimaryResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{49}
+	return file_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *GetPrimaryResponse) GetPrimary() *Endpoint {
@@ -3538,6 +3615,155 @@ func (x *GetPrimaryResponse) GetPrimary() *Endpoint {
 		return x.Primary
 	}
 	return nil
+}
+
+type ReportCutPathsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Volumes       []*CutPaths            `protobuf:"bytes,2,rep,name=volumes,proto3" json:"volumes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportCutPathsRequest) Reset() {
+	*x = ReportCutPathsRequest{}
+	mi := &file_metadata_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportCutPathsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportCutPathsRequest) ProtoMessage() {}
+
+func (x *ReportCutPathsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_metadata_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportCutPathsRequest.ProtoReflect.Descriptor instead.
+func (*ReportCutPathsRequest) Descriptor() ([]byte, []int) {
+	return file_metadata_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *ReportCutPathsRequest) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *ReportCutPathsRequest) GetVolumes() []*CutPaths {
+	if x != nil {
+		return x.Volumes
+	}
+	return nil
+}
+
+// The nodes that cannot serve the clients that a volume has at one server.
+type CutPaths struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	Nodes         []string               `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Waiting       bool                   `protobuf:"varint,3,opt,name=waiting,proto3" json:"waiting,omitempty"` // the clients have had no answer for as long as it takes to find a cut path
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CutPaths) Reset() {
+	*x = CutPaths{}
+	mi := &file_metadata_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CutPaths) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CutPaths) ProtoMessage() {}
+
+func (x *CutPaths) ProtoReflect() protoreflect.Message {
+	mi := &file_metadata_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CutPaths.ProtoReflect.Descriptor instead.
+func (*CutPaths) Descriptor() ([]byte, []int) {
+	return file_metadata_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *CutPaths) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *CutPaths) GetNodes() []string {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *CutPaths) GetWaiting() bool {
+	if x != nil {
+		return x.Waiting
+	}
+	return false
+}
+
+type ReportCutPathsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportCutPathsResponse) Reset() {
+	*x = ReportCutPathsResponse{}
+	mi := &file_metadata_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportCutPathsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportCutPathsResponse) ProtoMessage() {}
+
+func (x *ReportCutPathsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_metadata_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportCutPathsResponse.ProtoReflect.Descriptor instead.
+func (*ReportCutPathsResponse) Descriptor() ([]byte, []int) {
+	return file_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 type GrantRequest struct {
@@ -3551,7 +3777,7 @@ type GrantRequest struct {
 
 func (x *GrantRequest) Reset() {
 	*x = GrantRequest{}
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3563,7 +3789,7 @@ func (x *GrantRequest) String() string {
 func (*GrantRequest) ProtoMessage() {}
 
 func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[50]
+	mi := &file_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3576,7 +3802,7 @@ func (x *GrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
 func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{50}
+	return file_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *GrantRequest) GetVolumeId() string {
@@ -3613,7 +3839,7 @@ type ResignRequest struct {
 
 func (x *ResignRequest) Reset() {
 	*x = ResignRequest{}
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3625,7 +3851,7 @@ func (x *ResignRequest) String() string {
 func (*ResignRequest) ProtoMessage() {}
 
 func (x *ResignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[51]
+	mi := &file_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3638,7 +3864,7 @@ func (x *ResignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignRequest.ProtoReflect.Descriptor instead.
 func (*ResignRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{51}
+	return file_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ResignRequest) GetVolumeId() string {
@@ -3685,7 +3911,7 @@ type ResignResponse struct {
 
 func (x *ResignResponse) Reset() {
 	*x = ResignResponse{}
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3697,7 +3923,7 @@ func (x *ResignResponse) String() string {
 func (*ResignResponse) ProtoMessage() {}
 
 func (x *ResignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[52]
+	mi := &file_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3710,7 +3936,7 @@ func (x *ResignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResignResponse.ProtoReflect.Descriptor instead.
 func (*ResignResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{52}
+	return file_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ResignResponse) GetNode() string {
@@ -3732,7 +3958,7 @@ type HandOverRequest struct {
 
 func (x *HandOverRequest) Reset() {
 	*x = HandOverRequest{}
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3744,7 +3970,7 @@ func (x *HandOverRequest) String() string {
 func (*HandOverRequest) ProtoMessage() {}
 
 func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[53]
+	mi := &file_metadata_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3757,7 +3983,7 @@ func (x *HandOverRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverRequest.ProtoReflect.Descriptor instead.
 func (*HandOverRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{53}
+	return file_metadata_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *HandOverRequest) GetVolumeId() string {
@@ -3796,7 +4022,7 @@ type HandOverResponse struct {
 
 func (x *HandOverResponse) Reset() {
 	*x = HandOverResponse{}
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3808,7 +4034,7 @@ func (x *HandOverResponse) String() string {
 func (*HandOverResponse) ProtoMessage() {}
 
 func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[54]
+	mi := &file_metadata_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3821,7 +4047,7 @@ func (x *HandOverResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HandOverResponse.ProtoReflect.Descriptor instead.
 func (*HandOverResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{54}
+	return file_metadata_proto_rawDescGZIP(), []int{58}
 }
 
 type ReadMapRequest struct {
@@ -3834,7 +4060,7 @@ type ReadMapRequest struct {
 
 func (x *ReadMapRequest) Reset() {
 	*x = ReadMapRequest{}
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3846,7 +4072,7 @@ func (x *ReadMapRequest) String() string {
 func (*ReadMapRequest) ProtoMessage() {}
 
 func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[55]
+	mi := &file_metadata_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3859,7 +4085,7 @@ func (x *ReadMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadMapRequest.ProtoReflect.Descriptor instead.
 func (*ReadMapRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{55}
+	return file_metadata_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ReadMapRequest) GetVolumeId() string {
@@ -3885,7 +4111,7 @@ type LookupVolumeRequest struct {
 
 func (x *LookupVolumeRequest) Reset() {
 	*x = LookupVolumeRequest{}
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3897,7 +4123,7 @@ func (x *LookupVolumeRequest) String() string {
 func (*LookupVolumeRequest) ProtoMessage() {}
 
 func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[56]
+	mi := &file_metadata_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3910,7 +4136,7 @@ func (x *LookupVolumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeRequest.ProtoReflect.Descriptor instead.
 func (*LookupVolumeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{56}
+	return file_metadata_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *LookupVolumeRequest) GetVolumeId() string {
@@ -3931,7 +4157,7 @@ type LookupVolumeResponse struct {
 
 func (x *LookupVolumeResponse) Reset() {
 	*x = LookupVolumeResponse{}
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3943,7 +4169,7 @@ func (x *LookupVolumeResponse) String() string {
 func (*LookupVolumeResponse) ProtoMessage() {}
 
 func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[57]
+	mi := &file_metadata_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3956,7 +4182,7 @@ func (x *LookupVolumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookupVolumeResponse.ProtoReflect.Descriptor instead.
 func (*LookupVolumeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{57}
+	return file_metadata_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *LookupVolumeResponse) GetClusterId() string {
@@ -4000,7 +4226,7 @@ type VolumeMap struct {
 
 func (x *VolumeMap) Reset() {
 	*x = VolumeMap{}
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4012,7 +4238,7 @@ func (x *VolumeMap) String() string {
 func (*VolumeMap) ProtoMessage() {}
 
 func (x *VolumeMap) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[58]
+	mi := &file_metadata_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4025,7 +4251,7 @@ func (x *VolumeMap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VolumeMap.ProtoReflect.Descriptor instead.
 func (*VolumeMap) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{58}
+	return file_metadata_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *VolumeMap) GetIndex() uint64 {
@@ -4124,7 +4350,7 @@ type PendingClone struct {
 
 func (x *PendingClone) Reset() {
 	*x = PendingClone{}
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4136,7 +4362,7 @@ func (x *PendingClone) String() string {
 func (*PendingClone) ProtoMessage() {}
 
 func (x *PendingClone) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[59]
+	mi := &file_metadata_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4149,7 +4375,7 @@ func (x *PendingClone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PendingClone.ProtoReflect.Descriptor instead.
 func (*PendingClone) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{59}
+	return file_metadata_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *PendingClone) GetVolume() *Volume {
@@ -4184,7 +4410,7 @@ type PlaceRunsRequest struct {
 
 func (x *PlaceRunsRequest) Reset() {
 	*x = PlaceRunsRequest{}
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4196,7 +4422,7 @@ func (x *PlaceRunsRequest) String() string {
 func (*PlaceRunsRequest) ProtoMessage() {}
 
 func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[60]
+	mi := &file_metadata_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4209,7 +4435,7 @@ func (x *PlaceRunsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsRequest.ProtoReflect.Descriptor instead.
 func (*PlaceRunsRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{60}
+	return file_metadata_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *PlaceRunsRequest) GetVolumeId() string {
@@ -4242,7 +4468,7 @@ type PlaceRunsResponse struct {
 
 func (x *PlaceRunsResponse) Reset() {
 	*x = PlaceRunsResponse{}
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4254,7 +4480,7 @@ func (x *PlaceRunsResponse) String() string {
 func (*PlaceRunsResponse) ProtoMessage() {}
 
 func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[61]
+	mi := &file_metadata_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4267,7 +4493,7 @@ func (x *PlaceRunsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlaceRunsResponse.ProtoReflect.Descriptor instead.
 func (*PlaceRunsResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{61}
+	return file_metadata_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *PlaceRunsResponse) GetExtentGroups() []*ExtentGroup {
@@ -4288,7 +4514,7 @@ type ReplaceDiskRequest struct {
 
 func (x *ReplaceDiskRequest) Reset() {
 	*x = ReplaceDiskRequest{}
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4300,7 +4526,7 @@ func (x *ReplaceDiskRequest) String() string {
 func (*ReplaceDiskRequest) ProtoMessage() {}
 
 func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[62]
+	mi := &file_metadata_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4313,7 +4539,7 @@ func (x *ReplaceDiskRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceDiskRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceDiskRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{62}
+	return file_metadata_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ReplaceDiskRequest) GetVolumeId() string {
@@ -4360,7 +4586,7 @@ type ProposeRequest struct {
 
 func (x *ProposeRequest) Reset() {
 	*x = ProposeRequest{}
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4372,7 +4598,7 @@ func (x *ProposeRequest) String() string {
 func (*ProposeRequest) ProtoMessage() {}
 
 func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[63]
+	mi := &file_metadata_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4385,7 +4611,7 @@ func (x *ProposeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeRequest.ProtoReflect.Descriptor instead.
 func (*ProposeRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{63}
+	return file_metadata_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ProposeRequest) GetFence() *Fence {
@@ -4581,7 +4807,7 @@ type ProposeResponse struct {
 
 func (x *ProposeResponse) Reset() {
 	*x = ProposeResponse{}
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4593,7 +4819,7 @@ func (x *ProposeResponse) String() string {
 func (*ProposeResponse) ProtoMessage() {}
 
 func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[64]
+	mi := &file_metadata_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4606,7 +4832,7 @@ func (x *ProposeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProposeResponse.ProtoReflect.Descriptor instead.
 func (*ProposeResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{64}
+	return file_metadata_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ProposeResponse) GetIndex() uint64 {
@@ -4632,7 +4858,7 @@ type GetProgressRequest struct {
 
 func (x *GetProgressRequest) Reset() {
 	*x = GetProgressRequest{}
-	mi := &file_metadata_proto_msgTypes[65]
+	mi := &file_metadata_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4644,7 +4870,7 @@ func (x *GetProgressRequest) String() string {
 func (*GetProgressRequest) ProtoMessage() {}
 
 func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[65]
+	mi := &file_metadata_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4657,7 +4883,7 @@ func (x *GetProgressRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressRequest.ProtoReflect.Descriptor instead.
 func (*GetProgressRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{65}
+	return file_metadata_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *GetProgressRequest) GetNode() string {
@@ -4681,7 +4907,7 @@ type GetProgressResponse struct {
 
 func (x *GetProgressResponse) Reset() {
 	*x = GetProgressResponse{}
-	mi := &file_metadata_proto_msgTypes[66]
+	mi := &file_metadata_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4693,7 +4919,7 @@ func (x *GetProgressResponse) String() string {
 func (*GetProgressResponse) ProtoMessage() {}
 
 func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[66]
+	mi := &file_metadata_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4706,7 +4932,7 @@ func (x *GetProgressResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetProgressResponse.ProtoReflect.Descriptor instead.
 func (*GetProgressResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{66}
+	return file_metadata_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *GetProgressResponse) GetLastContact() int64 {
@@ -4764,7 +4990,7 @@ type LocateRequest struct {
 
 func (x *LocateRequest) Reset() {
 	*x = LocateRequest{}
-	mi := &file_metadata_proto_msgTypes[67]
+	mi := &file_metadata_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4776,7 +5002,7 @@ func (x *LocateRequest) String() string {
 func (*LocateRequest) ProtoMessage() {}
 
 func (x *LocateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[67]
+	mi := &file_metadata_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4789,7 +5015,7 @@ func (x *LocateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateRequest.ProtoReflect.Descriptor instead.
 func (*LocateRequest) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{67}
+	return file_metadata_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *LocateRequest) GetClusterId() string {
@@ -4837,7 +5063,7 @@ type LocateResponse struct {
 
 func (x *LocateResponse) Reset() {
 	*x = LocateResponse{}
-	mi := &file_metadata_proto_msgTypes[68]
+	mi := &file_metadata_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4849,7 +5075,7 @@ func (x *LocateResponse) String() string {
 func (*LocateResponse) ProtoMessage() {}
 
 func (x *LocateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_metadata_proto_msgTypes[68]
+	mi := &file_metadata_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4862,7 +5088,7 @@ func (x *LocateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateResponse.ProtoReflect.Descriptor instead.
 func (*LocateResponse) Descriptor() ([]byte, []int) {
-	return file_metadata_proto_rawDescGZIP(), []int{68}
+	return file_metadata_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LocateResponse) GetRaftAddresses() map[string]string {
@@ -4909,7 +5135,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10GetVolumeRequest\x12,\n" +
 	"\x06volume\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06volume\x12\x1d\n" +
 	"\n" +
-	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\x9f\x04\n" +
+	"or_deleted\x18\x02 \x01(\bR\torDeleted\"\xba\x04\n" +
 	"\x11GetVolumeResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x127\n" +
 	"\vattachments\x18\x02 \x03(\v2\x15.gabion.v1.AttachmentR\vattachments\x12&\n" +
@@ -4924,7 +5150,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\tchecksums\x18\t \x01(\bR\tchecksums\x12>\n" +
 	"\rpreallocation\x18\n" +
 	" \x01(\v2\x18.gabion.v1.PreallocationR\rpreallocation\x12>\n" +
-	"\rrestorability\x18\v \x01(\v2\x18.gabion.v1.RestorabilityR\rrestorability\"\xcd\x02\n" +
+	"\rrestorability\x18\v \x01(\v2\x18.gabion.v1.RestorabilityR\rrestorability\x12\x19\n" +
+	"\bat_limit\x18\f \x01(\tR\aatLimit\"\xcd\x02\n" +
 	"\x05Place\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04rack\x18\x02 \x01(\tR\x04rack\x12\x12\n" +
@@ -5138,7 +5365,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\xed\x0e\n" +
+	"extentSize\"\xb3\x0f\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -5169,7 +5396,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10volume_latencies\x18  \x03(\v2\x18.gabion.v1.VolumeLatencyR\x0fvolumeLatencies\x12%\n" +
 	"\x05waits\x18! \x03(\v2\x0f.gabion.v1.WaitR\x05waits\x12W\n" +
 	"\x0emtu_mismatches\x18\" \x03(\v20.gabion.v1.ReportDisksRequest.MtuMismatchesEntryR\rmtuMismatches\x12\x17\n" +
-	"\asent_at\x18( \x01(\x03R\x06sentAt\x1a?\n" +
+	"\asent_at\x18( \x01(\x03R\x06sentAt\x12D\n" +
+	"\x10missing_replicas\x18) \x03(\v2\x19.gabion.v1.MissingReplicaR\x0fmissingReplicas\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +
@@ -5193,7 +5421,11 @@ const file_metadata_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x12.gabion.v1.LatencyR\x05value:\x028\x01\x1a@\n" +
 	"\x12MtuMismatchesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xd8\x03\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"Z\n" +
+	"\x0eMissingReplica\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x17\n" +
+	"\adisk_id\x18\x02 \x01(\tR\x06diskId\x12\x12\n" +
+	"\x04left\x18\x03 \x01(\x03R\x04left\"\xd8\x03\n" +
 	"\vDiskContent\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x124\n" +
 	"\x04used\x18\x02 \x03(\v2 .gabion.v1.DiskContent.UsedEntryR\x04used\x12=\n" +
@@ -5219,7 +5451,15 @@ const file_metadata_proto_rawDesc = "" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\"C\n" +
 	"\x12GetPrimaryResponse\x12-\n" +
-	"\aprimary\x18\x01 \x01(\v2\x13.gabion.v1.EndpointR\aprimary\"Y\n" +
+	"\aprimary\x18\x01 \x01(\v2\x13.gabion.v1.EndpointR\aprimary\"Z\n" +
+	"\x15ReportCutPathsRequest\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12-\n" +
+	"\avolumes\x18\x02 \x03(\v2\x13.gabion.v1.CutPathsR\avolumes\"W\n" +
+	"\bCutPaths\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x14\n" +
+	"\x05nodes\x18\x02 \x03(\tR\x05nodes\x12\x18\n" +
+	"\awaiting\x18\x03 \x01(\bR\awaiting\"\x18\n" +
+	"\x16ReportCutPathsResponse\"Y\n" +
 	"\fGrantRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x18\n" +
@@ -5331,7 +5571,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xec5\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xc36\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12C\n" +
@@ -5423,7 +5663,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\aReadMap\x12\x19.gabion.v1.ReadMapRequest\x1a\x14.gabion.v1.VolumeMap\x12O\n" +
 	"\fLookupVolume\x12\x1e.gabion.v1.LookupVolumeRequest\x1a\x1f.gabion.v1.LookupVolumeResponse\x12F\n" +
 	"\tPlaceRuns\x12\x1b.gabion.v1.PlaceRunsRequest\x1a\x1c.gabion.v1.PlaceRunsResponse\x12D\n" +
-	"\vReplaceDisk\x12\x1d.gabion.v1.ReplaceDiskRequest\x1a\x16.gabion.v1.ExtentGroup\x12I\n" +
+	"\vReplaceDisk\x12\x1d.gabion.v1.ReplaceDiskRequest\x1a\x16.gabion.v1.ExtentGroup\x12U\n" +
+	"\x0eReportCutPaths\x12 .gabion.v1.ReportCutPathsRequest\x1a!.gabion.v1.ReportCutPathsResponse\x12I\n" +
 	"\n" +
 	"ReportFull\x12\x1c.gabion.v1.ReportFullRequest\x1a\x1d.gabion.v1.ReportFullResponse\x12L\n" +
 	"\vReportScrub\x12\x1d.gabion.v1.ReportScrubRequest\x1a\x1e.gabion.v1.ReportScrubResponse\x12O\n" +
@@ -5454,7 +5695,7 @@ func file_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 87)
+var file_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 91)
 var file_metadata_proto_goTypes = []any{
 	(Condition_Severity)(0),            // 0: gabion.v1.Condition.Severity
 	(LookupVolumeResponse_State)(0),    // 1: gabion.v1.LookupVolumeResponse.State
@@ -5502,498 +5743,506 @@ var file_metadata_proto_goTypes = []any{
 	(*RegisterNodeRequest)(nil),        // 43: gabion.v1.RegisterNodeRequest
 	(*RegisterNodeResponse)(nil),       // 44: gabion.v1.RegisterNodeResponse
 	(*ReportDisksRequest)(nil),         // 45: gabion.v1.ReportDisksRequest
-	(*DiskContent)(nil),                // 46: gabion.v1.DiskContent
-	(*ReportDisksResponse)(nil),        // 47: gabion.v1.ReportDisksResponse
-	(*ReportEventRequest)(nil),         // 48: gabion.v1.ReportEventRequest
-	(*ReportEventResponse)(nil),        // 49: gabion.v1.ReportEventResponse
-	(*GetPrimaryRequest)(nil),          // 50: gabion.v1.GetPrimaryRequest
-	(*GetPrimaryResponse)(nil),         // 51: gabion.v1.GetPrimaryResponse
-	(*GrantRequest)(nil),               // 52: gabion.v1.GrantRequest
-	(*ResignRequest)(nil),              // 53: gabion.v1.ResignRequest
-	(*ResignResponse)(nil),             // 54: gabion.v1.ResignResponse
-	(*HandOverRequest)(nil),            // 55: gabion.v1.HandOverRequest
-	(*HandOverResponse)(nil),           // 56: gabion.v1.HandOverResponse
-	(*ReadMapRequest)(nil),             // 57: gabion.v1.ReadMapRequest
-	(*LookupVolumeRequest)(nil),        // 58: gabion.v1.LookupVolumeRequest
-	(*LookupVolumeResponse)(nil),       // 59: gabion.v1.LookupVolumeResponse
-	(*VolumeMap)(nil),                  // 60: gabion.v1.VolumeMap
-	(*PendingClone)(nil),               // 61: gabion.v1.PendingClone
-	(*PlaceRunsRequest)(nil),           // 62: gabion.v1.PlaceRunsRequest
-	(*PlaceRunsResponse)(nil),          // 63: gabion.v1.PlaceRunsResponse
-	(*ReplaceDiskRequest)(nil),         // 64: gabion.v1.ReplaceDiskRequest
-	(*ProposeRequest)(nil),             // 65: gabion.v1.ProposeRequest
-	(*ProposeResponse)(nil),            // 66: gabion.v1.ProposeResponse
-	(*GetProgressRequest)(nil),         // 67: gabion.v1.GetProgressRequest
-	(*GetProgressResponse)(nil),        // 68: gabion.v1.GetProgressResponse
-	(*LocateRequest)(nil),              // 69: gabion.v1.LocateRequest
-	(*LocateResponse)(nil),             // 70: gabion.v1.LocateResponse
-	nil,                                // 71: gabion.v1.ListNodesResponse.StandingsEntry
-	nil,                                // 72: gabion.v1.ListDisksResponse.SpacesEntry
-	nil,                                // 73: gabion.v1.ListDisksResponse.LatenciesEntry
-	nil,                                // 74: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	nil,                                // 75: gabion.v1.RegisterNodeRequest.TraitsEntry
-	nil,                                // 76: gabion.v1.RegisterNodeRequest.LocationsEntry
-	nil,                                // 77: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	nil,                                // 78: gabion.v1.ReportDisksRequest.TraitsEntry
-	nil,                                // 79: gabion.v1.ReportDisksRequest.ErrorsEntry
-	nil,                                // 80: gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	nil,                                // 81: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	nil,                                // 82: gabion.v1.ReportDisksRequest.LocationsEntry
-	nil,                                // 83: gabion.v1.ReportDisksRequest.DiskLatenciesEntry
-	nil,                                // 84: gabion.v1.ReportDisksRequest.MtuMismatchesEntry
-	nil,                                // 85: gabion.v1.DiskContent.UsedEntry
-	nil,                                // 86: gabion.v1.DiskContent.DetailsEntry
-	nil,                                // 87: gabion.v1.DiskContent.PreallocationsEntry
-	nil,                                // 88: gabion.v1.LocateResponse.RaftAddressesEntry
-	(*Policy)(nil),                     // 89: gabion.v1.Policy
-	(*Claim)(nil),                      // 90: gabion.v1.Claim
-	(*Load)(nil),                       // 91: gabion.v1.Load
-	(*Volume)(nil),                     // 92: gabion.v1.Volume
-	(*Attachment)(nil),                 // 93: gabion.v1.Attachment
-	(*Grant)(nil),                      // 94: gabion.v1.Grant
-	(*Replica)(nil),                    // 95: gabion.v1.Replica
-	(*Move)(nil),                       // 96: gabion.v1.Move
-	(*Preallocation)(nil),              // 97: gabion.v1.Preallocation
-	(*Restorability)(nil),              // 98: gabion.v1.Restorability
-	(*Latency)(nil),                    // 99: gabion.v1.Latency
-	(*VolumeHealth)(nil),               // 100: gabion.v1.VolumeHealth
-	(*Deletion)(nil),                   // 101: gabion.v1.Deletion
-	(Volume_Format)(0),                 // 102: gabion.v1.Volume.Format
-	(*Node)(nil),                       // 103: gabion.v1.Node
-	(*Disk)(nil),                       // 104: gabion.v1.Disk
-	(*TypeCapacity)(nil),               // 105: gabion.v1.TypeCapacity
-	(TLSMode)(0),                       // 106: gabion.v1.TLSMode
-	(*Cause)(nil),                      // 107: gabion.v1.Cause
-	(*Space)(nil),                      // 108: gabion.v1.Space
-	(*BackupSummary)(nil),              // 109: gabion.v1.BackupSummary
-	(*NodeTraffic)(nil),                // 110: gabion.v1.NodeTraffic
-	(*ServerSettings)(nil),             // 111: gabion.v1.ServerSettings
-	(*VolumeLatency)(nil),              // 112: gabion.v1.VolumeLatency
-	(*Wait)(nil),                       // 113: gabion.v1.Wait
-	(*Event)(nil),                      // 114: gabion.v1.Event
-	(*ExtentGroup)(nil),                // 115: gabion.v1.ExtentGroup
-	(*Fence)(nil),                      // 116: gabion.v1.Fence
-	(*Takeover)(nil),                   // 117: gabion.v1.Takeover
-	(*CommitExtentGroups)(nil),         // 118: gabion.v1.CommitExtentGroups
-	(*ConfirmSize)(nil),                // 119: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),              // 120: gabion.v1.ConfirmDetach
-	(*MarkOut)(nil),                    // 121: gabion.v1.MarkOut
-	(*MarkIn)(nil),                     // 122: gabion.v1.MarkIn
-	(*MoveExtentGroup)(nil),            // 123: gabion.v1.MoveExtentGroup
-	(*TakeClone)(nil),                  // 124: gabion.v1.TakeClone
-	(*FinishClone)(nil),                // 125: gabion.v1.FinishClone
-	(*DropReplica)(nil),                // 126: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),        // 127: gabion.v1.ConfirmWriteThrough
-	(*Standing)(nil),                   // 128: gabion.v1.Standing
-	(*DiskTraits)(nil),                 // 129: gabion.v1.DiskTraits
-	(*DiskLocation)(nil),               // 130: gabion.v1.DiskLocation
-	(*DiskErrors)(nil),                 // 131: gabion.v1.DiskErrors
-	(Disk_Impairment)(0),               // 132: gabion.v1.Disk.Impairment
-	(*ImageUsage)(nil),                 // 133: gabion.v1.ImageUsage
-	(*UndeleteVolumeRequest)(nil),      // 134: gabion.v1.UndeleteVolumeRequest
-	(*PurgeVolumeRequest)(nil),         // 135: gabion.v1.PurgeVolumeRequest
-	(*AssignVolumeRequest)(nil),        // 136: gabion.v1.AssignVolumeRequest
-	(*RebindVolumeRequest)(nil),        // 137: gabion.v1.RebindVolumeRequest
-	(*RecordClaimRequest)(nil),         // 138: gabion.v1.RecordClaimRequest
-	(*OverwriteVolumeRequest)(nil),     // 139: gabion.v1.OverwriteVolumeRequest
-	(*ReserveSpaceRequest)(nil),        // 140: gabion.v1.ReserveSpaceRequest
-	(*ReleaseSnapshotRequest)(nil),     // 141: gabion.v1.ReleaseSnapshotRequest
-	(*DiffSnapshotsRequest)(nil),       // 142: gabion.v1.DiffSnapshotsRequest
-	(*RevertVolumeRequest)(nil),        // 143: gabion.v1.RevertVolumeRequest
-	(*UpdateLoadRequest)(nil),          // 144: gabion.v1.UpdateLoadRequest
-	(*BackupJob)(nil),                  // 145: gabion.v1.BackupJob
-	(*ReportFlushRequest)(nil),         // 146: gabion.v1.ReportFlushRequest
-	(*ShareVolumeRequest)(nil),         // 147: gabion.v1.ShareVolumeRequest
-	(*ReportSharesRequest)(nil),        // 148: gabion.v1.ReportSharesRequest
-	(*RecordOwnersRequest)(nil),        // 149: gabion.v1.RecordOwnersRequest
-	(*Consumer)(nil),                   // 150: gabion.v1.Consumer
-	(*SetDepartureRequest)(nil),        // 151: gabion.v1.SetDepartureRequest
-	(*CheckStopRequest)(nil),           // 152: gabion.v1.CheckStopRequest
-	(*PermitStopRequest)(nil),          // 153: gabion.v1.PermitStopRequest
-	(*AddDiskRequest)(nil),             // 154: gabion.v1.AddDiskRequest
-	(*RemoveDiskRequest)(nil),          // 155: gabion.v1.RemoveDiskRequest
-	(*SwapDiskRequest)(nil),            // 156: gabion.v1.SwapDiskRequest
-	(*SetDiskRequest)(nil),             // 157: gabion.v1.SetDiskRequest
-	(*CordonRequest)(nil),              // 158: gabion.v1.CordonRequest
-	(*ReadmitNodeRequest)(nil),         // 159: gabion.v1.ReadmitNodeRequest
-	(*SetMaintenanceRequest)(nil),      // 160: gabion.v1.SetMaintenanceRequest
-	(*SetBackupPolicyRequest)(nil),     // 161: gabion.v1.SetBackupPolicyRequest
-	(*RecordRepositoryRequest)(nil),    // 162: gabion.v1.RecordRepositoryRequest
-	(*DeleteBackupPolicyRequest)(nil),  // 163: gabion.v1.DeleteBackupPolicyRequest
-	(*ListBackupPoliciesRequest)(nil),  // 164: gabion.v1.ListBackupPoliciesRequest
-	(*GetRebalanceRequest)(nil),        // 165: gabion.v1.GetRebalanceRequest
-	(*ConfigureRebalanceRequest)(nil),  // 166: gabion.v1.ConfigureRebalanceRequest
-	(*ListEventsRequest)(nil),          // 167: gabion.v1.ListEventsRequest
-	(*GetTrafficRequest)(nil),          // 168: gabion.v1.GetTrafficRequest
-	(*ExportMetadataRequest)(nil),      // 169: gabion.v1.ExportMetadataRequest
-	(*GetRecoveryRequest)(nil),         // 170: gabion.v1.GetRecoveryRequest
-	(*AcceptLossRequest)(nil),          // 171: gabion.v1.AcceptLossRequest
-	(*GetTLSRequest)(nil),              // 172: gabion.v1.GetTLSRequest
-	(*ConfigureTLSRequest)(nil),        // 173: gabion.v1.ConfigureTLSRequest
-	(*RotateCARequest)(nil),            // 174: gabion.v1.RotateCARequest
-	(*CreateJoinTokenRequest)(nil),     // 175: gabion.v1.CreateJoinTokenRequest
-	(*RevokeJoinTokensRequest)(nil),    // 176: gabion.v1.RevokeJoinTokensRequest
-	(*EnrollRequest)(nil),              // 177: gabion.v1.EnrollRequest
-	(*IssueCredentialRequest)(nil),     // 178: gabion.v1.IssueCredentialRequest
-	(*RenewCredentialRequest)(nil),     // 179: gabion.v1.RenewCredentialRequest
-	(*RevokeCredentialRequest)(nil),    // 180: gabion.v1.RevokeCredentialRequest
-	(*GetServerTLSRequest)(nil),        // 181: gabion.v1.GetServerTLSRequest
-	(*ReportFullRequest)(nil),          // 182: gabion.v1.ReportFullRequest
-	(*ReportScrubRequest)(nil),         // 183: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),        // 184: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),           // 185: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),         // 186: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),          // 187: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),          // 188: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),          // 189: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),            // 190: gabion.v1.GetEpochRequest
-	(*ReserveSpaceResponse)(nil),       // 191: gabion.v1.ReserveSpaceResponse
-	(*ScrubVolumeResponse)(nil),        // 192: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),      // 193: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),            // 194: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),        // 195: gabion.v1.ReportFlushResponse
-	(*ShareClient)(nil),                // 196: gabion.v1.ShareClient
-	(*ReportSharesResponse)(nil),       // 197: gabion.v1.ReportSharesResponse
-	(*RecordOwnersResponse)(nil),       // 198: gabion.v1.RecordOwnersResponse
-	(*SetDepartureResponse)(nil),       // 199: gabion.v1.SetDepartureResponse
-	(*CheckStopResponse)(nil),          // 200: gabion.v1.CheckStopResponse
-	(*RemoveDiskResponse)(nil),         // 201: gabion.v1.RemoveDiskResponse
-	(*SwapProgress)(nil),               // 202: gabion.v1.SwapProgress
-	(*SetMaintenanceResponse)(nil),     // 203: gabion.v1.SetMaintenanceResponse
-	(*BackupPolicy)(nil),               // 204: gabion.v1.BackupPolicy
-	(*KnownRepository)(nil),            // 205: gabion.v1.KnownRepository
-	(*DeleteBackupPolicyResponse)(nil), // 206: gabion.v1.DeleteBackupPolicyResponse
-	(*ListBackupPoliciesResponse)(nil), // 207: gabion.v1.ListBackupPoliciesResponse
-	(*GetRebalanceResponse)(nil),       // 208: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),          // 209: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),         // 210: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),         // 211: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),     // 212: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),        // 213: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),         // 214: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),             // 215: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                      // 216: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),    // 217: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),   // 218: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),             // 219: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),          // 220: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),   // 221: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                  // 222: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),         // 223: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),        // 224: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),       // 225: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),          // 226: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),        // 227: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),         // 228: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),         // 229: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),         // 230: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),           // 231: gabion.v1.GetEpochResponse
+	(*MissingReplica)(nil),             // 46: gabion.v1.MissingReplica
+	(*DiskContent)(nil),                // 47: gabion.v1.DiskContent
+	(*ReportDisksResponse)(nil),        // 48: gabion.v1.ReportDisksResponse
+	(*ReportEventRequest)(nil),         // 49: gabion.v1.ReportEventRequest
+	(*ReportEventResponse)(nil),        // 50: gabion.v1.ReportEventResponse
+	(*GetPrimaryRequest)(nil),          // 51: gabion.v1.GetPrimaryRequest
+	(*GetPrimaryResponse)(nil),         // 52: gabion.v1.GetPrimaryResponse
+	(*ReportCutPathsRequest)(nil),      // 53: gabion.v1.ReportCutPathsRequest
+	(*CutPaths)(nil),                   // 54: gabion.v1.CutPaths
+	(*ReportCutPathsResponse)(nil),     // 55: gabion.v1.ReportCutPathsResponse
+	(*GrantRequest)(nil),               // 56: gabion.v1.GrantRequest
+	(*ResignRequest)(nil),              // 57: gabion.v1.ResignRequest
+	(*ResignResponse)(nil),             // 58: gabion.v1.ResignResponse
+	(*HandOverRequest)(nil),            // 59: gabion.v1.HandOverRequest
+	(*HandOverResponse)(nil),           // 60: gabion.v1.HandOverResponse
+	(*ReadMapRequest)(nil),             // 61: gabion.v1.ReadMapRequest
+	(*LookupVolumeRequest)(nil),        // 62: gabion.v1.LookupVolumeRequest
+	(*LookupVolumeResponse)(nil),       // 63: gabion.v1.LookupVolumeResponse
+	(*VolumeMap)(nil),                  // 64: gabion.v1.VolumeMap
+	(*PendingClone)(nil),               // 65: gabion.v1.PendingClone
+	(*PlaceRunsRequest)(nil),           // 66: gabion.v1.PlaceRunsRequest
+	(*PlaceRunsResponse)(nil),          // 67: gabion.v1.PlaceRunsResponse
+	(*ReplaceDiskRequest)(nil),         // 68: gabion.v1.ReplaceDiskRequest
+	(*ProposeRequest)(nil),             // 69: gabion.v1.ProposeRequest
+	(*ProposeResponse)(nil),            // 70: gabion.v1.ProposeResponse
+	(*GetProgressRequest)(nil),         // 71: gabion.v1.GetProgressRequest
+	(*GetProgressResponse)(nil),        // 72: gabion.v1.GetProgressResponse
+	(*LocateRequest)(nil),              // 73: gabion.v1.LocateRequest
+	(*LocateResponse)(nil),             // 74: gabion.v1.LocateResponse
+	nil,                                // 75: gabion.v1.ListNodesResponse.StandingsEntry
+	nil,                                // 76: gabion.v1.ListDisksResponse.SpacesEntry
+	nil,                                // 77: gabion.v1.ListDisksResponse.LatenciesEntry
+	nil,                                // 78: gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	nil,                                // 79: gabion.v1.RegisterNodeRequest.TraitsEntry
+	nil,                                // 80: gabion.v1.RegisterNodeRequest.LocationsEntry
+	nil,                                // 81: gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	nil,                                // 82: gabion.v1.ReportDisksRequest.TraitsEntry
+	nil,                                // 83: gabion.v1.ReportDisksRequest.ErrorsEntry
+	nil,                                // 84: gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	nil,                                // 85: gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	nil,                                // 86: gabion.v1.ReportDisksRequest.LocationsEntry
+	nil,                                // 87: gabion.v1.ReportDisksRequest.DiskLatenciesEntry
+	nil,                                // 88: gabion.v1.ReportDisksRequest.MtuMismatchesEntry
+	nil,                                // 89: gabion.v1.DiskContent.UsedEntry
+	nil,                                // 90: gabion.v1.DiskContent.DetailsEntry
+	nil,                                // 91: gabion.v1.DiskContent.PreallocationsEntry
+	nil,                                // 92: gabion.v1.LocateResponse.RaftAddressesEntry
+	(*Policy)(nil),                     // 93: gabion.v1.Policy
+	(*Claim)(nil),                      // 94: gabion.v1.Claim
+	(*Load)(nil),                       // 95: gabion.v1.Load
+	(*Volume)(nil),                     // 96: gabion.v1.Volume
+	(*Attachment)(nil),                 // 97: gabion.v1.Attachment
+	(*Grant)(nil),                      // 98: gabion.v1.Grant
+	(*Replica)(nil),                    // 99: gabion.v1.Replica
+	(*Move)(nil),                       // 100: gabion.v1.Move
+	(*Preallocation)(nil),              // 101: gabion.v1.Preallocation
+	(*Restorability)(nil),              // 102: gabion.v1.Restorability
+	(*Latency)(nil),                    // 103: gabion.v1.Latency
+	(*VolumeHealth)(nil),               // 104: gabion.v1.VolumeHealth
+	(*Deletion)(nil),                   // 105: gabion.v1.Deletion
+	(Volume_Format)(0),                 // 106: gabion.v1.Volume.Format
+	(*Node)(nil),                       // 107: gabion.v1.Node
+	(*Disk)(nil),                       // 108: gabion.v1.Disk
+	(*TypeCapacity)(nil),               // 109: gabion.v1.TypeCapacity
+	(TLSMode)(0),                       // 110: gabion.v1.TLSMode
+	(*Cause)(nil),                      // 111: gabion.v1.Cause
+	(*Space)(nil),                      // 112: gabion.v1.Space
+	(*BackupSummary)(nil),              // 113: gabion.v1.BackupSummary
+	(*NodeTraffic)(nil),                // 114: gabion.v1.NodeTraffic
+	(*ServerSettings)(nil),             // 115: gabion.v1.ServerSettings
+	(*VolumeLatency)(nil),              // 116: gabion.v1.VolumeLatency
+	(*Wait)(nil),                       // 117: gabion.v1.Wait
+	(*Event)(nil),                      // 118: gabion.v1.Event
+	(*ExtentGroup)(nil),                // 119: gabion.v1.ExtentGroup
+	(*Fence)(nil),                      // 120: gabion.v1.Fence
+	(*Takeover)(nil),                   // 121: gabion.v1.Takeover
+	(*CommitExtentGroups)(nil),         // 122: gabion.v1.CommitExtentGroups
+	(*ConfirmSize)(nil),                // 123: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),              // 124: gabion.v1.ConfirmDetach
+	(*MarkOut)(nil),                    // 125: gabion.v1.MarkOut
+	(*MarkIn)(nil),                     // 126: gabion.v1.MarkIn
+	(*MoveExtentGroup)(nil),            // 127: gabion.v1.MoveExtentGroup
+	(*TakeClone)(nil),                  // 128: gabion.v1.TakeClone
+	(*FinishClone)(nil),                // 129: gabion.v1.FinishClone
+	(*DropReplica)(nil),                // 130: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),        // 131: gabion.v1.ConfirmWriteThrough
+	(*Standing)(nil),                   // 132: gabion.v1.Standing
+	(*DiskTraits)(nil),                 // 133: gabion.v1.DiskTraits
+	(*DiskLocation)(nil),               // 134: gabion.v1.DiskLocation
+	(*DiskErrors)(nil),                 // 135: gabion.v1.DiskErrors
+	(Disk_Impairment)(0),               // 136: gabion.v1.Disk.Impairment
+	(*ImageUsage)(nil),                 // 137: gabion.v1.ImageUsage
+	(*UndeleteVolumeRequest)(nil),      // 138: gabion.v1.UndeleteVolumeRequest
+	(*PurgeVolumeRequest)(nil),         // 139: gabion.v1.PurgeVolumeRequest
+	(*AssignVolumeRequest)(nil),        // 140: gabion.v1.AssignVolumeRequest
+	(*RebindVolumeRequest)(nil),        // 141: gabion.v1.RebindVolumeRequest
+	(*RecordClaimRequest)(nil),         // 142: gabion.v1.RecordClaimRequest
+	(*OverwriteVolumeRequest)(nil),     // 143: gabion.v1.OverwriteVolumeRequest
+	(*ReserveSpaceRequest)(nil),        // 144: gabion.v1.ReserveSpaceRequest
+	(*ReleaseSnapshotRequest)(nil),     // 145: gabion.v1.ReleaseSnapshotRequest
+	(*DiffSnapshotsRequest)(nil),       // 146: gabion.v1.DiffSnapshotsRequest
+	(*RevertVolumeRequest)(nil),        // 147: gabion.v1.RevertVolumeRequest
+	(*UpdateLoadRequest)(nil),          // 148: gabion.v1.UpdateLoadRequest
+	(*BackupJob)(nil),                  // 149: gabion.v1.BackupJob
+	(*ReportFlushRequest)(nil),         // 150: gabion.v1.ReportFlushRequest
+	(*ShareVolumeRequest)(nil),         // 151: gabion.v1.ShareVolumeRequest
+	(*ReportSharesRequest)(nil),        // 152: gabion.v1.ReportSharesRequest
+	(*RecordOwnersRequest)(nil),        // 153: gabion.v1.RecordOwnersRequest
+	(*Consumer)(nil),                   // 154: gabion.v1.Consumer
+	(*SetDepartureRequest)(nil),        // 155: gabion.v1.SetDepartureRequest
+	(*CheckStopRequest)(nil),           // 156: gabion.v1.CheckStopRequest
+	(*PermitStopRequest)(nil),          // 157: gabion.v1.PermitStopRequest
+	(*AddDiskRequest)(nil),             // 158: gabion.v1.AddDiskRequest
+	(*RemoveDiskRequest)(nil),          // 159: gabion.v1.RemoveDiskRequest
+	(*SwapDiskRequest)(nil),            // 160: gabion.v1.SwapDiskRequest
+	(*SetDiskRequest)(nil),             // 161: gabion.v1.SetDiskRequest
+	(*CordonRequest)(nil),              // 162: gabion.v1.CordonRequest
+	(*ReadmitNodeRequest)(nil),         // 163: gabion.v1.ReadmitNodeRequest
+	(*SetMaintenanceRequest)(nil),      // 164: gabion.v1.SetMaintenanceRequest
+	(*SetBackupPolicyRequest)(nil),     // 165: gabion.v1.SetBackupPolicyRequest
+	(*RecordRepositoryRequest)(nil),    // 166: gabion.v1.RecordRepositoryRequest
+	(*DeleteBackupPolicyRequest)(nil),  // 167: gabion.v1.DeleteBackupPolicyRequest
+	(*ListBackupPoliciesRequest)(nil),  // 168: gabion.v1.ListBackupPoliciesRequest
+	(*GetRebalanceRequest)(nil),        // 169: gabion.v1.GetRebalanceRequest
+	(*ConfigureRebalanceRequest)(nil),  // 170: gabion.v1.ConfigureRebalanceRequest
+	(*ListEventsRequest)(nil),          // 171: gabion.v1.ListEventsRequest
+	(*GetTrafficRequest)(nil),          // 172: gabion.v1.GetTrafficRequest
+	(*ExportMetadataRequest)(nil),      // 173: gabion.v1.ExportMetadataRequest
+	(*GetRecoveryRequest)(nil),         // 174: gabion.v1.GetRecoveryRequest
+	(*AcceptLossRequest)(nil),          // 175: gabion.v1.AcceptLossRequest
+	(*GetTLSRequest)(nil),              // 176: gabion.v1.GetTLSRequest
+	(*ConfigureTLSRequest)(nil),        // 177: gabion.v1.ConfigureTLSRequest
+	(*RotateCARequest)(nil),            // 178: gabion.v1.RotateCARequest
+	(*CreateJoinTokenRequest)(nil),     // 179: gabion.v1.CreateJoinTokenRequest
+	(*RevokeJoinTokensRequest)(nil),    // 180: gabion.v1.RevokeJoinTokensRequest
+	(*EnrollRequest)(nil),              // 181: gabion.v1.EnrollRequest
+	(*IssueCredentialRequest)(nil),     // 182: gabion.v1.IssueCredentialRequest
+	(*RenewCredentialRequest)(nil),     // 183: gabion.v1.RenewCredentialRequest
+	(*RevokeCredentialRequest)(nil),    // 184: gabion.v1.RevokeCredentialRequest
+	(*GetServerTLSRequest)(nil),        // 185: gabion.v1.GetServerTLSRequest
+	(*ReportFullRequest)(nil),          // 186: gabion.v1.ReportFullRequest
+	(*ReportScrubRequest)(nil),         // 187: gabion.v1.ReportScrubRequest
+	(*ReportStampsRequest)(nil),        // 188: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),           // 189: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),         // 190: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),          // 191: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),          // 192: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),          // 193: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),            // 194: gabion.v1.GetEpochRequest
+	(*ReserveSpaceResponse)(nil),       // 195: gabion.v1.ReserveSpaceResponse
+	(*ScrubVolumeResponse)(nil),        // 196: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),      // 197: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),            // 198: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),        // 199: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),                // 200: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),       // 201: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),       // 202: gabion.v1.RecordOwnersResponse
+	(*SetDepartureResponse)(nil),       // 203: gabion.v1.SetDepartureResponse
+	(*CheckStopResponse)(nil),          // 204: gabion.v1.CheckStopResponse
+	(*RemoveDiskResponse)(nil),         // 205: gabion.v1.RemoveDiskResponse
+	(*SwapProgress)(nil),               // 206: gabion.v1.SwapProgress
+	(*SetMaintenanceResponse)(nil),     // 207: gabion.v1.SetMaintenanceResponse
+	(*BackupPolicy)(nil),               // 208: gabion.v1.BackupPolicy
+	(*KnownRepository)(nil),            // 209: gabion.v1.KnownRepository
+	(*DeleteBackupPolicyResponse)(nil), // 210: gabion.v1.DeleteBackupPolicyResponse
+	(*ListBackupPoliciesResponse)(nil), // 211: gabion.v1.ListBackupPoliciesResponse
+	(*GetRebalanceResponse)(nil),       // 212: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),          // 213: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),         // 214: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),         // 215: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),     // 216: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),        // 217: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),         // 218: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),             // 219: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                      // 220: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),    // 221: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),   // 222: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),             // 223: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),          // 224: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),   // 225: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                  // 226: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),         // 227: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),        // 228: gabion.v1.ReportScrubResponse
+	(*ReportStampsResponse)(nil),       // 229: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),          // 230: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),        // 231: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),         // 232: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),         // 233: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),         // 234: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),           // 235: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
-	89,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
-	90,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
-	91,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
+	93,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
+	94,  // 1: gabion.v1.CreateVolumeRequest.claim:type_name -> gabion.v1.Claim
+	95,  // 2: gabion.v1.CreateVolumeRequest.load:type_name -> gabion.v1.Load
 	6,   // 3: gabion.v1.CutVolumeRequest.source:type_name -> gabion.v1.VolumeRef
 	2,   // 4: gabion.v1.CutVolumeRequest.volume:type_name -> gabion.v1.CreateVolumeRequest
-	92,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
+	96,  // 5: gabion.v1.CutGroupResponse.snapshots:type_name -> gabion.v1.Volume
 	6,   // 6: gabion.v1.GetVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	92,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
-	93,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
-	94,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
-	95,  // 10: gabion.v1.GetVolumeResponse.replicas:type_name -> gabion.v1.Replica
+	96,  // 7: gabion.v1.GetVolumeResponse.volume:type_name -> gabion.v1.Volume
+	97,  // 8: gabion.v1.GetVolumeResponse.attachments:type_name -> gabion.v1.Attachment
+	98,  // 9: gabion.v1.GetVolumeResponse.grant:type_name -> gabion.v1.Grant
+	99,  // 10: gabion.v1.GetVolumeResponse.replicas:type_name -> gabion.v1.Replica
 	39,  // 11: gabion.v1.GetVolumeResponse.conditions:type_name -> gabion.v1.Condition
 	9,   // 12: gabion.v1.GetVolumeResponse.places:type_name -> gabion.v1.Place
-	96,  // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
-	97,  // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
-	98,  // 15: gabion.v1.GetVolumeResponse.restorability:type_name -> gabion.v1.Restorability
-	99,  // 16: gabion.v1.Place.latency:type_name -> gabion.v1.Latency
-	99,  // 17: gabion.v1.Place.disk_latency:type_name -> gabion.v1.Latency
-	92,  // 18: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
-	93,  // 19: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
-	100, // 20: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
+	100, // 13: gabion.v1.GetVolumeResponse.move:type_name -> gabion.v1.Move
+	101, // 14: gabion.v1.GetVolumeResponse.preallocation:type_name -> gabion.v1.Preallocation
+	102, // 15: gabion.v1.GetVolumeResponse.restorability:type_name -> gabion.v1.Restorability
+	103, // 16: gabion.v1.Place.latency:type_name -> gabion.v1.Latency
+	103, // 17: gabion.v1.Place.disk_latency:type_name -> gabion.v1.Latency
+	96,  // 18: gabion.v1.ListVolumesResponse.volumes:type_name -> gabion.v1.Volume
+	97,  // 19: gabion.v1.ListVolumesResponse.attachments:type_name -> gabion.v1.Attachment
+	104, // 20: gabion.v1.ListVolumesResponse.health:type_name -> gabion.v1.VolumeHealth
 	6,   // 21: gabion.v1.ResizeVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 22: gabion.v1.SetVolumePolicyRequest.volume:type_name -> gabion.v1.VolumeRef
-	89,  // 23: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
+	93,  // 23: gabion.v1.SetVolumePolicyRequest.changes:type_name -> gabion.v1.Policy
 	6,   // 24: gabion.v1.DeleteVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
-	101, // 25: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
+	105, // 25: gabion.v1.DeleteVolumeResponse.deletion:type_name -> gabion.v1.Deletion
 	6,   // 26: gabion.v1.MoveVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 27: gabion.v1.DeclareLostRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 28: gabion.v1.ScrubVolumeRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 29: gabion.v1.AttachRequest.volume:type_name -> gabion.v1.VolumeRef
-	92,  // 30: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
-	93,  // 31: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
+	96,  // 30: gabion.v1.AttachResponse.volume:type_name -> gabion.v1.Volume
+	97,  // 31: gabion.v1.AttachResponse.attachment:type_name -> gabion.v1.Attachment
 	22,  // 32: gabion.v1.AttachResponse.endpoints:type_name -> gabion.v1.Endpoint
 	6,   // 33: gabion.v1.DetachRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 34: gabion.v1.GetAttachmentRequest.volume:type_name -> gabion.v1.VolumeRef
 	6,   // 35: gabion.v1.SetFormatRequest.volume:type_name -> gabion.v1.VolumeRef
-	102, // 36: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
-	103, // 37: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
-	71,  // 38: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
-	104, // 39: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
-	104, // 40: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
-	72,  // 41: gabion.v1.ListDisksResponse.spaces:type_name -> gabion.v1.ListDisksResponse.SpacesEntry
-	73,  // 42: gabion.v1.ListDisksResponse.latencies:type_name -> gabion.v1.ListDisksResponse.LatenciesEntry
+	106, // 36: gabion.v1.SetFormatRequest.format:type_name -> gabion.v1.Volume.Format
+	107, // 37: gabion.v1.ListNodesResponse.nodes:type_name -> gabion.v1.Node
+	75,  // 38: gabion.v1.ListNodesResponse.standings:type_name -> gabion.v1.ListNodesResponse.StandingsEntry
+	108, // 39: gabion.v1.DrainResponse.disks:type_name -> gabion.v1.Disk
+	108, // 40: gabion.v1.ListDisksResponse.disks:type_name -> gabion.v1.Disk
+	76,  // 41: gabion.v1.ListDisksResponse.spaces:type_name -> gabion.v1.ListDisksResponse.SpacesEntry
+	77,  // 42: gabion.v1.ListDisksResponse.latencies:type_name -> gabion.v1.ListDisksResponse.LatenciesEntry
 	39,  // 43: gabion.v1.GetStatusResponse.conditions:type_name -> gabion.v1.Condition
-	105, // 44: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
-	106, // 45: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
-	107, // 46: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
-	108, // 47: gabion.v1.GetStatusResponse.space:type_name -> gabion.v1.Space
-	109, // 48: gabion.v1.GetStatusResponse.backups:type_name -> gabion.v1.BackupSummary
+	109, // 44: gabion.v1.GetStatusResponse.disk_types:type_name -> gabion.v1.TypeCapacity
+	110, // 45: gabion.v1.GetStatusResponse.tls_mode:type_name -> gabion.v1.TLSMode
+	111, // 46: gabion.v1.GetStatusResponse.causes:type_name -> gabion.v1.Cause
+	112, // 47: gabion.v1.GetStatusResponse.space:type_name -> gabion.v1.Space
+	113, // 48: gabion.v1.GetStatusResponse.backups:type_name -> gabion.v1.BackupSummary
 	0,   // 49: gabion.v1.Condition.severity:type_name -> gabion.v1.Condition.Severity
-	89,  // 50: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
-	103, // 51: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
-	104, // 52: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
-	74,  // 53: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
-	75,  // 54: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
-	76,  // 55: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
-	104, // 56: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
+	93,  // 50: gabion.v1.GetCapacityRequest.policy:type_name -> gabion.v1.Policy
+	107, // 51: gabion.v1.RegisterNodeRequest.node:type_name -> gabion.v1.Node
+	108, // 52: gabion.v1.RegisterNodeRequest.disks:type_name -> gabion.v1.Disk
+	78,  // 53: gabion.v1.RegisterNodeRequest.max_file_sizes:type_name -> gabion.v1.RegisterNodeRequest.MaxFileSizesEntry
+	79,  // 54: gabion.v1.RegisterNodeRequest.traits:type_name -> gabion.v1.RegisterNodeRequest.TraitsEntry
+	80,  // 55: gabion.v1.RegisterNodeRequest.locations:type_name -> gabion.v1.RegisterNodeRequest.LocationsEntry
+	108, // 56: gabion.v1.ReportDisksRequest.disks:type_name -> gabion.v1.Disk
 	39,  // 57: gabion.v1.ReportDisksRequest.conditions:type_name -> gabion.v1.Condition
-	46,  // 58: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
-	77,  // 59: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
-	78,  // 60: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
-	79,  // 61: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
-	110, // 62: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
-	80,  // 63: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
-	81,  // 64: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
-	82,  // 65: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
-	111, // 66: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
-	83,  // 67: gabion.v1.ReportDisksRequest.disk_latencies:type_name -> gabion.v1.ReportDisksRequest.DiskLatenciesEntry
-	112, // 68: gabion.v1.ReportDisksRequest.volume_latencies:type_name -> gabion.v1.VolumeLatency
-	113, // 69: gabion.v1.ReportDisksRequest.waits:type_name -> gabion.v1.Wait
-	84,  // 70: gabion.v1.ReportDisksRequest.mtu_mismatches:type_name -> gabion.v1.ReportDisksRequest.MtuMismatchesEntry
-	85,  // 71: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
-	86,  // 72: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
-	87,  // 73: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
-	114, // 74: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
-	22,  // 75: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
-	1,   // 76: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
-	92,  // 77: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
-	94,  // 78: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
-	115, // 79: gabion.v1.VolumeMap.extent_groups:type_name -> gabion.v1.ExtentGroup
-	95,  // 80: gabion.v1.VolumeMap.replicas:type_name -> gabion.v1.Replica
-	93,  // 81: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
-	61,  // 82: gabion.v1.VolumeMap.pending_clones:type_name -> gabion.v1.PendingClone
-	96,  // 83: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
-	92,  // 84: gabion.v1.PendingClone.volume:type_name -> gabion.v1.Volume
-	115, // 85: gabion.v1.PlaceRunsResponse.extent_groups:type_name -> gabion.v1.ExtentGroup
-	116, // 86: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
-	117, // 87: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
-	118, // 88: gabion.v1.ProposeRequest.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
-	119, // 89: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
-	120, // 90: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	121, // 91: gabion.v1.ProposeRequest.mark_out:type_name -> gabion.v1.MarkOut
-	122, // 92: gabion.v1.ProposeRequest.mark_in:type_name -> gabion.v1.MarkIn
-	123, // 93: gabion.v1.ProposeRequest.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
-	124, // 94: gabion.v1.ProposeRequest.take_clone:type_name -> gabion.v1.TakeClone
-	125, // 95: gabion.v1.ProposeRequest.finish_clone:type_name -> gabion.v1.FinishClone
-	126, // 96: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
-	127, // 97: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	88,  // 98: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
-	128, // 99: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
-	108, // 100: gabion.v1.ListDisksResponse.SpacesEntry.value:type_name -> gabion.v1.Space
-	99,  // 101: gabion.v1.ListDisksResponse.LatenciesEntry.value:type_name -> gabion.v1.Latency
-	129, // 102: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	130, // 103: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	129, // 104: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
-	131, // 105: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
-	132, // 106: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
-	130, // 107: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
-	99,  // 108: gabion.v1.ReportDisksRequest.DiskLatenciesEntry.value:type_name -> gabion.v1.Latency
-	133, // 109: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
-	97,  // 110: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
-	2,   // 111: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
-	3,   // 112: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
-	4,   // 113: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
-	7,   // 114: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
-	10,  // 115: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
-	12,  // 116: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
-	13,  // 117: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
-	14,  // 118: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
-	134, // 119: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
-	135, // 120: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
-	136, // 121: gabion.v1.Metadata.AssignVolume:input_type -> gabion.v1.AssignVolumeRequest
-	137, // 122: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
-	138, // 123: gabion.v1.Metadata.RecordClaim:input_type -> gabion.v1.RecordClaimRequest
-	139, // 124: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
-	140, // 125: gabion.v1.Metadata.ReserveSpace:input_type -> gabion.v1.ReserveSpaceRequest
-	141, // 126: gabion.v1.Metadata.ReleaseSnapshot:input_type -> gabion.v1.ReleaseSnapshotRequest
-	16,  // 127: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
-	18,  // 128: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
-	19,  // 129: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
-	142, // 130: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
-	143, // 131: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
-	144, // 132: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
-	145, // 133: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
-	20,  // 134: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
-	23,  // 135: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
-	25,  // 136: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
-	26,  // 137: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
-	146, // 138: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
-	147, // 139: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
-	148, // 140: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
-	149, // 141: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
-	150, // 142: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
-	28,  // 143: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
-	29,  // 144: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
-	35,  // 145: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
-	31,  // 146: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
-	33,  // 147: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
-	151, // 148: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
-	152, // 149: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
-	153, // 150: gabion.v1.Metadata.PermitStop:input_type -> gabion.v1.PermitStopRequest
-	154, // 151: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
-	155, // 152: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
-	156, // 153: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
-	157, // 154: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
-	158, // 155: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
-	159, // 156: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
-	160, // 157: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
-	161, // 158: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
-	162, // 159: gabion.v1.Metadata.RecordRepository:input_type -> gabion.v1.RecordRepositoryRequest
-	163, // 160: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
-	164, // 161: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
-	165, // 162: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
-	166, // 163: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
-	37,  // 164: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
-	40,  // 165: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
-	42,  // 166: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
-	167, // 167: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
-	168, // 168: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
-	169, // 169: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
-	170, // 170: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
-	171, // 171: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
-	172, // 172: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
-	173, // 173: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
-	174, // 174: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
-	175, // 175: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
-	176, // 176: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
-	177, // 177: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
-	178, // 178: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
-	179, // 179: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
-	180, // 180: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
-	181, // 181: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
-	43,  // 182: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
-	45,  // 183: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
-	48,  // 184: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
-	50,  // 185: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
-	52,  // 186: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
-	53,  // 187: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
-	55,  // 188: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
-	57,  // 189: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
-	58,  // 190: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
-	62,  // 191: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
-	64,  // 192: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
-	182, // 193: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
-	183, // 194: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	184, // 195: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	185, // 196: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	186, // 197: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	187, // 198: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	65,  // 199: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	67,  // 200: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	69,  // 201: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	188, // 202: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	189, // 203: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	190, // 204: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	92,  // 205: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	92,  // 206: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 207: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 208: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 209: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	92,  // 210: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	92,  // 211: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 212: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	92,  // 213: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
-	15,  // 214: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	92,  // 215: gabion.v1.Metadata.AssignVolume:output_type -> gabion.v1.Volume
-	92,  // 216: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
-	92,  // 217: gabion.v1.Metadata.RecordClaim:output_type -> gabion.v1.Volume
-	92,  // 218: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
-	191, // 219: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
-	92,  // 220: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
-	17,  // 221: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	92,  // 222: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	192, // 223: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	193, // 224: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	92,  // 225: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	92,  // 226: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	194, // 227: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 228: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 229: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 230: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	92,  // 231: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	195, // 232: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	196, // 233: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
-	197, // 234: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
-	198, // 235: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
-	27,  // 236: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	150, // 237: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 238: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 239: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 240: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 241: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	199, // 242: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
-	200, // 243: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
-	200, // 244: gabion.v1.Metadata.PermitStop:output_type -> gabion.v1.CheckStopResponse
-	104, // 245: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	201, // 246: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	202, // 247: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
-	104, // 248: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	103, // 249: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	103, // 250: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
-	203, // 251: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
-	204, // 252: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
-	205, // 253: gabion.v1.Metadata.RecordRepository:output_type -> gabion.v1.KnownRepository
-	206, // 254: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
-	207, // 255: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
-	208, // 256: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	209, // 257: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 258: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 259: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	114, // 260: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	210, // 261: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	211, // 262: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	212, // 263: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	213, // 264: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	214, // 265: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	215, // 266: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	216, // 267: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	216, // 268: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	217, // 269: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	218, // 270: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	219, // 271: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	220, // 272: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	220, // 273: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	221, // 274: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	222, // 275: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 276: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	47,  // 277: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	49,  // 278: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	51,  // 279: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	60,  // 280: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	54,  // 281: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	56,  // 282: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	60,  // 283: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	59,  // 284: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	63,  // 285: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	115, // 286: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.ExtentGroup
-	223, // 287: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	224, // 288: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	225, // 289: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	226, // 290: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	227, // 291: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	228, // 292: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	66,  // 293: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	68,  // 294: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	70,  // 295: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	229, // 296: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	230, // 297: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	231, // 298: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	205, // [205:299] is the sub-list for method output_type
-	111, // [111:205] is the sub-list for method input_type
-	111, // [111:111] is the sub-list for extension type_name
-	111, // [111:111] is the sub-list for extension extendee
-	0,   // [0:111] is the sub-list for field type_name
+	47,  // 58: gabion.v1.ReportDisksRequest.contents:type_name -> gabion.v1.DiskContent
+	81,  // 59: gabion.v1.ReportDisksRequest.max_file_sizes:type_name -> gabion.v1.ReportDisksRequest.MaxFileSizesEntry
+	82,  // 60: gabion.v1.ReportDisksRequest.traits:type_name -> gabion.v1.ReportDisksRequest.TraitsEntry
+	83,  // 61: gabion.v1.ReportDisksRequest.errors:type_name -> gabion.v1.ReportDisksRequest.ErrorsEntry
+	114, // 62: gabion.v1.ReportDisksRequest.traffic:type_name -> gabion.v1.NodeTraffic
+	84,  // 63: gabion.v1.ReportDisksRequest.impairments:type_name -> gabion.v1.ReportDisksRequest.ImpairmentsEntry
+	85,  // 64: gabion.v1.ReportDisksRequest.replica_ports:type_name -> gabion.v1.ReportDisksRequest.ReplicaPortsEntry
+	86,  // 65: gabion.v1.ReportDisksRequest.locations:type_name -> gabion.v1.ReportDisksRequest.LocationsEntry
+	115, // 66: gabion.v1.ReportDisksRequest.settings:type_name -> gabion.v1.ServerSettings
+	87,  // 67: gabion.v1.ReportDisksRequest.disk_latencies:type_name -> gabion.v1.ReportDisksRequest.DiskLatenciesEntry
+	116, // 68: gabion.v1.ReportDisksRequest.volume_latencies:type_name -> gabion.v1.VolumeLatency
+	117, // 69: gabion.v1.ReportDisksRequest.waits:type_name -> gabion.v1.Wait
+	88,  // 70: gabion.v1.ReportDisksRequest.mtu_mismatches:type_name -> gabion.v1.ReportDisksRequest.MtuMismatchesEntry
+	46,  // 71: gabion.v1.ReportDisksRequest.missing_replicas:type_name -> gabion.v1.MissingReplica
+	89,  // 72: gabion.v1.DiskContent.used:type_name -> gabion.v1.DiskContent.UsedEntry
+	90,  // 73: gabion.v1.DiskContent.details:type_name -> gabion.v1.DiskContent.DetailsEntry
+	91,  // 74: gabion.v1.DiskContent.preallocations:type_name -> gabion.v1.DiskContent.PreallocationsEntry
+	118, // 75: gabion.v1.ReportEventRequest.event:type_name -> gabion.v1.Event
+	22,  // 76: gabion.v1.GetPrimaryResponse.primary:type_name -> gabion.v1.Endpoint
+	54,  // 77: gabion.v1.ReportCutPathsRequest.volumes:type_name -> gabion.v1.CutPaths
+	1,   // 78: gabion.v1.LookupVolumeResponse.state:type_name -> gabion.v1.LookupVolumeResponse.State
+	96,  // 79: gabion.v1.VolumeMap.volume:type_name -> gabion.v1.Volume
+	98,  // 80: gabion.v1.VolumeMap.grant:type_name -> gabion.v1.Grant
+	119, // 81: gabion.v1.VolumeMap.extent_groups:type_name -> gabion.v1.ExtentGroup
+	99,  // 82: gabion.v1.VolumeMap.replicas:type_name -> gabion.v1.Replica
+	97,  // 83: gabion.v1.VolumeMap.attachments:type_name -> gabion.v1.Attachment
+	65,  // 84: gabion.v1.VolumeMap.pending_clones:type_name -> gabion.v1.PendingClone
+	100, // 85: gabion.v1.VolumeMap.move:type_name -> gabion.v1.Move
+	96,  // 86: gabion.v1.PendingClone.volume:type_name -> gabion.v1.Volume
+	119, // 87: gabion.v1.PlaceRunsResponse.extent_groups:type_name -> gabion.v1.ExtentGroup
+	120, // 88: gabion.v1.ProposeRequest.fence:type_name -> gabion.v1.Fence
+	121, // 89: gabion.v1.ProposeRequest.takeover:type_name -> gabion.v1.Takeover
+	122, // 90: gabion.v1.ProposeRequest.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
+	123, // 91: gabion.v1.ProposeRequest.confirm_size:type_name -> gabion.v1.ConfirmSize
+	124, // 92: gabion.v1.ProposeRequest.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	125, // 93: gabion.v1.ProposeRequest.mark_out:type_name -> gabion.v1.MarkOut
+	126, // 94: gabion.v1.ProposeRequest.mark_in:type_name -> gabion.v1.MarkIn
+	127, // 95: gabion.v1.ProposeRequest.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
+	128, // 96: gabion.v1.ProposeRequest.take_clone:type_name -> gabion.v1.TakeClone
+	129, // 97: gabion.v1.ProposeRequest.finish_clone:type_name -> gabion.v1.FinishClone
+	130, // 98: gabion.v1.ProposeRequest.drop_replica:type_name -> gabion.v1.DropReplica
+	131, // 99: gabion.v1.ProposeRequest.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	92,  // 100: gabion.v1.LocateResponse.raft_addresses:type_name -> gabion.v1.LocateResponse.RaftAddressesEntry
+	132, // 101: gabion.v1.ListNodesResponse.StandingsEntry.value:type_name -> gabion.v1.Standing
+	112, // 102: gabion.v1.ListDisksResponse.SpacesEntry.value:type_name -> gabion.v1.Space
+	103, // 103: gabion.v1.ListDisksResponse.LatenciesEntry.value:type_name -> gabion.v1.Latency
+	133, // 104: gabion.v1.RegisterNodeRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	134, // 105: gabion.v1.RegisterNodeRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	133, // 106: gabion.v1.ReportDisksRequest.TraitsEntry.value:type_name -> gabion.v1.DiskTraits
+	135, // 107: gabion.v1.ReportDisksRequest.ErrorsEntry.value:type_name -> gabion.v1.DiskErrors
+	136, // 108: gabion.v1.ReportDisksRequest.ImpairmentsEntry.value:type_name -> gabion.v1.Disk.Impairment
+	134, // 109: gabion.v1.ReportDisksRequest.LocationsEntry.value:type_name -> gabion.v1.DiskLocation
+	103, // 110: gabion.v1.ReportDisksRequest.DiskLatenciesEntry.value:type_name -> gabion.v1.Latency
+	137, // 111: gabion.v1.DiskContent.DetailsEntry.value:type_name -> gabion.v1.ImageUsage
+	101, // 112: gabion.v1.DiskContent.PreallocationsEntry.value:type_name -> gabion.v1.Preallocation
+	2,   // 113: gabion.v1.Metadata.CreateVolume:input_type -> gabion.v1.CreateVolumeRequest
+	3,   // 114: gabion.v1.Metadata.CutVolume:input_type -> gabion.v1.CutVolumeRequest
+	4,   // 115: gabion.v1.Metadata.CutGroup:input_type -> gabion.v1.CutGroupRequest
+	7,   // 116: gabion.v1.Metadata.GetVolume:input_type -> gabion.v1.GetVolumeRequest
+	10,  // 117: gabion.v1.Metadata.ListVolumes:input_type -> gabion.v1.ListVolumesRequest
+	12,  // 118: gabion.v1.Metadata.ResizeVolume:input_type -> gabion.v1.ResizeVolumeRequest
+	13,  // 119: gabion.v1.Metadata.SetVolumePolicy:input_type -> gabion.v1.SetVolumePolicyRequest
+	14,  // 120: gabion.v1.Metadata.DeleteVolume:input_type -> gabion.v1.DeleteVolumeRequest
+	138, // 121: gabion.v1.Metadata.UndeleteVolume:input_type -> gabion.v1.UndeleteVolumeRequest
+	139, // 122: gabion.v1.Metadata.PurgeVolume:input_type -> gabion.v1.PurgeVolumeRequest
+	140, // 123: gabion.v1.Metadata.AssignVolume:input_type -> gabion.v1.AssignVolumeRequest
+	141, // 124: gabion.v1.Metadata.RebindVolume:input_type -> gabion.v1.RebindVolumeRequest
+	142, // 125: gabion.v1.Metadata.RecordClaim:input_type -> gabion.v1.RecordClaimRequest
+	143, // 126: gabion.v1.Metadata.OverwriteVolume:input_type -> gabion.v1.OverwriteVolumeRequest
+	144, // 127: gabion.v1.Metadata.ReserveSpace:input_type -> gabion.v1.ReserveSpaceRequest
+	145, // 128: gabion.v1.Metadata.ReleaseSnapshot:input_type -> gabion.v1.ReleaseSnapshotRequest
+	16,  // 129: gabion.v1.Metadata.MoveVolume:input_type -> gabion.v1.MoveVolumeRequest
+	18,  // 130: gabion.v1.Metadata.DeclareLost:input_type -> gabion.v1.DeclareLostRequest
+	19,  // 131: gabion.v1.Metadata.ScrubVolume:input_type -> gabion.v1.ScrubVolumeRequest
+	146, // 132: gabion.v1.Metadata.DiffSnapshots:input_type -> gabion.v1.DiffSnapshotsRequest
+	147, // 133: gabion.v1.Metadata.RevertVolume:input_type -> gabion.v1.RevertVolumeRequest
+	148, // 134: gabion.v1.Metadata.UpdateLoad:input_type -> gabion.v1.UpdateLoadRequest
+	149, // 135: gabion.v1.Metadata.RunBackupJob:input_type -> gabion.v1.BackupJob
+	20,  // 136: gabion.v1.Metadata.Attach:input_type -> gabion.v1.AttachRequest
+	23,  // 137: gabion.v1.Metadata.Detach:input_type -> gabion.v1.DetachRequest
+	25,  // 138: gabion.v1.Metadata.GetAttachment:input_type -> gabion.v1.GetAttachmentRequest
+	26,  // 139: gabion.v1.Metadata.SetFormat:input_type -> gabion.v1.SetFormatRequest
+	150, // 140: gabion.v1.Metadata.ReportFlush:input_type -> gabion.v1.ReportFlushRequest
+	151, // 141: gabion.v1.Metadata.ShareVolume:input_type -> gabion.v1.ShareVolumeRequest
+	152, // 142: gabion.v1.Metadata.ReportShares:input_type -> gabion.v1.ReportSharesRequest
+	153, // 143: gabion.v1.Metadata.RecordOwners:input_type -> gabion.v1.RecordOwnersRequest
+	154, // 144: gabion.v1.Metadata.RegisterConsumer:input_type -> gabion.v1.Consumer
+	28,  // 145: gabion.v1.Metadata.GetConsumer:input_type -> gabion.v1.GetConsumerRequest
+	29,  // 146: gabion.v1.Metadata.ListNodes:input_type -> gabion.v1.ListNodesRequest
+	35,  // 147: gabion.v1.Metadata.ListDisks:input_type -> gabion.v1.ListDisksRequest
+	31,  // 148: gabion.v1.Metadata.RemoveNode:input_type -> gabion.v1.RemoveNodeRequest
+	33,  // 149: gabion.v1.Metadata.Drain:input_type -> gabion.v1.DrainRequest
+	155, // 150: gabion.v1.Metadata.SetDeparture:input_type -> gabion.v1.SetDepartureRequest
+	156, // 151: gabion.v1.Metadata.CheckStop:input_type -> gabion.v1.CheckStopRequest
+	157, // 152: gabion.v1.Metadata.PermitStop:input_type -> gabion.v1.PermitStopRequest
+	158, // 153: gabion.v1.Metadata.AddDisk:input_type -> gabion.v1.AddDiskRequest
+	159, // 154: gabion.v1.Metadata.RemoveDisk:input_type -> gabion.v1.RemoveDiskRequest
+	160, // 155: gabion.v1.Metadata.SwapDisk:input_type -> gabion.v1.SwapDiskRequest
+	161, // 156: gabion.v1.Metadata.SetDisk:input_type -> gabion.v1.SetDiskRequest
+	162, // 157: gabion.v1.Metadata.Cordon:input_type -> gabion.v1.CordonRequest
+	163, // 158: gabion.v1.Metadata.ReadmitNode:input_type -> gabion.v1.ReadmitNodeRequest
+	164, // 159: gabion.v1.Metadata.SetMaintenance:input_type -> gabion.v1.SetMaintenanceRequest
+	165, // 160: gabion.v1.Metadata.SetBackupPolicy:input_type -> gabion.v1.SetBackupPolicyRequest
+	166, // 161: gabion.v1.Metadata.RecordRepository:input_type -> gabion.v1.RecordRepositoryRequest
+	167, // 162: gabion.v1.Metadata.DeleteBackupPolicy:input_type -> gabion.v1.DeleteBackupPolicyRequest
+	168, // 163: gabion.v1.Metadata.ListBackupPolicies:input_type -> gabion.v1.ListBackupPoliciesRequest
+	169, // 164: gabion.v1.Metadata.GetRebalance:input_type -> gabion.v1.GetRebalanceRequest
+	170, // 165: gabion.v1.Metadata.ConfigureRebalance:input_type -> gabion.v1.ConfigureRebalanceRequest
+	37,  // 166: gabion.v1.Metadata.GetStatus:input_type -> gabion.v1.GetStatusRequest
+	40,  // 167: gabion.v1.Metadata.GetCapacity:input_type -> gabion.v1.GetCapacityRequest
+	42,  // 168: gabion.v1.Metadata.Watch:input_type -> gabion.v1.WatchRequest
+	171, // 169: gabion.v1.Metadata.ListEvents:input_type -> gabion.v1.ListEventsRequest
+	172, // 170: gabion.v1.Metadata.GetTraffic:input_type -> gabion.v1.GetTrafficRequest
+	173, // 171: gabion.v1.Metadata.ExportMetadata:input_type -> gabion.v1.ExportMetadataRequest
+	174, // 172: gabion.v1.Metadata.GetRecovery:input_type -> gabion.v1.GetRecoveryRequest
+	175, // 173: gabion.v1.Metadata.AcceptLoss:input_type -> gabion.v1.AcceptLossRequest
+	176, // 174: gabion.v1.Metadata.GetTLS:input_type -> gabion.v1.GetTLSRequest
+	177, // 175: gabion.v1.Metadata.ConfigureTLS:input_type -> gabion.v1.ConfigureTLSRequest
+	178, // 176: gabion.v1.Metadata.RotateCA:input_type -> gabion.v1.RotateCARequest
+	179, // 177: gabion.v1.Metadata.CreateJoinToken:input_type -> gabion.v1.CreateJoinTokenRequest
+	180, // 178: gabion.v1.Metadata.RevokeJoinTokens:input_type -> gabion.v1.RevokeJoinTokensRequest
+	181, // 179: gabion.v1.Metadata.Enroll:input_type -> gabion.v1.EnrollRequest
+	182, // 180: gabion.v1.Metadata.IssueCredential:input_type -> gabion.v1.IssueCredentialRequest
+	183, // 181: gabion.v1.Metadata.RenewCredential:input_type -> gabion.v1.RenewCredentialRequest
+	184, // 182: gabion.v1.Metadata.RevokeCredential:input_type -> gabion.v1.RevokeCredentialRequest
+	185, // 183: gabion.v1.Metadata.GetServerTLS:input_type -> gabion.v1.GetServerTLSRequest
+	43,  // 184: gabion.v1.Metadata.RegisterNode:input_type -> gabion.v1.RegisterNodeRequest
+	45,  // 185: gabion.v1.Metadata.ReportDisks:input_type -> gabion.v1.ReportDisksRequest
+	49,  // 186: gabion.v1.Metadata.ReportEvent:input_type -> gabion.v1.ReportEventRequest
+	51,  // 187: gabion.v1.Metadata.GetPrimary:input_type -> gabion.v1.GetPrimaryRequest
+	56,  // 188: gabion.v1.Metadata.Grant:input_type -> gabion.v1.GrantRequest
+	57,  // 189: gabion.v1.Metadata.Resign:input_type -> gabion.v1.ResignRequest
+	59,  // 190: gabion.v1.Metadata.HandOver:input_type -> gabion.v1.HandOverRequest
+	61,  // 191: gabion.v1.Metadata.ReadMap:input_type -> gabion.v1.ReadMapRequest
+	62,  // 192: gabion.v1.Metadata.LookupVolume:input_type -> gabion.v1.LookupVolumeRequest
+	66,  // 193: gabion.v1.Metadata.PlaceRuns:input_type -> gabion.v1.PlaceRunsRequest
+	68,  // 194: gabion.v1.Metadata.ReplaceDisk:input_type -> gabion.v1.ReplaceDiskRequest
+	53,  // 195: gabion.v1.Metadata.ReportCutPaths:input_type -> gabion.v1.ReportCutPathsRequest
+	186, // 196: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
+	187, // 197: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
+	188, // 198: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	189, // 199: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	190, // 200: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	191, // 201: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	69,  // 202: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	71,  // 203: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	73,  // 204: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	192, // 205: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	193, // 206: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	194, // 207: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	96,  // 208: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	96,  // 209: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 210: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 211: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 212: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	96,  // 213: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	96,  // 214: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 215: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	96,  // 216: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
+	15,  // 217: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	96,  // 218: gabion.v1.Metadata.AssignVolume:output_type -> gabion.v1.Volume
+	96,  // 219: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
+	96,  // 220: gabion.v1.Metadata.RecordClaim:output_type -> gabion.v1.Volume
+	96,  // 221: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
+	195, // 222: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
+	96,  // 223: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
+	17,  // 224: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	96,  // 225: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	196, // 226: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	197, // 227: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	96,  // 228: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	96,  // 229: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	198, // 230: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 231: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 232: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 233: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	96,  // 234: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	199, // 235: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	200, // 236: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	201, // 237: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	202, // 238: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 239: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	154, // 240: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 241: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 242: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 243: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 244: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	203, // 245: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
+	204, // 246: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
+	204, // 247: gabion.v1.Metadata.PermitStop:output_type -> gabion.v1.CheckStopResponse
+	108, // 248: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	205, // 249: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	206, // 250: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
+	108, // 251: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	107, // 252: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	107, // 253: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
+	207, // 254: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
+	208, // 255: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
+	209, // 256: gabion.v1.Metadata.RecordRepository:output_type -> gabion.v1.KnownRepository
+	210, // 257: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
+	211, // 258: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
+	212, // 259: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	213, // 260: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 261: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 262: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	118, // 263: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	214, // 264: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	215, // 265: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	216, // 266: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	217, // 267: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	218, // 268: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	219, // 269: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	220, // 270: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	220, // 271: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	221, // 272: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	222, // 273: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	223, // 274: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	224, // 275: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	224, // 276: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	225, // 277: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	226, // 278: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 279: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	48,  // 280: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	50,  // 281: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	52,  // 282: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	64,  // 283: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	58,  // 284: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	60,  // 285: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	64,  // 286: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	63,  // 287: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	67,  // 288: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	119, // 289: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.ExtentGroup
+	55,  // 290: gabion.v1.Metadata.ReportCutPaths:output_type -> gabion.v1.ReportCutPathsResponse
+	227, // 291: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	228, // 292: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	229, // 293: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	230, // 294: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	231, // 295: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	232, // 296: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	70,  // 297: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	72,  // 298: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	74,  // 299: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	233, // 300: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	234, // 301: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	235, // 302: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	208, // [208:303] is the sub-list for method output_type
+	113, // [113:208] is the sub-list for method input_type
+	113, // [113:113] is the sub-list for extension type_name
+	113, // [113:113] is the sub-list for extension extendee
+	0,   // [0:113] is the sub-list for field type_name
 }
 
 func init() { file_metadata_proto_init() }
@@ -6029,8 +6278,8 @@ func file_metadata_proto_init() {
 	file_voters_proto_init()
 	file_metadata_proto_msgTypes[7].OneofWrappers = []any{}
 	file_metadata_proto_msgTypes[37].OneofWrappers = []any{}
-	file_metadata_proto_msgTypes[55].OneofWrappers = []any{}
-	file_metadata_proto_msgTypes[63].OneofWrappers = []any{
+	file_metadata_proto_msgTypes[59].OneofWrappers = []any{}
+	file_metadata_proto_msgTypes[67].OneofWrappers = []any{
 		(*ProposeRequest_Takeover)(nil),
 		(*ProposeRequest_CommitExtentGroups)(nil),
 		(*ProposeRequest_ConfirmSize)(nil),
@@ -6049,7 +6298,7 @@ func file_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_metadata_proto_rawDesc), len(file_metadata_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   87,
+			NumMessages:   91,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

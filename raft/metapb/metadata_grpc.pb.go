@@ -107,6 +107,7 @@ const (
 	Metadata_LookupVolume_FullMethodName       = "/gabion.v1.Metadata/LookupVolume"
 	Metadata_PlaceRuns_FullMethodName          = "/gabion.v1.Metadata/PlaceRuns"
 	Metadata_ReplaceDisk_FullMethodName        = "/gabion.v1.Metadata/ReplaceDisk"
+	Metadata_ReportCutPaths_FullMethodName     = "/gabion.v1.Metadata/ReportCutPaths"
 	Metadata_ReportFull_FullMethodName         = "/gabion.v1.Metadata/ReportFull"
 	Metadata_ReportScrub_FullMethodName        = "/gabion.v1.Metadata/ReportScrub"
 	Metadata_ReportStamps_FullMethodName       = "/gabion.v1.Metadata/ReportStamps"
@@ -316,6 +317,8 @@ type MetadataClient interface {
 	// chooses a replacement for one drained or lost disk, or returns the group unchanged. It commits
 	// nothing. RESOURCE_EXHAUSTED: no disk qualifies now; the message gives the remedy.
 	ReplaceDisk(ctx context.Context, in *ReplaceDiskRequest, opts ...grpc.CallOption) (*ExtentGroup, error)
+	// ReportCutPaths replaces the list of the nodes that a server cannot reach for its clients.
+	ReportCutPaths(ctx context.Context, in *ReportCutPathsRequest, opts ...grpc.CallOption) (*ReportCutPathsResponse, error)
 	// ReportFull tells the planner that a disk refuses a volume's writes, and returns what the
 	// primary should do. The primary repeats it while writes wait.
 	ReportFull(ctx context.Context, in *ReportFullRequest, opts ...grpc.CallOption) (*ReportFullResponse, error)
@@ -1204,6 +1207,16 @@ func (c *metadataClient) ReplaceDisk(ctx context.Context, in *ReplaceDiskRequest
 	return out, nil
 }
 
+func (c *metadataClient) ReportCutPaths(ctx context.Context, in *ReportCutPathsRequest, opts ...grpc.CallOption) (*ReportCutPathsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportCutPathsResponse)
+	err := c.cc.Invoke(ctx, Metadata_ReportCutPaths_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *metadataClient) ReportFull(ctx context.Context, in *ReportFullRequest, opts ...grpc.CallOption) (*ReportFullResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReportFullResponse)
@@ -1519,6 +1532,8 @@ type MetadataServer interface {
 	// chooses a replacement for one drained or lost disk, or returns the group unchanged. It commits
 	// nothing. RESOURCE_EXHAUSTED: no disk qualifies now; the message gives the remedy.
 	ReplaceDisk(context.Context, *ReplaceDiskRequest) (*ExtentGroup, error)
+	// ReportCutPaths replaces the list of the nodes that a server cannot reach for its clients.
+	ReportCutPaths(context.Context, *ReportCutPathsRequest) (*ReportCutPathsResponse, error)
 	// ReportFull tells the planner that a disk refuses a volume's writes, and returns what the
 	// primary should do. The primary repeats it while writes wait.
 	ReportFull(context.Context, *ReportFullRequest) (*ReportFullResponse, error)
@@ -1805,6 +1820,9 @@ func (UnimplementedMetadataServer) PlaceRuns(context.Context, *PlaceRunsRequest)
 }
 func (UnimplementedMetadataServer) ReplaceDisk(context.Context, *ReplaceDiskRequest) (*ExtentGroup, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReplaceDisk not implemented")
+}
+func (UnimplementedMetadataServer) ReportCutPaths(context.Context, *ReportCutPathsRequest) (*ReportCutPathsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportCutPaths not implemented")
 }
 func (UnimplementedMetadataServer) ReportFull(context.Context, *ReportFullRequest) (*ReportFullResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportFull not implemented")
@@ -3318,6 +3336,24 @@ func _Metadata_ReplaceDisk_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Metadata_ReportCutPaths_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportCutPathsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReportCutPaths(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReportCutPaths_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReportCutPaths(ctx, req.(*ReportCutPathsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Metadata_ReportFull_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReportFullRequest)
 	if err := dec(in); err != nil {
@@ -3856,6 +3892,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReplaceDisk",
 			Handler:    _Metadata_ReplaceDisk_Handler,
+		},
+		{
+			MethodName: "ReportCutPaths",
+			Handler:    _Metadata_ReportCutPaths_Handler,
 		},
 		{
 			MethodName: "ReportFull",

@@ -645,6 +645,7 @@ const (
 	Disk_SLOW                   Disk_Impairment = 2 // it takes seconds for a small write, without being busy
 	Disk_UNREACHABLE            Disk_Impairment = 3 // other servers cannot reach its node's replica port
 	Disk_FLAPPING               Disk_Impairment = 4 // its node keeps going down and returning
+	Disk_FAILING                Disk_Impairment = 5 // it keeps failing or refusing replicas; see errors.failure
 )
 
 // Enum value maps for Disk_Impairment.
@@ -655,6 +656,7 @@ var (
 		2: "SLOW",
 		3: "UNREACHABLE",
 		4: "FLAPPING",
+		5: "FAILING",
 	}
 	Disk_Impairment_value = map[string]int32{
 		"IMPAIRMENT_UNSPECIFIED": 0,
@@ -662,6 +664,7 @@ var (
 		"SLOW":                   2,
 		"UNREACHABLE":            3,
 		"FLAPPING":               4,
+		"FAILING":                5,
 	}
 )
 
@@ -3668,7 +3671,7 @@ const file_objects_proto_rawDesc = "" +
 	"\n" +
 	"\x06LEADER\x10\x01\x12\t\n" +
 	"\x05VOTER\x10\x02\x12\v\n" +
-	"\aLEARNER\x10\x03\"\xba\a\n" +
+	"\aLEARNER\x10\x03\"\xc7\a\n" +
 	"\x04Disk\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x12\n" +
@@ -3705,14 +3708,15 @@ const file_objects_proto_rawDesc = "" +
 	"\x06ONLINE\x10\x01\x12\n" +
 	"\n" +
 	"\x06FAILED\x10\x02\x12\b\n" +
-	"\x04FULL\x10\x03\"[\n" +
+	"\x04FULL\x10\x03\"h\n" +
 	"\n" +
 	"Impairment\x12\x1a\n" +
 	"\x16IMPAIRMENT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04HUNG\x10\x01\x12\b\n" +
 	"\x04SLOW\x10\x02\x12\x0f\n" +
 	"\vUNREACHABLE\x10\x03\x12\f\n" +
-	"\bFLAPPING\x10\x04\"\x94\x02\n" +
+	"\bFLAPPING\x10\x04\x12\v\n" +
+	"\aFAILING\x10\x05\"\x94\x02\n" +
 	"\x05Event\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x12\n" +

@@ -27,6 +27,19 @@ func (t *Traffic) Plus(other *Traffic) *Traffic {
 	}
 }
 
+// AtLimit returns "iops" or "throughput" if a volume's traffic has reached that limit of its policy,
+// and otherwise "".
+func (t *Traffic) AtLimit(p *Policy) string {
+	const reached = 0.9 // a period of measurement can begin and end within a request
+	switch io := t.GetReads().Plus(t.GetWrites()); {
+	case p.GetIops() > 0 && io.Requests >= reached*float64(p.GetIops()):
+		return "iops"
+	case p.GetThroughput() > 0 && io.Bytes >= reached*float64(p.GetThroughput()):
+		return "throughput"
+	}
+	return ""
+}
+
 // Sort puts the busiest volumes first, and equally busy ones in the order of their ids.
 func (o GetTrafficRequest_Order) Sort(list []*VolumeTraffic) {
 	slices.SortFunc(list, func(a, b *VolumeTraffic) int {

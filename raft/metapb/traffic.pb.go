@@ -202,6 +202,7 @@ type VolumeTraffic struct {
 	VolumeName    string                 `protobuf:"bytes,2,opt,name=volume_name,json=volumeName,proto3" json:"volume_name,omitempty"`
 	Node          string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"` // the primary
 	Traffic       *Traffic               `protobuf:"bytes,4,opt,name=traffic,proto3" json:"traffic,omitempty"`
+	AtLimit       string                 `protobuf:"bytes,5,opt,name=at_limit,json=atLimit,proto3" json:"at_limit,omitempty"` // "iops" or "throughput", if the volume runs at that rate limit
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -262,6 +263,13 @@ func (x *VolumeTraffic) GetTraffic() *Traffic {
 		return x.Traffic
 	}
 	return nil
+}
+
+func (x *VolumeTraffic) GetAtLimit() string {
+	if x != nil {
+		return x.AtLimit
+	}
+	return ""
 }
 
 // The traffic of one server's own clients, as its heartbeats report it.
@@ -449,13 +457,14 @@ const file_traffic_proto_rawDesc = "" +
 	"\aTraffic\x12&\n" +
 	"\x05reads\x18\x01 \x01(\v2\x10.gabion.v1.RatesR\x05reads\x12(\n" +
 	"\x06writes\x18\x02 \x01(\v2\x10.gabion.v1.RatesR\x06writes\x12*\n" +
-	"\aflushes\x18\x03 \x01(\v2\x10.gabion.v1.RatesR\aflushes\"\x8f\x01\n" +
+	"\aflushes\x18\x03 \x01(\v2\x10.gabion.v1.RatesR\aflushes\"\xaa\x01\n" +
 	"\rVolumeTraffic\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1f\n" +
 	"\vvolume_name\x18\x02 \x01(\tR\n" +
 	"volumeName\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\tR\x04node\x12,\n" +
-	"\atraffic\x18\x04 \x01(\v2\x12.gabion.v1.TrafficR\atraffic\"k\n" +
+	"\atraffic\x18\x04 \x01(\v2\x12.gabion.v1.TrafficR\atraffic\x12\x19\n" +
+	"\bat_limit\x18\x05 \x01(\tR\aatLimit\"k\n" +
 	"\vNodeTraffic\x12(\n" +
 	"\x05total\x18\x01 \x01(\v2\x12.gabion.v1.TrafficR\x05total\x122\n" +
 	"\avolumes\x18\x02 \x03(\v2\x18.gabion.v1.VolumeTrafficR\avolumes\"\xd1\x01\n" +

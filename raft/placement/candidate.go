@@ -11,6 +11,7 @@ import (
 // candidate is a disk that the volume's policy allows, while a request is answered.
 type candidate struct {
 	id, node, rack string
+	diskType       string
 	fileSystem     string // the disk's id if unknown
 	hash           uint64 // of its id
 	capacity       float64
@@ -105,7 +106,7 @@ func fileSystemOf(d *metapb.Disk) string { return cmp.Or(d.FileSystem, d.Id) }
 func (p *placer) candidate(n *metapb.Node, d *metapb.Disk, growth int64) *candidate {
 	up := n.Up && (!d.Stalled() || d.Impairment == metapb.Disk_UNREACHABLE && n.Name == p.q.Near)
 	c := &candidate{
-		id: d.Id, node: n.Name, rack: n.Rack, fileSystem: fileSystemOf(d), hash: mixString(d.Id),
+		id: d.Id, node: n.Name, rack: n.Rack, diskType: DiskType(d), fileSystem: fileSystemOf(d), hash: mixString(d.Id),
 		capacity: float64(max(d.Capacity, 1)), available: float64(max(d.Available, 1)),
 		room:           d.State == metapb.Disk_ONLINE && d.Capacity > 0 && d.Available >= max(p.q.ExtentSize, 1),
 		aboveHighWater: AboveHighWater(d), up: up, serving: up,

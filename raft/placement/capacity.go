@@ -69,7 +69,7 @@ type Capacity struct {
 // Capacity returns the remaining space for volumes with the given replica count: in the cluster or,
 // if rack is not empty, for volumes restricted to that rack. See DESIGN.md for the formula.
 func (c Cluster) Capacity(provisioned Provisioned, rack string, replicas int) Capacity {
-	if replicas < 1 || replicas > MaxReplicas || c.counts()[rack].online < replicas {
+	if replicas < 1 || replicas > MaxReplicas || c.Equipped(rack) < replicas {
 		return Capacity{}
 	}
 	return c.capacity(c.room(provisioned), replicas, rack)
@@ -83,7 +83,7 @@ func (c Cluster) CapacityOfRacks(provisioned Provisioned, replicas int) Capacity
 	r, counts := c.room(provisioned), c.counts()
 	var all Capacity
 	for _, rack := range c.racks() {
-		if counts[rack].online >= replicas {
+		if counts[rack] >= replicas {
 			in := c.capacity(r, replicas, rack)
 			all.Available = add(all.Available, in.Available)
 			all.MaximumVolumeSize = max(all.MaximumVolumeSize, in.MaximumVolumeSize)

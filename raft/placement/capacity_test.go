@@ -274,7 +274,6 @@ func TestRefusals(t *testing.T) {
 			"3 replicas on distinct nodes were requested, but only 1 node has a usable disk: add nodes or use --replicas 1"},
 		{"too few nodes to place", place(one, policy(3)), block.ErrPrecondition, "add nodes or use --replicas 1"},
 		{"no disk", failed.feasible(policy(1), ""), block.ErrPrecondition, "1 replica was requested, but no node has a usable disk: repair or replace the disk"},
-		{"full", full.feasible(policy(2), ""), block.ErrNoSpace, "1 node has a disk that is not full: add disks or delete data"},
 		{"full to place", place(full, policy(2)), block.ErrNoSpace, "1 node has a disk with free space: add disks or delete data"},
 		{"down", down.feasible(policy(2), ""), nil, ""},
 		{"one of two down to place", place(down, policy(2)), nil, ""},

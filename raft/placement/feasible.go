@@ -8,27 +8,22 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// feasible checks that there are as many nodes with disks as replicas, whether up or down. It
-// returns ErrPrecondition if the cluster has too few, and ErrNoSpace if the given rack has too few
-// or their disks are full.
+// feasible checks that there are as many nodes with disks as replicas, whether up, down or full. It
+// returns ErrPrecondition if the cluster has too few, and ErrNoSpace if the given rack has too few.
 func (c Cluster) feasible(p *metapb.Policy, rack string) error {
 	want, counts := int(p.GetReplicas()), c.counts()
-	all := counts[rack]
+	nodes := counts[rack]
 	if rack == "" && p.GetAccess() == metapb.Policy_SAME_RACK {
-		all = nodeCount{}
+		nodes = 0
 		for _, n := range c.Nodes {
-			in := counts[n.Rack]
-			all.usable, all.online = max(all.usable, in.usable), max(all.online, in.online)
+			nodes = max(nodes, counts[n.Rack])
 		}
 	}
 	switch {
-	case all.usable < want && rack != "":
-		return c.tooFewNodes(p, rack, all.usable, block.ErrNoSpace)
-	case all.usable < want:
-		return c.tooFewNodes(p, "", all.usable, block.ErrPrecondition)
-	case all.online < want:
-		return fmt.Errorf("%w: %s requested, but %s a disk that is not full%s: add disks or delete data",
-			block.ErrNoSpace, asked(p), have(all.online), inRack(rack))
+	case nodes < want && rack != "":
+		return c.tooFewNodes(p, rack, nodes, block.ErrNoSpace)
+	case nodes < want:
+		return c.tooFewNodes(p, "", nodes, block.ErrPrecondition)
 	}
 	return nil
 }
@@ -46,36 +41,20 @@ func (c Cluster) racks() []string {
 	return slices.Compact(racks)
 }
 
-// nodeCount counts nodes by the state of their best disk; online is a subset of usable.
-type nodeCount struct {
-	usable int // with a disk that is not failed
-	online int // with a disk that is not full either
-}
-
 // Equipped is the number of nodes, up or down, that have a usable disk in a rack, or in the cluster
 // if rack is empty.
-func (c Cluster) Equipped(rack string) int { return c.counts()[rack].usable }
+func (c Cluster) Equipped(rack string) int { return c.counts()[rack] }
 
-// counts counts the nodes of each rack, and under "" those of the cluster.
-func (c Cluster) counts() map[string]nodeCount {
-	nodes := map[string]nodeCount{} // each 0 or 1
+// counts counts the nodes with a usable disk in each rack, and under "" those of the cluster.
+func (c Cluster) counts() map[string]int {
+	equipped, racks := map[string]bool{}, map[string]int{}
 	for _, d := range c.Disks {
-		if usable(d) {
-			n := nodes[d.Node]
-			n.usable = 1
-			if d.State == metapb.Disk_ONLINE {
-				n.online = 1
-			}
-			nodes[d.Node] = n
-		}
+		equipped[d.Node] = equipped[d.Node] || usable(d)
 	}
-	racks := map[string]nodeCount{}
 	for _, n := range c.Nodes {
-		for _, rack := range []string{"", n.Rack} {
-			sum := racks[rack]
-			sum.usable += nodes[n.Name].usable
-			sum.online += nodes[n.Name].online
-			racks[rack] = sum
+		if equipped[n.Name] {
+			racks[""]++
+			racks[n.Rack]++
 		}
 	}
 	return racks
@@ -87,7 +66,7 @@ func (p *placer) shortage(c Cluster) error {
 	least := MinReplicas(want)
 	now := withRoom(p.up)
 	all := now + withRoom(p.down)
-	registered := c.counts()[p.rack].usable
+	registered := c.Equipped(p.rack)
 	switch {
 	case now >= least && all >= want:
 		return nil

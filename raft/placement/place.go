@@ -26,7 +26,8 @@ type Request struct {
 	FileSize   int64  // bytes that an image file needs to hold the last extent group; 0: any disk will do
 
 	// Sets are the replica sets of the volume's allocated extent groups. Place stays on one while it fits.
-	Sets [][]string
+	Sets    [][]string
+	OwnType string // that of the volume's TypeTally. Place chooses it if there are no Sets
 	// Size is the volume's size, and Growth the sum of ExpectedGrowth over the replicas on each
 	// disk, by id. Both may be zero.
 	Size   int64
@@ -71,6 +72,9 @@ func (c Cluster) Place(q Request) ([]*metapb.ExtentGroup, error) {
 // chooseSet picks disks with room on want distinct nodes; there are enough. It starts from the
 // volume's set that needs the fewest replacements, and among those from the emptiest.
 func (p *placer) chooseSet(want int) []*candidate {
+	if len(p.q.Sets) == 0 {
+		p.q.OwnType = p.firstType(want)
+	}
 	var set []*candidate
 	needed := p.neededDisks()
 	for _, ids := range p.q.Sets {
@@ -169,7 +173,10 @@ func (p *placer) candidates(from, chosen []*candidate) []*candidate {
 		from = prefer(from, func(d *candidate) bool { return unused(d.rack) })
 	}
 	from = prefer(from, func(d *candidate) bool { return !d.aboveHighWater })
+	from = prefer(from, func(d *candidate) bool { return d.diskType == p.q.OwnType })
 	from = prefer(from, holdsGroups)
+	fastest := Speed(slices.MaxFunc(from, func(a, b *candidate) int { return Speed(a.diskType) - Speed(b.diskType) }).diskType)
+	from = filter(from, func(d *candidate) bool { return Speed(d.diskType) == fastest })
 	first := len(chosen) == 0
 	from = prefer(from, func(d *candidate) bool { return first && d.node == p.q.Near })
 	from = prefer(from, func(d *candidate) bool { return d.rack == p.q.Rack && unused(d.rack) })

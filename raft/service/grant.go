@@ -44,6 +44,15 @@ func (s *primaryAPI) GetPrimary(ctx context.Context, in *metapb.GetPrimaryReques
 	return &metapb.GetPrimaryResponse{Primary: list[0]}, nil
 }
 
+// ReportCutPaths implements the API.
+func (s *primaryAPI) ReportCutPaths(ctx context.Context, in *metapb.ReportCutPathsRequest) (*metapb.ReportCutPathsResponse, error) {
+	if _, _, err := s.store.readNode(ctx, in.GetNode()); err != nil {
+		return nil, err
+	}
+	s.selector.Paths.Record(in, s.clock())
+	return &metapb.ReportCutPathsResponse{}, nil
+}
+
 // maxWhy bounds a reason that a node gives, in bytes.
 const maxWhy = 200
 

@@ -67,7 +67,7 @@ func (s *Service) newLeader() *leader.Leader {
 		ProcessAt: s.peers.processAt, HandOver: s.peers.askToHandOver,
 		DiffImages: s.peers.askToDiff, ListImages: s.peers.askToListImages,
 
-		Initialise: s.initialise, RollBack: s.rollBack, NewToken: newToken, PublishOutages: s.observer.meter.SetOutages,
+		Initialise: s.initialise, RollBack: s.rollBack, NewToken: newToken,
 		Revoke: func(ctx context.Context, vol *metapb.Volume, a *metapb.Attachment) error {
 			return s.detach(ctx, query.ID(vol.GetId()), vol.GetName(), []*metapb.Attachment{a})
 		},
@@ -85,7 +85,7 @@ func (s *Service) connectVolumes(gate *access.Gate) {
 		store: s.store, observer: s.observer, nodes: l.Nodes, selector: l.Selector, lifetime: s.lifetime,
 	}
 	s.volumeAPI = volumeAPI{
-		store: s.store, observer: s.observer, confirmer: confirmer, nodes: l.Nodes, space: l.Space,
+		store: s.store, observer: s.observer, confirmer: confirmer, nodes: l.Nodes, traffic: &l.Traffic, space: l.Space,
 		keepTime: l.KeepTime, deleteRetention: c.DeleteRetention, clock: c.Clock, faults: c.Faults,
 	}
 	s.attachmentAPI = attachmentAPI{

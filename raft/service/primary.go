@@ -198,7 +198,7 @@ func (s *primaryAPI) PlaceRuns(ctx context.Context, in *metapb.PlaceRunsRequest)
 // placeExtentGroups places extent groups on one of the volume's replica sets, or chooses its first.
 func (s *primaryAPI) placeExtentGroups(v *metadata.View, q placement.Request) ([]*metapb.ExtentGroup, error) {
 	vol, topology := v.Volume(q.Volume), query.WithinDiskLimit(s.nodes.Topology(v), q.Replicas)
-	q.Sets, q.Size, q.AllowFull = v.ReplicaSets(q.Volume), vol.GetWantedSize(), true
+	q.Sets, q.OwnType, q.Size, q.AllowFull = v.ReplicaSets(q.Volume), v.DiskTypes(q.Volume).Own(), vol.GetWantedSize(), true
 	account := s.space.Last // a write waits
 	if vol.Preallocated() {
 		account = s.space.Current

@@ -79,7 +79,7 @@ type Config struct {
 
 	// DownAfter is how long a node may be silent before it counts as down; 0 means 10 s.
 	DownAfter time.Duration
-	// RebuildAfter is how long a disk may be failed or unreachable before its replicas are rebuilt
+	// RebuildAfter is how long a replica may be missing, and not catch up, before it is rebuilt
 	// on other disks; 0 disables automatic rebuilds.
 	RebuildAfter time.Duration
 	// LocalityAfter is how long a consumer stays on a node before a replica follows it there.

@@ -28,6 +28,7 @@ type volumeAPI struct {
 	observer        *observer
 	confirmer       *confirmer
 	nodes           *liveness.Tracker
+	traffic         *liveness.Traffic
 	space           *leader.Accountant
 	keepTime        func(ctx context.Context, expiring bool) error
 	deleteRetention *time.Duration
@@ -103,7 +104,7 @@ func (s *volumeAPI) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) 
 	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), AllocatedExtents: v.AllocatedExtents(id), Replicas: v.Replicas(id), Move: v.Move(id)}
 	out.Attachments, out.Checksums = shown(v.Users(id)), vol.GetPolicy().WantsChecksums()
 	out.Conditions, out.Preallocation = s.observer.volumeConditions(v, id), s.preallocationOf(v, vol)
-	out.Restorability = s.observer.observe(v).Restorability(vol)
+	out.Restorability, out.AtLimit = s.observer.observe(v).Restorability(vol), s.traffic.AtLimit(v, s.nodes, vol)
 	groups := map[string]int64{}
 	for group := range v.ExtentGroups(id) {
 		for _, disk := range group.GetDisks() {

@@ -96,6 +96,7 @@ type (
 		Conditions       []Condition  `json:"conditions"`
 		Move             *Move        `json:"move,omitempty"`
 		Integrity        Integrity    `json:"integrity"`
+		AtLimit          string       `json:"at_limit,omitempty"` // the rate limit that it runs at
 
 		Preallocation *Preallocation `json:"preallocation,omitempty"`
 	}
@@ -217,7 +218,7 @@ func DetailsOf(r *metapb.GetVolumeResponse) Details {
 		Volume: VolumeOf(r.GetVolume()), AllocatedExtents: r.GetAllocatedExtents(), Integrity: integrityOf(r), Preallocation: PreallocationOf(r),
 		Attachments: All(AttachmentOf, r.GetAttachments()), ReplicaList: []Replica{}, Conditions: All(ConditionOf, r.GetConditions()),
 	}
-	d.Restorability = RestorabilityOf(r.GetRestorability())
+	d.Restorability, d.AtLimit = RestorabilityOf(r.GetRestorability()), r.GetAtLimit()
 	if g := r.GetGrant(); g.GetNode() != "" {
 		d.Primary = &Primary{g.GetNode(), g.GetGeneration(), g.GetOpened(), g.GetPinned()}
 	}

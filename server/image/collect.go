@@ -3,6 +3,7 @@ package image
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"slices"
 	"strings"
 
@@ -99,7 +100,10 @@ func (d *Disk) create(desc Description, write func() error) (*Image, error) {
 	defer h.mu.Unlock()
 	if !h.Exists.Load() {
 		if err := write(); err != nil {
-			return nil, fmt.Errorf("create volume %s on disk %s: %w", desc.ID, d.device.Name, d.device.FailOnIOError(err))
+			if !errors.Is(err, fs.ErrPermission) { // a refusal loses no write, so the other images stay in service
+				err = d.device.FailOnIOError(err)
+			}
+			return nil, fmt.Errorf("create volume %s on disk %s: %w", desc.ID, d.device.Name, err)
 		}
 		h.Exists.Store(true)
 	}

@@ -12,7 +12,7 @@ import (
 // check carries out a Check and reports its result.
 func (v *volume) check(a core.Check) {
 	began := time.Now()
-	release := v.m.repairSlot(diskPair{a.Sources[0].Disk, a.Targets[len(a.Targets)-1].Disk, !a.Turn.IsZero()})
+	release := v.m.repairSlot(a.Sources[0], a.Targets[len(a.Targets)-1], !a.Turn.IsZero(), a.Resync)
 	buf := repairBuffers.Get().(*[core.RepairStep]byte)
 	k := repair.NewChecker(a, v.core.Generation(), rand.Uint64(), buf[:])
 	v.runTask(k)

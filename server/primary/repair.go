@@ -33,16 +33,29 @@ type diskPair struct {
 	paced    bool
 }
 
-// repairSlot waits until one more repair may run between two disks.
-func (m *Manager) repairSlot(key diskPair) (release func()) {
-	limit := maxRepairSteps
-	if key.paced {
+// repairSlot waits until one more repair may run between two disks. Other volumes may keep the slots
+// to a slow disk for minutes. A resync therefore stops waiting when its link is closed, and then fails.
+func (m *Manager) repairSlot(from, to *core.Replica, paced, resync bool) (release func()) {
+	key, limit := diskPair{from.Disk, to.Disk, paced}, maxRepairSteps
+	if paced {
 		limit = pace.MaxWindow
 	}
 	pair, _ := m.pairs.LoadOrStore(key, make(chan struct{}, limit))
 	slots := pair.(chan struct{})
-	slots <- struct{}{}
-	return func() { <-slots }
+	var poll <-chan time.Time
+	if resync {
+		poll = time.Tick(core.TickEvery / 2)
+	}
+	for {
+		select {
+		case slots <- struct{}{}:
+			return func() { <-slots }
+		case <-poll:
+			if to.Handle.Err() != nil {
+				return func() {}
+			}
+		}
+	}
 }
 
 // repair compares a range of two replicas block by block and copies the blocks that differ. of is
@@ -53,7 +66,7 @@ func (v *volume) repair(a core.RepairRange, work core.Work) (copied int64, of *c
 		size = repair.ContendedStep
 	}
 	for _, part := range repair.Split(a, size) {
-		release := v.m.repairSlot(diskPair{a.From.Disk, a.To.Disk, a.Paced})
+		release := v.m.repairSlot(a.From, a.To, a.Paced, a.Resyncs())
 		buf := repairBuffers.Get().(*[core.RepairStep]byte)
 		step := repair.NewStep(part, v.core.Generation(), rand.Uint64(), buf[:])
 		v.runTask(step)

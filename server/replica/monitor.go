@@ -99,6 +99,7 @@ func (s *Store) retire(sl *slot, d *image.Disk) {
 	s.cfg.Log.Error("disk failed; it will be reopened", "disk_id", d.ID().String(), "path", sl.path, "err", err)
 	s.mu.Lock()
 	sl.disk, sl.claimed, sl.problem, sl.ended = nil, block.DiskID{}, err, true
+	sl.failures.add(err, s.cfg.Clock.Now())
 	sl.integrity = sl.integrity.Add(d.Integrity())
 	s.mu.Unlock()
 	s.cfg.Changed(sl.id)

@@ -98,6 +98,7 @@ func (rep *Replica) Seal(ctx context.Context, by block.Seal) (_ block.Sealed, er
 		err = img.Preload(ctx)
 	}
 	if err != nil {
+		rep.noteRefusal(err)
 		return block.Sealed{}, err
 	}
 	var unsettled []block.GroupIndex

@@ -96,6 +96,7 @@ type Report struct {
 	Hung, Slow          bool   // it is online, but completes no writes, or takes seconds for one
 	Opening             bool   // it is not online, because the first attempt to open it has not ended
 	Problem             string // why the disk is not online
+	Failure             string // its last error, while it keeps failing or refusing replicas
 	Mode                string
 	Type                string // empty: unknown
 	Device              uint64 // of its file system
@@ -161,6 +162,7 @@ type slot struct {
 	problem    error
 	hung, slow bool // the prober's verdicts
 	ended      bool // an instance ended since the start
+	failures   failures
 	usage      image.Usage
 	images     measured
 	unknown    []block.VolumeID
@@ -290,7 +292,7 @@ func (s *Store) Reports() []Report {
 	defer s.mu.Unlock()
 	out := make([]Report, 0, len(s.slots))
 	for _, sl := range s.slots {
-		r := Report{ID: sl.id, Path: sl.path, Unknown: slices.Clone(sl.unknown)}
+		r := Report{ID: sl.id, Path: sl.path, Unknown: slices.Clone(sl.unknown), Failure: sl.failures.verdict(s.cfg.Clock.Now())}
 		var open image.Integrity
 		if sl.disk != nil {
 			open = sl.disk.Integrity()

@@ -106,10 +106,11 @@ func urgency(c *metapb.Condition) int {
 	return int(c.GetSeverity())
 }
 
-// resyncLeft returns the bytes that a volume's resyncs have yet to compare, or nil if none runs.
+// resyncLeft returns the bytes that a volume's resyncs have yet to compare, or nil if none runs at
+// its ordinary speed.
 func resyncLeft(v core.VolumeStatus) (left *int64) {
 	for _, m := range v.Replicas {
-		if m.State == core.StateResyncing {
+		if m.State == core.StateResyncing && !m.Slowed {
 			left = cmp.Or(left, new(int64))
 			*left += m.Left
 		}

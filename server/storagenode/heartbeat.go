@@ -120,8 +120,11 @@ func traitsOf(node string, disks []replica.Report) map[string]*metapb.DiskTraits
 func troublesOf(disks []replica.Report) (map[string]*metapb.DiskErrors, map[string]metapb.Disk_Impairment) {
 	totals, impaired := map[string]*metapb.DiskErrors{}, map[string]metapb.Disk_Impairment{}
 	for _, d := range disks {
-		if n := d.Integrity; !d.ID.IsZero() && n.CorruptBlocks+n.DamagedPages+n.ReadErrors > 0 {
-			totals[d.ID.String()] = &metapb.DiskErrors{CorruptBlocks: n.CorruptBlocks, DamagedPages: n.DamagedPages, ReadErrors: n.ReadErrors}
+		if n := d.Integrity; !d.ID.IsZero() && (n.CorruptBlocks+n.DamagedPages+n.ReadErrors > 0 || d.Failure != "") {
+			totals[d.ID.String()] = &metapb.DiskErrors{
+				CorruptBlocks: n.CorruptBlocks, DamagedPages: n.DamagedPages, ReadErrors: n.ReadErrors,
+				Failure: metapb.TruncateText(d.Failure[:min(len(d.Failure), maxDiskTexts/len(disks))]),
+			}
 		}
 		if d.Hung {
 			impaired[d.ID.String()] = metapb.Disk_HUNG
@@ -187,8 +190,11 @@ func (s *Server) heartbeatDetails() func(*metapb.ReportDisksRequest, []replica.R
 		busy := s.manager.BusyDisks()
 		in.BusyDisks, in.Unready = view.All(block.DiskID.String, busy[:min(len(busy), maxBusyDisks)]), s.Readiness() != nil
 		traffic.addTo(in, time.Now())
+		s.stalls.follow(func(id block.VolumeID) string { return s.machine.View().Grant(id).GetNode() })
 		relayed := s.stalls.sample(s.traffic.Progress(), s.relaysUnlimited, time.Now())
-		addSlowness(in, disks, append(primaryWaits(s.manager.Status()), relayed...), volumeLatencies(s.manager.Latencies()))
+		volumes := s.manager.Status()
+		in.MissingReplicas = fitting(adapt.MissingReplicas(volumes), new(maxHeartbeat/4))
+		addSlowness(in, disks, append(primaryWaits(volumes), relayed...), volumeLatencies(s.manager.Latencies()))
 	}
 }
 

@@ -54,6 +54,7 @@ type relayRig struct {
 	watch   stallWatch
 	now     time.Time
 	ignored bool
+	primary string
 }
 
 func (r *relayRig) watched(block.VolumeID) bool { return !r.ignored }
@@ -65,6 +66,7 @@ func (r *relayRig) expect(what string, d time.Duration, each func(), want string
 	for range d / (2 * time.Second) {
 		each()
 		r.now, got = r.now.Add(2*time.Second), ""
+		r.watch.follow(func(block.VolumeID) string { return r.primary })
 		for _, w := range r.watch.sample(r.table.Progress(), r.watched, r.now) {
 			got += fmt.Sprintf("%ds connection=%t stuck=%t", w.Seconds, w.Connection, w.Stuck)
 		}
@@ -93,6 +95,10 @@ func TestRelayReportsRequestsWithoutAnswers(t *testing.T) {
 	r.expect("a device that keeps reconnecting", 20*time.Second, ending(block.ErrShutdown), "30s connection=false stuck=true")
 	r.expect("the client has left", 2*time.Second, nothing, "")
 	traffic.Started(1)
+	r.primary = "n1"
+	r.expect("another silence", 12*time.Second, nothing, "10s connection=false stuck=false")
+	r.primary = "n2"
+	r.expect("a new primary is not to blame", 10*time.Second, nothing, "")
 	r.ignored = true
 	r.expect("a local primary, or a rate limit", time.Minute, nothing, "")
 }

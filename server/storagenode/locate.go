@@ -49,5 +49,5 @@ func (s *Server) askPrimary(ctx context.Context, id block.VolumeID) (*metapb.Get
 	}
 	ctx, cancel := context.WithTimeout(ctx, locateTimeout)
 	defer cancel()
-	return s.control.client.GetPrimary(ctx, &metapb.GetPrimaryRequest{VolumeId: id.String(), Node: s.Node})
+	return s.towardsLeader().GetPrimary(ctx, &metapb.GetPrimaryRequest{VolumeId: id.String(), Node: s.Node})
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/nbd"
+	"github.com/gabion-storage/gabion/nbd/relay"
 	"github.com/gabion-storage/gabion/raft/service"
 	"github.com/gabion-storage/gabion/server/backup/jobs"
 	"github.com/gabion-storage/gabion/server/backup/schedule"
@@ -61,6 +62,7 @@ type Server struct {
 	manager       *primary.Manager
 	follower      *follower
 	locating      chan struct{} // bounds the concurrent calls of askPrimary
+	relay         *relay.Exports
 	nbd           *nbd.Server
 	jobs          *jobs.Server
 	surveyor      *schedule.Surveyor
@@ -69,6 +71,7 @@ type Server struct {
 	unlabelled bool // started without its optional rack label
 	traffic    daemon.TrafficTable
 	stalls     stallWatch
+	paths      pathWatch
 }
 
 // steps lists the server's components in startup order. They stop in reverse order. Checks that can
@@ -129,6 +132,7 @@ func (s *Server) steps() []daemon.Step {
 		daemon.Loop("copy order", func(ctx context.Context) { s.order.Run(ctx) }),
 		daemon.Loop("resignation", func(ctx context.Context) { s.resigner().run(ctx) }),
 		{Name: "nbd", Start: s.startNBD, Stop: s.stopNBD},
+		daemon.Loop("path watch", s.watchPaths),
 		{Name: "handover", Stop: s.handOverAll},
 		// Jobs need this server's NBD port and metadata service to detach.
 		{Name: "backup jobs", Stop: s.stopBackupJobs},

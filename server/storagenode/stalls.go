@@ -31,6 +31,7 @@ type stallWatch struct {
 type stall struct {
 	since    time.Time
 	requests daemon.Progress // at the last sample
+	primary  string          // see follow
 }
 
 // countOpen adds to the counts of a volume's new connections.
@@ -76,7 +77,7 @@ func (w *stallWatch) sample(requests map[block.VolumeID]daemon.Progress, watched
 		if !known || r.Answered > s.requests.Answered || o.Answered > 0 {
 			s.since = now
 		}
-		stalls[id] = stall{s.since, r}
+		stalls[id] = stall{s.since, r, s.primary}
 		if age := now.Sub(s.since); age >= relayStall {
 			list = append(list, &metapb.Wait{
 				VolumeId: id.String(), Reason: metapb.Wait_PRIMARY, Seconds: uint32(age / time.Second),
@@ -86,6 +87,17 @@ func (w *stallWatch) sample(requests map[block.VolumeID]daemon.Progress, watched
 	}
 	w.stalls = stalls
 	return list
+}
+
+// follow ends the stalls of the volumes whose primary has changed, because the new one has not caused
+// them. It must precede each sample.
+func (w *stallWatch) follow(primaryOf func(block.VolumeID) string) {
+	for id, s := range w.stalls {
+		now := primaryOf(id)
+		if w.stalls[id] = (stall{s.since, s.requests, now}); s.primary != "" && s.primary != now {
+			delete(w.stalls, id)
+		}
+	}
 }
 
 // relaysUnlimited reports whether another server is a volume's primary, and no rate limit can explain

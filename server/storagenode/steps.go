@@ -159,9 +159,11 @@ func (s *Server) startNBD(context.Context) (err error) {
 	if !s.AllowLocalDevices && s.ImageMode() != image.Direct {
 		exports = localDeviceGuard{exports, s.disks.store.Reports, &s.disks.localDevices}
 	}
-	exports = watchedExports{relay.New(exports, s.primaryAddress, s.identity.trust.Policy(trust.Relay)), &s.stalls, s.relaysUnlimited}
+	s.relay = relay.New(exports, s.primaryAddress, s.identity.trust.Policy(trust.Relay))
+	exports = watchedExports{s.relay, &s.stalls, s.relaysUnlimited}
+	exports = watchedExports{exports, &s.paths.stalls, s.relays}
 	config := nbd.Config{
-		Exports: s.guardOwners(exports), Observe: s.observe, Log: s.log, Fault: s.Faults, Budget: s.budget,
+		Exports: exports, Authorize: s.ownerGuard().check, Observe: s.observe, Log: s.log, Fault: s.Faults, Budget: s.budget,
 		Guard: s.identity.guards[trust.NBD], RelayGuard: s.identity.guards[trust.Relay],
 	}
 	if s.nbd, err = nbd.New(config); err != nil {

@@ -81,7 +81,7 @@ func (c *spared) causes(t *testing.T) []shownCause {
 func (c *spared) impaired(t *testing.T) (list []string) {
 	t.Helper()
 	for line := range strings.Lines(cli(t, c.Servers[0], "disk", "list")) {
-		if f := strings.Fields(line); len(f) > 2 && slices.Contains([]string{"hung", "slow", "unreachable", "flapping"}, f[2]) {
+		if f := strings.Fields(line); len(f) > 2 && slices.Contains([]string{"hung", "slow", "failing", "unreachable", "flapping"}, f[2]) {
 			list = append(list, f[0]+" "+f[2])
 		}
 	}

@@ -70,10 +70,7 @@ func mismatchMTU(t *testing.T, tls, leads bool) {
 		t.Error("the mismatch has a second cause")
 	}
 
-	testkit.Succeeds(t, time.Minute, func() error {
-		_, err := entry.CLI(t.Context(), "volume", "move", "v", "--to", entry.Node)
-		return err
-	})
+	testkit.Eventually(t, time.Minute, "the volume leaves the node without an operator", func() bool { return len(written) > 0 })
 	testkit.Check(t, <-written)
 	testkit.Check(t, victim.In.SetPortMTU(9000))
 	testkit.Eventually(t, 2*time.Minute, "the cluster heals", func() bool {

@@ -77,6 +77,17 @@ func (r *Rack) Cut() error { return ip(0, "link set "+r.port+" master "+nobody) 
 // Heal undoes Cut.
 func (r *Rack) Heal() error { return ip(0, "link set "+r.port+" master "+bridge) }
 
+// CutPath silently drops the packets between two racks. Both still reach all others.
+func (r *Rack) CutPath(to *Rack) error {
+	const astray = " dev uplink lladdr 02:00:00:00:00:02 nud permanent" // no link has this address
+	return errors.Join(ip(r.Namespace(), "neigh replace "+to.Address+astray), ip(to.Namespace(), "neigh replace "+r.Address+astray))
+}
+
+// HealPath undoes CutPath.
+func (r *Rack) HealPath(to *Rack) error {
+	return errors.Join(ip(r.Namespace(), "neigh del "+to.Address+" dev uplink"), ip(to.Namespace(), "neigh del "+r.Address+" dev uplink"))
+}
+
 // Limit lets the link carry so many bytes per second in each direction, headers included. Each end
 // buffers 20 ms, and drops the rest. A rate of 0 ends the limit.
 func (r *Rack) Limit(rate int64) error {
@@ -86,6 +97,16 @@ func (r *Rack) Limit(rate int64) error {
 	}
 	return errors.Join(batch("tc", 0, "qdisc replace dev "+r.port+" root "+qdisc),
 		batch("tc", r.Namespace(), "qdisc replace dev uplink root "+qdisc))
+}
+
+// Trickle queues the packets of 2 KiB or more to one of the rack's TCP ports, and passes so many bytes
+// per second. Connections and small requests still work. It needs Switch.Jumbo, and Limit(0) ends it.
+func (r *Rack) Trickle(port int, rate int64) error {
+	filter := "filter add dev " + r.port + " parent 1: protocol ip "
+	return batch("tc", 0, "qdisc replace dev "+r.port+" root handle 2: pfifo", "qdisc replace dev "+r.port+" root handle 1: htb",
+		fmt.Sprintf("class add dev %s parent 1: classid 1:1 htb rate %dbps quantum 9000", r.port, rate),
+		filter+"prio 1 u32 match u16 0 0xf800 at 2 flowid 1:0", // by the IP header's length field
+		filter+fmt.Sprintf("prio 2 u32 match ip dport %d 0xffff flowid 1:1", port))
 }
 
 // SetPortMTU makes the switch's port silently drop larger frames, in both directions. The rack keeps

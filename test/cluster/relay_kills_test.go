@@ -31,7 +31,7 @@ func TestFioAndQemuOutliveKilledPrimaries(t *testing.T) {
 	var passes [2]atomic.Int64
 	var clients sync.WaitGroup
 	t.Cleanup(clients.Wait) // after a failure, the end of the test's context kills the programs
-	for i, pass := range []func(int64) error{func(n int64) error { return fioPass(t, uri, dir, n) }, qemuPasses(t, uri)} {
+	for i, pass := range []func(int64) error{func(n int64) error { return fioPass(t, uri, dir, n) }, qemuPasses(t, "-f", "raw", uri)} {
 		clients.Go(func() {
 			for ; !stop.Load(); passes[i].Add(1) {
 				if err := pass(passes[i].Load()); err != nil {
@@ -80,8 +80,8 @@ func fioPass(t *testing.T, uri, dir string, pass int64) error {
 
 // qemuPasses starts one qemu-io for the whole test. Each pass verifies and overwrites one of the
 // blocks in the second half of the volume.
-func qemuPasses(t *testing.T, uri string) func(pass int64) error {
-	cmd := exec.CommandContext(t.Context(), "qemu-io", "-f", "raw", uri)
+func qemuPasses(t *testing.T, image ...string) func(pass int64) error {
+	cmd := exec.CommandContext(t.Context(), "qemu-io", image...)
 	in, inErr := cmd.StdinPipe()
 	out, outErr := cmd.StdoutPipe()
 	cmd.Stderr = cmd.Stdout

@@ -133,9 +133,10 @@ func (s *Server) Host() string {
 }
 
 // Args is the server's command line. Disks use direct I/O, as in the chart, unless Flags override it.
+// They also have one type: directories and loop devices would differ, and make volumes mixed.
 func (s *Server) Args() []string {
 	args := []string{"server", "--node", s.Node, "--rack", s.Rack, "--data", s.data(),
-		"--listen", "127.0.0.1", "--nbd-socket", s.Socket, "--io-mode", "direct"}
+		"--listen", "127.0.0.1", "--nbd-socket", s.Socket, "--io-mode", "direct", "--disk-type", "ssd"}
 	if s.In != nil {
 		args = append(args, "--listen", "0.0.0.0", "--advertise", s.Host()) // private network
 	}

@@ -36,6 +36,7 @@ func (m *handle) loadData(k kind, bytes int64) {
 		m.disk.host.port.load(now, bytes)
 	default:
 		m.near.host.port.load(now, bytes)
+		m.link.charged += bytes
 	}
 }
 
@@ -46,7 +47,7 @@ func (m *handle) congested() bool {
 		if l.broken || l.silence > 0 || len(l.waiting) == 0 {
 			return false
 		}
-		if max(l.from.host.port.queue(now), d.host.port.queue(now)) >= backlogged {
+		if len(l.backlog) > 0 || max(l.from.host.port.queue(now), d.host.port.queue(now)) >= backlogged {
 			return true
 		}
 	}

@@ -184,6 +184,9 @@ func (v *volume) write(io *core.IO, done func(error)) {
 
 func (v *volume) prepareSync(rep *core.Replica) (begin func()) {
 	m := rep.Handle
+	if l := linkOf(m); l != nil {
+		l.synced = true
+	}
 	return v.prepare(syncs, m, func() error {
 		handleOf(m).disk.posted.meet(v.id, "a sync")
 		var err error

@@ -19,7 +19,7 @@ import (
 func (v *volume) check(a core.Check) {
 	buffer := v.takeBuffer()
 	k := repair.NewChecker(a, v.core.Generation(), v.rand.Uint64(), buffer)
-	v.runTask(k, a.Offset, func() {
+	v.runTask(k, a.Offset, a.Length, func() {
 		r := k.Result()
 		v.releaseBuffer(buffer, r.Err)
 		v.tracef("volume: check of [%d, +%d) seq %d, disks %v to %v, equal %t: %s, stopped %t, %d bytes copied, lost %v, conflicts %v",

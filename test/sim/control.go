@@ -46,6 +46,7 @@ type controlPlane struct {
 
 	leader      *leader
 	lastOrder   time.Duration // when moves were last proposed
+	rebuilds    bool          // the rebuild clocks run
 	manualUntil time.Duration // the planner is suspended until then
 
 	// scatter hides random disks from the placement, so that a volume has several replica sets.

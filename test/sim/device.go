@@ -107,7 +107,7 @@ func (d *device) connect() {
 	d.name.session++
 	d.socks = nil
 	delay := d.slow
-	if d.relay != nil {
+	if d.relay != nil && (d.relay.cutFrom == nil || d.relay.cutFrom == d.primary()) {
 		delay = max(delay, d.relay.primaryCut-d.now)
 	}
 	for range d.want {

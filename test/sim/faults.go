@@ -44,7 +44,7 @@ func newFaults(o *owner) *faults {
 		f.kinds = append(f.kinds, f.orderScrub, f.corruptData, f.corruptData, f.corruptData, f.corruptData)
 		f.pause /= 4
 	} else if o.nodes > 1 {
-		kinds = append(kinds, f.cutOff, f.cutOneWay, f.slowDown, f.muteLinks, f.kill, f.powerCut, f.succeed, f.succeed, f.handOver)
+		kinds = append(kinds, f.cutOff, f.cutOneWay, f.slowDown, f.trickle, f.muteLinks, f.kill, f.powerCut, f.succeed, f.succeed, f.handOver)
 		f.bold = o.chance(30)
 	}
 	kinds = append(kinds, f.plannerKinds()...)

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -60,6 +61,7 @@ type disk struct {
 
 	rolledBack bool // it was restored from a backup, with data that no metadata knows of any more
 
+	sick      sickness
 	harm      harm
 	bytesRead int64   // without head.idx, whose reads extend far past its end
 	compared  int64   // blocks that repairs have inspected or digested
@@ -133,7 +135,7 @@ func (d *disk) hook(op vfstest.Op) error {
 	if op.Kind == "read" && op.Name != "head.idx" {
 		d.bytesRead += op.Length
 	}
-	err := d.meetBadBlocks(op)
+	err := cmp.Or(d.sick.meet(op), d.meetBadBlocks(op))
 	if err == nil {
 		err = d.meetRules(op)
 	}

@@ -27,6 +27,7 @@ type leader struct {
 
 type diskReport struct {
 	available int64
+	failing   bool
 	used      map[string]int64 // by volume id
 }
 
@@ -57,13 +58,22 @@ func (c *controlPlane) hear(s *server) {
 		}
 		report := d.report()
 		disks = append(disks, report)
-		r := diskReport{available: report.Available, used: map[string]int64{}}
+		r := diskReport{available: report.Available, used: map[string]int64{}, failing: d.store.Reports()[0].Failure != ""}
 		for id := range volumesOf(c.state.View()) {
 			r.used[id.String()] = d.allocated(id)
 		}
 		c.leader.reported[d.id.String()] = r
 	}
-	c.leader.loops.Heartbeat(s.node, disks)
+	c.leader.loops.Heartbeat(s.node, disks, adapt.MissingReplicas(s.statuses()))
+}
+
+func (s *server) statuses() (all []core.VolumeStatus) {
+	for _, v := range s.volumes {
+		if v.core != nil { // it is still opening
+			all = append(all, v.core.Status())
+		}
+	}
+	return all
 }
 
 // observed returns the nodes and disks as the leader last heard of them.
@@ -77,7 +87,9 @@ func (c *controlPlane) observed() (out placement.Cluster) {
 	for _, d := range v.Disks() {
 		if r, ok := c.leader.reported[d.Id]; ok && d.State != metapb.Disk_FAILED {
 			d = proto.CloneOf(d)
-			d.Available = r.available
+			if d.Available = r.available; r.failing {
+				d.Impairment = metapb.Disk_FAILING
+			}
 		}
 		out.Disks = append(out.Disks, d)
 	}
@@ -95,6 +107,9 @@ func (c *controlPlane) plan() {
 	l := c.leader
 	if c.down || l.busy || c.now < c.manualUntil {
 		return
+	}
+	if c.rebuilds {
+		l.planner.Overdue = l.loops.Overdue()
 	}
 	if changes := l.planner.Plan(c.state.View(), c.observed(), c.now); changes != nil {
 		l.busy = true
@@ -114,7 +129,11 @@ func (s *sim) keepLeading(until, scrubInterval time.Duration) {
 		for _, cmd := range loops.Scrubs(scrubInterval) {
 			s.control.apply("scheduled scrub", cmd)
 		}
-		for _, in := range loops.Handovers() {
+		handovers, grants := loops.Handovers()
+		for _, g := range grants {
+			s.control.submit("detour", &metapb.Command{Kind: &metapb.Command_GrantPrimary{GrantPrimary: g}}, func(metadata.Result, error) {})
+		}
+		for _, in := range handovers {
 			s.tracef("leader: volume %.8s goes to %s: %s", in.VolumeId, in.To, in.Why)
 			id := volumeID(in.VolumeId)
 			s.net.named(s.view().Grant(id).GetNode()).handOverTo(id, in.To)
@@ -184,7 +203,7 @@ func placing(v *metadata.View, id block.VolumeID) placement.Request {
 	return placement.Request{
 		Volume: id, Policy: v.Volume(id).Wanted(), ExtentSize: v.Geometry().ExtentSize,
 		Replicas: v.ReplicaRecords(id), Generation: v.Grant(id).GetGeneration(),
-		Sets: v.ReplicaSets(id), Size: v.Volume(id).WantedSize, AllowFull: true,
+		Sets: v.ReplicaSets(id), OwnType: v.DiskTypes(id).Own(), Size: v.Volume(id).WantedSize, AllowFull: true,
 	}
 }
 

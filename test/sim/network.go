@@ -62,6 +62,9 @@ type route struct {
 	given   time.Duration // end of the last partition that outlasted the primary's timeout
 	slow    time.Duration // maximum extra delay of a message
 	stuck   []func()      // messages sent during the partition, which TCP retains
+
+	trickles *server // if set, the messages to this node pass at rate bytes a second
+	rate     int64
 }
 
 // tooLong reports whether a primary that started at the given time may have timed out on the other
@@ -120,7 +123,7 @@ func (n *network) heal(a, b *server) {
 	if r.cut {
 		r.cut, r.since = false, n.now
 	}
-	r.slow, r.stuck = 0, nil
+	r.slow, r.stuck, r.trickles = 0, nil, nil
 	for _, f := range list {
 		n.after(n.between(0, 200*time.Millisecond), f)
 	}
@@ -172,6 +175,10 @@ type link struct {
 	mute    bool     // requests pass, answers do not
 	silence int      // ticks without a sign of life
 	waiting []*reply // calls that were not answered, oldest first
+	synced  bool     // it has carried a sync
+
+	backlog []parcel // see trickle.go
+	charged int64    // the data of the next call
 }
 
 // nobodyThere is a life number that matches no process.
@@ -266,7 +273,7 @@ func (l *link) expect(answer func(error)) func(error) {
 
 // there brings f to the process at the far end, here to the near one.
 func (l *link) there(d time.Duration, f func()) {
-	l.pass(l.to, d+l.from.host.port.load(l.now, overhead), func() { l.to.post(l.lives[1], f) })
+	l.send(func() { l.pass(l.to, d+l.from.host.port.load(l.now, overhead), func() { l.to.post(l.lives[1], f) }) })
 }
 
 func (l *link) here(d time.Duration, f func()) {

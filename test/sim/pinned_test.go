@@ -21,7 +21,7 @@ var randomFamilies = map[string]func(*testing.T){
 	"leader-loops": TestRandomWithLeaderLoops, "narrow": TestRandomWithNarrowAllocations, "never-idle": TestRandomNeverIdle,
 	"plain": TestRandom, "posted": TestRandomPosted, "preallocated": TestRandomPreallocated, "reclaims": TestRandomReclaims,
 	"rollback": TestRandomRollback, "scattered": TestRandomScattered, "stranded": TestRandomStranded,
-	"throttled": TestRandomThrottled, "tight-memory": TestRandomTightMemory, "write-set": TestRandomWriteSet,
+	"throttled": TestRandomThrottled, "tight-memory": TestRandomTightMemory, "trickling": TestRandomTrickling, "write-set": TestRandomWriteSet,
 }
 
 // TestPinnedTraces shows that a refactoring has changed no behaviour. After an intended change, run it

@@ -18,6 +18,7 @@ type relay struct {
 	clientCut    time.Duration // until then, no packet passes between the client and the relay
 	retransmitAt time.Duration // when the client's kernel repeats what that cut has dropped
 	primaryCut   time.Duration // until then, no packet passes between the relay and other servers
+	cutFrom      *server       // if set, primaryCut applies to this server only
 	hungUp       bool          // the client has closed the connection, which the relay may not know
 
 	received map[*call]time.Duration // when the relay parsed each pending call

@@ -49,7 +49,7 @@ func (v *volume) repairRange(a core.RepairRange) {
 func (v *volume) runSteps(a core.RepairRange, left []core.RepairRange, copied int64) {
 	buffer := v.takeBuffer()
 	step := repair.NewStep(left[0], v.core.Generation(), v.rand.Uint64(), buffer)
-	v.runTask(step, left[0].Offset, func() {
+	v.runTask(step, left[0].Offset, left[0].Length, func() {
 		r := step.Result()
 		v.releaseBuffer(buffer, r.Err)
 		if copied += r.Copied; r.Err == nil && len(left) > 1 {
@@ -62,8 +62,8 @@ func (v *volume) runSteps(a core.RepairRange, left []core.RepairRange, copied in
 	})
 }
 
-// runTask runs a task to its end, and then calls done. off identifies it in the trace.
-func (v *volume) runTask(s repair.Task, off int64, done func()) {
+// runTask runs a task to its end, and then calls done. The writes of a batch count as the whole range.
+func (v *volume) runTask(s repair.Task, off, length int64, done func()) {
 	calls := s.Next()
 	left := len(calls)
 	if left == 0 {
@@ -72,6 +72,10 @@ func (v *volume) runTask(s repair.Task, off int64, done func()) {
 	}
 	for _, c := range calls {
 		k, on := callKinds[c.Kind], c.Replica.Handle
+		if l := linkOf(on); l != nil && c.Kind == repair.Writes {
+			l.charged += length / int64(len(calls))
+		}
+		began := v.core.BeginStep(c.Replica)
 		v.call(k, on, func() error {
 			if k == repairs {
 				handleOf(on).beforeChainEdit()
@@ -82,11 +86,11 @@ func (v *volume) runTask(s repair.Task, off int64, done func()) {
 			}
 			return err
 		}, func(err error) {
-			if err != nil {
+			if v.core.EndStep(c.Replica, began); err != nil {
 				s.Failed(c, err)
 			}
 			if left--; left == 0 {
-				v.runTask(s, off, done)
+				v.runTask(s, off, length, done)
 			}
 		})
 	}

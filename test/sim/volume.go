@@ -88,6 +88,8 @@ func (v *volume) tick() {
 			if l := linkOf(rep.Handle); l != nil && l.broken {
 				c.LinkLost(rep, l.lost())
 			}
+		}
+		for _, rep := range c.Replicas() {
 			if m := v.current(rep); m != nil && m.congested() {
 				c.Congested(rep)
 			}

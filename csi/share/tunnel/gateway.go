@@ -17,7 +17,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
-	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // The byte that a gateway sends after the TLS handshake.
@@ -60,13 +59,7 @@ func (g Gateway) Serve(ctx context.Context, l net.Listener) {
 	defer guard.Close()
 	var all sync.WaitGroup
 	defer all.Wait()
-	context.AfterFunc(ctx, func() { _ = l.Close() })
-	for ctx.Err() == nil {
-		c, err := l.Accept()
-		if err != nil {
-			wait.Sleep(ctx, retryPause) // such as a lack of descriptors
-			continue
-		}
+	err := socket.Accept(ctx, l, g.Log, func(c net.Conn) {
 		entry := guard.Enter(c)
 		all.Go(func() {
 			defer entry.Leave()
@@ -74,6 +67,9 @@ func (g Gateway) Serve(ctx context.Context, l net.Listener) {
 			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
 			g.serve(ctx, entry)
 		})
+	})
+	if err != nil {
+		g.Log.Error("the NFS gateway accepts no more connections; restart this plugin", "err", err)
 	}
 }
 
@@ -99,10 +95,11 @@ func (g Gateway) serve(ctx context.Context, entry *socket.Entry) {
 func (k *Key) Dial(ctx context.Context, address string, gateway ed25519.PublicKey, volume string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	dialer := net.Dialer{Control: func(_, _ string, c syscall.RawConn) error {
-		return c.Control(func(fd uintptr) {
-			_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(ackTimeout.Milliseconds()))
+	dialer := net.Dialer{Control: func(_, _ string, c syscall.RawConn) (refused error) {
+		err := c.Control(func(fd uintptr) {
+			refused = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(ackTimeout.Milliseconds()))
 		})
+		return errors.Join(err, refused)
 	}}
 	raw, err := dialer.DialContext(ctx, "tcp", address)
 	if err != nil {

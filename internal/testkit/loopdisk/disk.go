@@ -104,8 +104,7 @@ func (d *Disk) Snapshot(name string) error {
 	return errors.Join(run("cp", "--reflink=always", d.image(), d.saved(name)), thaw())
 }
 
-// Revert mounts the content that Snapshot saved. No process may be using the disk.
-func (d *Disk) Revert(name string) error {
+func (d *Disk) release() error {
 	attached := d.image()
 	if d.Paced() {
 		attached = d.export()
@@ -114,6 +113,14 @@ func (d *Disk) Revert(name string) error {
 		return err
 	}
 	d.unexport()
+	return nil
+}
+
+// Revert mounts the content that Snapshot saved. No process may be using the disk.
+func (d *Disk) Revert(name string) error {
+	if err := d.release(); err != nil {
+		return err
+	}
 	if err := run("cp", "--reflink=always", "--remove-destination", d.saved(name), d.image()); err != nil {
 		return err
 	}

@@ -16,8 +16,13 @@ import (
 	"github.com/gabion-storage/gabion/raft/placement"
 )
 
-// rebuildTrials bounds the placements that a status tries, to learn whether a rebuild could start.
-const rebuildTrials = 64
+const (
+	// rebuildTrials bounds the placements that a status tries, to learn whether a rebuild could start.
+	rebuildTrials = 64
+	// nearLimit is the fraction of their rate limit from which it counts as the bottleneck of moves. The
+	// measured rate is too low, because it counts only whole extent groups.
+	nearLimit = 2.0 / 3
+)
 
 // describeActivity says what the cluster does about each cause that concerns disks.
 func (d *diagnoser) describeActivity() {
@@ -27,7 +32,7 @@ func (d *diagnoser) describeActivity() {
 			work[w.From] = work[w.From].plus(plannedWork{1, w.Bytes, w.Reason})
 		}
 	}
-	trials, impaired := rebuildTrials, d.Nodes.Replaceable(d.View)
+	trials := rebuildTrials
 	for _, c := range d.causes {
 		if len(c.disks) == 0 || len(c.volumes) == 0 && c.kind != draining { // a drain also waits for deleted volumes
 			continue
@@ -36,9 +41,10 @@ func (d *diagnoser) describeActivity() {
 		for _, disk := range c.disks {
 			planned = planned.plus(work[disk])
 		}
-		timed := impaired[c.disks[0]] && c == d.impairment(d.disks[c.disks[0]])
+		_, timed := d.absences.Longest[c.disks[0]]
+		timed = timed && c == d.impairment(d.disks[c.disks[0]])
 		switch unavailable := c.kind == rackDown || c.kind == nodeDown || c.kind == diskAwaited || c.kind == diskFailed || timed; {
-		case planned.moves > 0 || c.leaving:
+		case planned.moves > 0 || c.leaving || c.overdue:
 			d.describeMoves(c, planned)
 		case unavailable:
 			d.describeWait(c, &trials)
@@ -80,7 +86,7 @@ func (w plannedWork) plus(o plannedWork) plannedWork {
 
 func (d *diagnoser) describeMoves(c *cause, planned plannedWork) {
 	activity := "Moving data to other disks"
-	if slices.ContainsFunc(c.disks, func(disk string) bool { return !d.reachable(disk) || d.disks[disk].Stalled() }) {
+	if c.overdue || slices.ContainsFunc(c.disks, func(disk string) bool { return !d.reachable(disk) || d.disks[disk].Stalled() }) {
 		activity = "Rebuilding the replicas on other disks"
 	}
 	switch {
@@ -92,6 +98,10 @@ func (d *diagnoser) describeMoves(c *cause, planned plannedWork) {
 	switch {
 	case c.obstacle == "":
 		c.left = d.Estimates.left[task{reason: planned.reason}]
+		if rate := d.View.Rebalance().GetRate(); rate > 0 && c.left > 0 && planned.reason < metapb.Move_RELIEF &&
+			float64(planned.bytes)/c.left.Seconds() >= nearLimit*float64(rate) {
+			c.nextStep += fmt.Sprintf(" The limit of %s/s sets the pace: `gabion rebalance limit none` lifts it.", block.FormatSize(rate))
+		}
 	case c.kind == rebuilding:
 		c.nextStep = c.obstacle
 	default:
@@ -109,11 +119,19 @@ func (d *diagnoser) describeWait(c *cause, trials *int) {
 		c.activity = "Waiting for it to return: its replicas cannot be rebuilt on the remaining disks."
 	default:
 		c.activity = "Waiting for it to return before rebuilding its replicas on other disks."
-		c.left = max(query.RebuildDelay(d.View, d.disks[c.disks[0]], after)-d.Estimates.longestOutage(c.disks), time.Second)
+		c.left = max(query.RebuildDelay(d.View, d.disks[c.disks[0]], after)-d.longestAbsence(c.disks), time.Second)
 		if postponed := query.RebuildPostponed(d.View, d.disks[c.disks[0]], d.Now); postponed > c.left {
 			c.activity, c.left = "Waiting for it to return: a maintenance postpones the rebuild of its replicas.", postponed
 		}
 	}
+}
+
+// longestAbsence is how far the first of some disks is on its way to a rebuild.
+func (d *diagnoser) longestAbsence(disks []string) (longest time.Duration) {
+	for _, disk := range disks {
+		longest = max(longest, d.absences.Longest[disk])
+	}
+	return longest
 }
 
 // deadNodeAdvice returns a sentence, with a leading space, on how to do without a node that is down.
@@ -178,11 +196,10 @@ func (d *diagnoser) findsDisk(topology placement.Cluster, vol *metapb.Volume, lo
 // progressWindow is the time over which a rate is measured.
 const progressWindow = 5 * time.Minute
 
-// Estimates is what the leader has measured of outages and background work, for the time left in a
-// status. It is immutable.
+// Estimates is what the leader has measured of background work, for the time left in a status. It
+// is immutable.
 type Estimates struct {
-	left    map[task]time.Duration   // 0: unknown
-	outages map[string]time.Duration // by disk id, as the Rebuilder counts them
+	left map[task]time.Duration // 0: unknown
 }
 
 // Meter turns samples into Estimates. The zero value is empty.
@@ -210,13 +227,6 @@ func (m *Meter) Estimates() Estimates {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.estimates
-}
-
-// SetOutages stores how long each disk has been unavailable, by id. The Meter keeps the map.
-func (m *Meter) SetOutages(outages map[string]time.Duration) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.estimates.outages = outages
 }
 
 // Sample records the work that is left. The plan may be nil.
@@ -291,12 +301,4 @@ func extrapolate(samples []sample) time.Duration {
 // resyncLeft prefers the measurement in bytes, which is finer.
 func (e Estimates) resyncLeft(node string) time.Duration {
 	return cmp.Or(e.left[task{node: node, inBytes: true}], e.left[task{node: node}])
-}
-
-// longestOutage is how far the first of some disks is on its way to a rebuild.
-func (e Estimates) longestOutage(disks []string) (longest time.Duration) {
-	for _, disk := range disks {
-		longest = max(longest, e.outages[disk])
-	}
-	return longest
 }

@@ -11,6 +11,7 @@ const (
 	diskAwaited
 	diskFailed
 	diskHung
+	diskFailing
 	portUnreachable
 	diskFull
 	volumeClosed
@@ -25,6 +26,7 @@ const (
 	pathBroken
 	volumeSlow
 	rebuilding
+	resyncOverdue
 	resyncing
 	diskCorrupting
 	diskNearlyFull
@@ -35,6 +37,7 @@ const (
 	volumeProblem
 	policyUnmet
 	policyChange
+	mixedTypes
 	cloneSlow
 	revertSlow
 	loading
@@ -74,6 +77,7 @@ func (k causeKind) about() (name, several string) {
 		diskAwaited:      {"DiskFailed", "disks have not rejoined since the quorum recovery"},
 		diskFailed:       {"DiskFailed", "disks have failed"},
 		diskHung:         {"DiskHung", "disks are hung"},
+		diskFailing:      {"DiskFailing", "disks keep failing"},
 		portUnreachable:  {"ReplicaPortUnreachable", "nodes have an unreachable replica port"},
 		diskFull:         {"DiskFull", "disks are full"},
 		volumeClosed:     {"VolumeClosed", "volumes are closed by the quorum recovery"},
@@ -88,6 +92,7 @@ func (k causeKind) about() (name, several string) {
 		pathBroken:       {"ReplicaPathBroken", "nodes cannot reach other nodes' replica ports"},
 		volumeSlow:       {"VolumeSlow", "volumes have requests that wait long"},
 		rebuilding:       {"Rebuild", "lost disks still hold data"},
+		resyncOverdue:    {"Rebuild", "disks have replicas that do not catch up"},
 		resyncing:        {"Resync", "nodes have replicas that missed writes"},
 		diskCorrupting:   {"DiskCorrupting", "disks keep corrupting data"},
 		diskNearlyFull:   {"DiskNearlyFull", "disks are nearly full"},
@@ -98,6 +103,7 @@ func (k causeKind) about() (name, several string) {
 		volumeProblem:    {"VolumeProblem", "volumes have a similar problem"},
 		policyUnmet:      {"PolicyUnmet", "volumes cannot be placed according to their policy"},
 		policyChange:     {"PolicyChange", "volumes are not yet placed according to their policy"},
+		mixedTypes:       {"MixedDiskTypes", "volumes are on several types of disk"},
 		cloneSlow:        {"CloneSlow", "snapshots or clones are taking a long time to create"},
 		revertSlow:       {"RevertSlow", "volumes are taking a long time to revert"},
 		loading:          {"Loading", "volumes have an unfinished restore or import"},

@@ -1,6 +1,7 @@
 package diagnosis
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -85,6 +86,9 @@ func failureKind(disk *metapb.Disk) causeKind {
 func (d *diagnoser) diskConditions(disks []*metapb.Disk) (list []*metapb.Condition) {
 	for _, disk := range disks {
 		if x := d.stateCondition(disk); x != nil {
+			if len(list) < conditionsNamed { // each takes a pass over all disks
+				d.addCulprit(x, disk)
+			}
 			d.diskState(disk).explains(x)
 			list = append(list, x)
 		}
@@ -151,8 +155,15 @@ func (d *diagnoser) root(r replica) *cause {
 		return d.resync(disk.GetNode())
 	case !r.reachable || disk.Impaired() || placement.Leaves(disk):
 		return d.retirement(disk)
+	case d.diskState(disk) != nil:
+		return d.diskState(disk)
 	}
-	return d.diskState(disk)
+	c := d.ofDisk(resyncOverdue, disk)
+	if c.problem == "" {
+		c.problem = fmt.Sprintf("Some replicas on disk %s have not caught up within --rebuild-after.", metadata.DiskName(disk))
+		c.nextStep, c.disks = "Check the logs of their primaries, and the network.", []string{r.disk}
+	}
+	return c
 }
 
 func (d *diagnoser) resync(node string) *cause {
@@ -193,20 +204,20 @@ func (d *diagnoser) traceReplicas() {
 				c.affects(l.Volume, r.awaited && c == d.root(r) || c.kind == diskFull && d.blocksSilently(l.Grant.GetNode(), r))
 			}
 			if r.out && least > 0 { // otherwise it waits for the other replicas
-				d.traceOut(l.Volume, r)
+				d.traceOut(l, r)
 			}
 		}
 	}
 }
 
 // traceOut makes sure that some cause tells of a replica that is out.
-func (d *diagnoser) traceOut(vol *metapb.Volume, r replica) {
+func (d *diagnoser) traceOut(l metadata.Layout, r replica) {
 	const lacksRoom = " Some of its replicas lack the room to resync, so their volumes are degraded."
 	c := d.root(r)
-	if c == nil {
-		return
+	c.affects(l.Volume, false)
+	if r.overdue && (c.kind == resyncOverdue || c.kind == diskFailing) {
+		c.overdue, c.obstacle = true, cmp.Or(c.obstacle, d.plannedObstacle(l.ID, r.disk))
 	}
-	c.affects(vol, false)
 	if (c.kind == diskFull || c.kind == diskNearlyFull) && c.likeness == "" {
 		c.problem, c.likeness = c.problem+lacksRoom, lacksRoom
 	}
@@ -248,8 +259,11 @@ func (d *diagnoser) traceVolumeReport(vol *metapb.Volume, l metadata.Layout, x *
 		case !blocked && !r.available() && (least > 0 || r.awaited):
 			c := d.root(r)
 			hindered := c.kind == diskNearlyFull || c.kind == resyncing && d.Nodes.UpFor(disk.GetNode(), d.DownAfter)
-			if hindered && x.ResyncLeft == nil {
+			if (hindered || c.kind == resyncOverdue) && x.ResyncLeft == nil {
 				c.nextStep, c.left = fmt.Sprintf("The primary of volume %s reports: %s %s", volumeName(vol), x.GetProblem(), x.GetRemedy()), 0
+				if c.kind == resyncing {
+					c.activity = "Retrying the resync."
+				}
 			}
 			return c
 		}

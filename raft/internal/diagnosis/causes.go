@@ -37,6 +37,7 @@ type cause struct {
 
 	disks    []string // that are unavailable, full or leaving
 	leaving  bool     // one of them is drained or lost, and still holds data
+	overdue  bool     // one of them has a replica whose rebuild clock has expired
 	obstacle string   // what keeps that data from moving
 }
 

@@ -109,6 +109,7 @@ func (d *diagnoser) conditions(disks []*metapb.Disk) []*metapb.Condition {
 		d.shareConditions(),
 		d.planConditions(),
 		d.unplaceableConditions(),
+		d.mixedConditions(),
 		d.preallocationConditions(disks),
 		d.integrityConditions(),
 		d.lateScrubConditions(),
@@ -158,7 +159,7 @@ func (in *Input) volumeConditions(id block.VolumeID, successor func() *metapb.No
 	list = append(list, in.volumeIntegrity(vol)...)
 	list = append(list, in.volumeSchedules(vol)...)
 	list = append(list, restoreCondition(vol, in.Restorability(vol)))
-	list = append(list, in.loadCondition(vol), in.shareCondition(vol), in.localityCondition(vol), in.preallocationCondition(vol))
+	list = append(list, in.loadCondition(vol), in.shareCondition(vol), in.localityCondition(vol), in.mixedCondition(vol), in.preallocationCondition(vol))
 	for _, c := range in.reportsOn(vol) {
 		if !in.repeatsOutage(id, c) {
 			list = append(list, in.named(c))

@@ -2,6 +2,7 @@ package diagnosis
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/internal/query"
@@ -32,6 +33,10 @@ func (in *Input) replacement(d *metapb.Disk) string {
 }
 
 func (in *Input) failureRemedy(d *metapb.Disk) string {
+	succeeds := func(other *metapb.Disk) bool { return other.GetState() != metapb.Disk_FAILED && other.TookPlaceOf(d) }
+	if d.GetNode() == "" && d.GetLost() && slices.ContainsFunc(in.View.Disks(), succeeds) {
+		return "A new disk has taken its place, so it needs no repair."
+	}
 	repair := "Check the kernel log and the mount. The server reopens the disk automatically once it works."
 	switch {
 	case d.GetNode() == "" && in.View.Node(d.LastNode()) != nil:

@@ -23,7 +23,7 @@ import (
 
 // spaceRemedy names the disk's own node, because the others may all have a replica already.
 func spaceRemedy(d *metapb.Disk) string {
-	return "To make room, add a disk (`gabion disk add " + text.ShellWord(d.LastNode()) + " PATH`), delete snapshots or volumes, trim volumes, " +
+	return "To make room, add a disk of the same type (`gabion disk add " + text.ShellWord(d.LastNode()) + " PATH`), delete snapshots or volumes, trim volumes, " +
 		"or enlarge the device. A trim frees nothing that a snapshot holds. Gabion grows only the file systems that it made."
 }
 
@@ -84,6 +84,28 @@ func (in *Input) stateCondition(d *metapb.Disk) *metapb.Condition {
 	return nil
 }
 
+// addCulprit adds to the condition of a disk that lacks space what takes most of it, and a cure that
+// deletes nothing. It leaves other conditions alone.
+func (in *Input) addCulprit(x *metapb.Condition, d *metapb.Disk) *metapb.Condition {
+	if x == nil || in.Space == nil || d.GetState() == metapb.Disk_FAILED {
+		return x
+	}
+	c, what, snapshots := in.Space().Culprit(d), "Files outside its volumes take", ""
+	if c.Volume != nil {
+		what = "Volume " + volumeName(c.Volume) + " takes"
+	}
+	if c.Snapshots > 0 {
+		snapshots = ", including " + block.FormatSize(c.Snapshots) + " for its snapshots"
+	}
+	if c.Bytes > 0 {
+		x.Problem += fmt.Sprintf(" %s the most: %s of %s%s.", what, block.FormatSize(c.Bytes), block.FormatSize(d.GetCapacity()), snapshots)
+	}
+	if c.Volume != nil && placement.OfType(d, c.Volume.Wanted()) { // otherwise it is leaving already
+		x.Remedy = strings.TrimSpace(in.otherTypeAdvice(c.Volume, placement.DiskType(d)) + " " + x.Remedy)
+	}
+	return x
+}
+
 // impairmentProblem is the problem that `gabion disk list` shows for an impaired disk.
 func impairmentProblem(d *metapb.Disk) string {
 	switch d.GetImpairment() {
@@ -91,6 +113,8 @@ func impairmentProblem(d *metapb.Disk) string {
 		return "it completes no writes"
 	case metapb.Disk_SLOW:
 		return "a small write takes more than a second"
+	case metapb.Disk_FAILING:
+		return d.GetErrors().GetFailure()
 	case metapb.Disk_UNREACHABLE:
 		return "the replica port of node " + d.GetNode() + " is unreachable"
 	case metapb.Disk_FLAPPING:
@@ -107,6 +131,8 @@ func (d *diagnoser) impairment(disk *metapb.Disk) *cause {
 		return d.ofDisk(diskHung, disk)
 	case metapb.Disk_SLOW:
 		return d.ofDisk(diskSlow, disk)
+	case metapb.Disk_FAILING:
+		return d.ofDisk(diskFailing, disk)
 	case metapb.Disk_UNREACHABLE:
 		return d.ofNode(portUnreachable, disk.GetNode())
 	case metapb.Disk_FLAPPING:
@@ -145,16 +171,20 @@ func (d *diagnoser) impairmentConditions(disks []*metapb.Disk) (list []*metapb.C
 	return list
 }
 
-// progressCondition returns the condition of a disk that is hung or slow, and nil for any other.
+// progressCondition returns the condition of a disk that is hung, slow or failing, and nil for any other.
 func (in *Input) progressCondition(d *metapb.Disk) *metapb.Condition {
-	severity, problem := metapb.Condition_ERROR, "Disk %s is hung: %s.%s"
-	if d.GetImpairment() == metapb.Disk_SLOW {
+	severity, problem, check := metapb.Condition_ERROR, "Disk %s is hung: %s.%s", "whether the file system is frozen"
+	switch d.GetImpairment() {
+	case metapb.Disk_HUNG:
+	case metapb.Disk_SLOW:
 		severity, problem = metapb.Condition_WARNING, "Disk %s is very slow: %s, although the disk is not busy.%s"
-	} else if d.GetImpairment() != metapb.Disk_HUNG {
+	case metapb.Disk_FAILING:
+		problem, check = "Disk %s keeps failing, and gets no new replicas: %s.%s", "the file system's inodes and permissions"
+	default:
 		return nil
 	}
-	return condition(severity, "disk "+d.GetId(), fmt.Sprintf(problem, metadata.DiskName(d), impairmentProblem(d), drive(d)),
-		"Check the kernel log and the device, and whether the file system is frozen. "+
+	return condition(severity, "disk "+d.GetId(), fmt.Sprintf(problem, metadata.DiskName(d), NameDisks(in.View, impairmentProblem(d)), drive(d)),
+		"Check the kernel log and the device, and "+check+". "+
 			"The disk returns to service automatically when it recovers. If it is broken, "+in.replacement(d)+".")
 }
 

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -19,6 +21,8 @@ type Health struct {
 	disks  map[string]*metapb.Disk // by id, as last reported
 	usable func() hardware         // the reachable disks
 
+	absences liveness.Absences
+
 	// What primaries report:
 	stalled     map[string]bool   // the ids of volumes with an error
 	hindered    map[string]bool   // the ids of volumes with a warning other than a running resync
@@ -29,7 +33,7 @@ type Health struct {
 // Health indexes the observations.
 func (in *Input) Health() *Health {
 	v, h := in.View, &Health{
-		Input: in, up: map[string]bool{}, disks: map[string]*metapb.Disk{},
+		Input: in, up: map[string]bool{}, disks: map[string]*metapb.Disk{}, absences: in.Nodes.Absences(),
 		stalled: map[string]bool{}, hindered: map[string]bool{}, omitsErrors: map[string]bool{}, reported: map[string][]Wait{},
 	}
 	for _, n := range v.Nodes() {
@@ -65,6 +69,7 @@ type replica struct {
 	disk           string
 	out, reachable bool
 	awaited        bool // in sync, in an extent group that has no available replica
+	overdue        bool // out, and its rebuild clock has expired
 	resyncs        bool // out, and nothing that the leader knows of keeps it from catching up in place
 }
 
@@ -97,9 +102,10 @@ func (h *Health) replicas(l metadata.Layout) (list []replica, least int) {
 	}
 	for _, m := range l.Replicas {
 		if disk := m.GetDiskId(); holds[disk] {
+			overdue := out[disk] && h.absences.Overdue[query.Replica{Volume: l.ID, Disk: disk}]
 			list = append(list, replica{
 				disk: disk, out: out[disk], reachable: h.reachable(disk), awaited: awaited[disk],
-				resyncs: out[disk] && h.mayResync(l.Volume, disk),
+				overdue: overdue, resyncs: out[disk] && !overdue && h.mayResync(l.Volume, disk),
 			})
 		}
 	}
@@ -111,7 +117,8 @@ func (h *Health) replicas(l metadata.Layout) (list []replica, least int) {
 func (h *Health) mayResync(vol *metapb.Volume, disk string) bool {
 	d := h.disks[disk]
 	noRoom := d.GetState() == metapb.Disk_FULL || h.hindered[vol.GetId()] && h.nearlyFull(d)
-	return h.reachable(disk) && !d.Stalled() && !placement.Leaves(d) && !noRoom
+	refuses := d.GetImpairment() == metapb.Disk_FAILING && h.hindered[vol.GetId()]
+	return h.reachable(disk) && !d.Stalled() && !placement.Leaves(d) && !noRoom && !refuses
 }
 
 // blocksSilently reports whether a replica presumably blocks writes although the primary does not

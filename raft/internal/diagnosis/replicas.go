@@ -94,6 +94,10 @@ func (in *Input) recoveryObstacle(id block.VolumeID, m *metapb.Replica) string {
 		return "The disk is being replaced. " + in.swapRemedy(d)
 	case m.GetLeaving():
 		return in.moveObstacle(id, d.GetId())
+	case in.Nodes.Absences().Overdue[query.Replica{Volume: id, Disk: d.GetId()}]:
+		return cmp.Or(in.moveObstacle(id, d.GetId()), "The replica has not caught up within --rebuild-after, and is being rebuilt on other disks.")
+	case in.Nodes.Latest(d).GetImpairment() == metapb.Disk_FAILING:
+		return "Its disk keeps failing. Unless the replica catches up, it is rebuilt after --rebuild-after."
 	case in.Nodes.ShownUp(v, d.GetNode()) && in.Nodes.Latest(d).Stalled():
 		return "The replica resyncs when its disk is neither hung nor unreachable. Otherwise it is rebuilt after --rebuild-after."
 	case in.Nodes.ShownUp(v, d.GetNode()) && in.Nodes.Failed(v, d.GetId()):

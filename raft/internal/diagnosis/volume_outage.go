@@ -36,7 +36,7 @@ func (in *Input) replicaConditions(vol *metapb.Volume, ofPrimary *metapb.Conditi
 	seen := map[string]bool{}
 	for _, m := range replicas {
 		if d := in.Nodes.Latest(query.Disk(in.View, m.GetDiskId())); d != nil {
-			list = append(list, in.stateCondition(d), in.progressCondition(d))
+			list = append(list, in.addCulprit(in.stateCondition(d), d), in.progressCondition(d))
 		}
 		node := in.downNode(m)
 		switch degrades := degraded != nil && (noneOut || m.GetState() == metapb.Replica_OUT); {

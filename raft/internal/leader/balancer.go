@@ -86,16 +86,24 @@ func (b *Balancer) Decide(v *metadata.View, term uint64) []primaries.Handover {
 		b.term, b.ready, b.volumes = term, nil, nil
 	}
 	now := b.Clock()
-	if b.lull.Lasts(now, term, v.Index(), b.Nodes.Revision(), b.Serving.Revision()) {
+	if b.lull.Lasts(now, term, v.Index(), b.Nodes.Revision(), b.Serving.Revision(), b.Paths.revision(now)) {
 		return nil
 	}
 	attached := attachedVolumes(v)
 	b.Serving.Recount(v, attached)
 	b.observe(v, attached, now)
+	var plan []primaries.Handover
 	var movable []primaries.Volume
 	for _, id := range attached {
 		h := b.volumes[id]
-		if !h.primary.stable(now) || !b.ready[h.primary.holder].stable(now) || now.Sub(h.tried) < h.wait || !b.mayHandOver(v, id) {
+		if !h.primary.stable(now) || !b.ready[h.primary.holder].stable(now) {
+			continue
+		}
+		if detour, found := b.detour(v, id); found {
+			plan = append(plan, detour)
+			continue
+		}
+		if now.Sub(h.tried) < h.wait || !b.mayHandOver(v, id) {
 			continue
 		}
 		vol := primaries.Volume{ID: id}
@@ -108,7 +116,7 @@ func (b *Balancer) Decide(v *metadata.View, term uint64) []primaries.Handover {
 		}
 		movable = append(movable, vol)
 	}
-	plan := primaries.Balance(movable, b.Serving.DistanceWeight(), handoversPerRound)
+	plan = append(plan, primaries.Balance(movable, b.Serving.DistanceWeight(), handoversPerRound)...)
 	if len(plan) > 0 {
 		b.lull.End()
 	}
@@ -173,11 +181,29 @@ func (b *Balancer) mayHandOver(v *metadata.View, id block.VolumeID) bool {
 	return !slices.ContainsFunc(v.Attachments(id), (*metapb.Attachment).GetRevoking)
 }
 
-// mayReceive reports whether the balancer may hand a volume to a node.
+// detour returns the change of primary that ends a client's wait behind a cut path, if there is one.
+// See "Cut paths" in DESIGN.md.
+func (b *Balancer) detour(v *metadata.View, id block.VolumeID) (h primaries.Handover, found bool) {
+	from := v.Grant(id).GetNode()
+	waiter := b.Paths.of(id, b.Clock()).waiterFor(from)
+	if waiter == "" {
+		return h, false
+	}
+	ranked := b.assess(v, id, waiter)
+	primaries.Rank(ranked, b.Serving.DistanceWeight())
+	for _, c := range ranked {
+		if c.Node != from && c.Fitness < primaries.Unreached && b.mayReceive(v, id, c.Node) {
+			return primaries.Handover{Volume: id, From: primaries.Candidate{Node: from}, To: c, Waiter: waiter}, true
+		}
+	}
+	return h, false
+}
+
+// mayReceive reports whether the balancer may hand a volume to a node, if that is fit enough.
 func (b *Balancer) mayReceive(v *metadata.View, id block.VolumeID, node string) bool {
 	n, ready, now := v.Node(node), b.ready[node], b.Clock()
 	health := b.Serving.Health(n)
-	return ready.stable(now) && ready.holder == n.GetProcess() && !n.GetCordoned() &&
+	return ready.stable(now) && ready.holder == n.GetProcess() &&
 		!health.Unready && now.Sub(health.GaveUp) >= gaveUpTime && !mightRefuseDevice(v, id, node)
 }
 
@@ -214,17 +240,20 @@ func (b *Balancer) CarryOut(ctx context.Context, plan []primaries.Handover) {
 	_ = running.Wait()
 }
 
-// request asks a primary for a planned handover, if that is still allowed.
+// request carries out a planned handover, if that is still allowed.
 func (b *Balancer) request(lifetime context.Context, h primaries.Handover) {
 	ctx, cancel := context.WithTimeout(lifetime, handoverLimit)
 	defer cancel()
 	v, err := b.Read(ctx)
 	id, from, to := h.Volume, h.From.Node, h.To.Node
-	if err != nil || v.Grant(id).GetNode() != from || !b.mayHandOver(v, id) || !b.mayReceive(v, id, to) ||
-		!b.answers(ctx, v, from) || !b.answers(ctx, v, to) {
+	if err != nil || v.Grant(id).GetNode() != from || !b.mayReceive(v, id, to) || !b.answers(ctx, v, to) {
 		return
 	}
-	err = b.HandOver(ctx, v.Node(from), &metapb.HandOverRequest{VolumeId: id.String(), To: to, Why: h.Why(), IfSmooth: true})
+	if h.Waiter != "" { // a failover, because the primary's last sync may need the cut path
+		err = b.Grant(ctx, GrantTo(v.Node(to), id, h.Why()))
+	} else if b.mayHandOver(v, id) && !v.Node(to).GetCordoned() && b.answers(ctx, v, from) {
+		err = b.HandOver(ctx, v.Node(from), &metapb.HandOverRequest{VolumeId: id.String(), To: to, Why: h.Why(), IfSmooth: true})
+	}
 	if err != nil && lifetime.Err() == nil {
 		b.Log.Info("cannot hand a volume over to a better primary; will retry", "volume_id", id, "node", to, "err", err)
 	}

@@ -40,12 +40,11 @@ type Config struct {
 	ListImages func(context.Context, *metapb.Node, *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error)
 
 	// Steps that the metadata service carries out.
-	Initialise     func() error // creates the cluster, unless it exists
-	RollBack       func(ctx context.Context, vol *metapb.Volume, reason string) error
-	Revoke         func(context.Context, *metapb.Volume, *metapb.Attachment) error
-	RemoveNode     func(ctx context.Context, node string) error
-	NewToken       func() []byte
-	PublishOutages func(map[string]time.Duration)
+	Initialise func() error // creates the cluster, unless it exists
+	RollBack   func(ctx context.Context, vol *metapb.Volume, reason string) error
+	Revoke     func(context.Context, *metapb.Volume, *metapb.Attachment) error
+	RemoveNode func(ctx context.Context, node string) error
+	NewToken   func() []byte
 }
 
 // Leader owns the observers and the loops of one server. The handlers of calls share its units.
@@ -91,7 +90,7 @@ func New(c Config) *Leader {
 	}
 	l.Selector = &Selector{Env: env, Serving: &l.Serving, Answers: l.Prober.AnswersSince}
 	l.Balancer = &Balancer{Selector: l.Selector, Read: c.Read, HandOver: c.HandOver}
-	l.Rebuilder = &Rebuilder{Selector: l.Selector, After: c.RebuildAfter, Publish: c.PublishOutages}
+	l.Rebuilder = &Rebuilder{Selector: l.Selector, After: c.RebuildAfter}
 	l.Departures = &Departures{Env: env, Rebuilds: c.RebuildAfter > 0, Remove: c.RemoveNode}
 	l.Mover = NewMover(env)
 	l.Mover.LocalityAfter = c.LocalityAfter

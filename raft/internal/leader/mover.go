@@ -50,18 +50,12 @@ type Mover struct {
 	mu        sync.Mutex
 	term      uint64
 	began     time.Time
-	waiting   map[replicaID]waitingWrites
-	attempts  map[replicaID]int       // by target, since it last received an extent group
-	stalled   map[replicaID]time.Time // by target
+	waiting   map[query.Replica]waitingWrites
+	attempts  map[query.Replica]int       // by target, since it last received an extent group
+	stalled   map[query.Replica]time.Time // by target
 	history   planner.History
 	last      *Plan // nil before the first round
 	bytesDone int64 // since the plan was last empty
-}
-
-// replicaID names a volume's present or future replica on a disk.
-type replicaID struct {
-	volume block.VolumeID
-	disk   string
 }
 
 type waitingWrites struct {
@@ -73,7 +67,7 @@ type waitingWrites struct {
 func NewMover(env Env) *Mover {
 	return &Mover{
 		Env: env, began: env.Clock(), wakeups: make(chan struct{}, 1),
-		waiting: map[replicaID]waitingWrites{}, attempts: map[replicaID]int{}, stalled: map[replicaID]time.Time{},
+		waiting: map[query.Replica]waitingWrites{}, attempts: map[query.Replica]int{}, stalled: map[query.Replica]time.Time{},
 	}
 }
 
@@ -97,7 +91,7 @@ func (m *Mover) Wake() { offer(m.wakeups, struct{}{}) }
 func (m *Mover) writesWait(w planner.Waiting) (since time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	id := replicaID{w.Volume, w.Disk}
+	id := query.Replica{Volume: w.Volume, Disk: w.Disk}
 	old, known := m.waiting[id]
 	if !known {
 		old.first = m.Clock()
@@ -111,7 +105,7 @@ func (m *Mover) writesWait(w planner.Waiting) (since time.Time) {
 
 // Attempted records that a primary starts to copy an extent group to a target.
 func (m *Mover) Attempted(volume block.VolumeID, disk string) {
-	target := replicaID{volume, disk}
+	target := query.Replica{Volume: volume, Disk: disk}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.attempts[target]++; m.attempts[target] >= stallAttempts {
@@ -128,7 +122,7 @@ func (m *Mover) Committed(before *metadata.View, f *metapb.FencedCommand) {
 		return
 	}
 	if f.GetMoveExtentGroup() != nil {
-		m.copied(replicaID{id, before.Move(id).GetToDisk()})
+		m.copied(query.Replica{Volume: id, Disk: before.Move(id).GetToDisk()})
 	}
 	if m.View().Move(id) == nil {
 		m.Wake()
@@ -136,7 +130,7 @@ func (m *Mover) Committed(before *metadata.View, f *metapb.FencedCommand) {
 }
 
 // copied records that an extent group has reached a target.
-func (m *Mover) copied(target replicaID) {
+func (m *Mover) copied(target query.Replica) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	delete(m.attempts, target)
@@ -145,7 +139,7 @@ func (m *Mover) copied(target replicaID) {
 		return
 	}
 	for _, work := range m.last.Active {
-		if work.Volume == target.volume {
+		if work.Volume == target.Volume {
 			m.bytesDone += work.Bytes / int64(max(work.ExtentGroups, 1))
 		}
 	}
@@ -164,20 +158,20 @@ func (m *Mover) observe(v *metadata.View) planner.Observed {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.Clock()
-	maps.DeleteFunc(m.waiting, func(_ replicaID, w waitingWrites) bool { return now.Sub(w.last) > WaitingFor })
-	maps.DeleteFunc(m.stalled, func(_ replicaID, at time.Time) bool { return now.Sub(at) > StalledFor })
+	maps.DeleteFunc(m.waiting, func(_ query.Replica, w waitingWrites) bool { return now.Sub(w.last) > WaitingFor })
+	maps.DeleteFunc(m.stalled, func(_ query.Replica, at time.Time) bool { return now.Sub(at) > StalledFor })
 	o := planner.Observed{Now: now.Sub(m.began), History: m.history, Cluster: topology, StayedSince: now.Add(-m.LocalityAfter).UnixNano()}
 	o.Balance, o.Loss, o.Held, o.Freeing, o.Reclaimable = account.BesideMoves, account.Loss, account.Held, account.Freeing, v.Reclaimable
-	o.Spare = account.Spare
+	o.Spare, o.Overdue = account.Spare, m.Nodes.Absences().Overdue
 	o.Retained = func(id block.VolumeID) bool { return account.Retained(id) && v.Reclaimable(id) } // the account may be older
 	o.Usage = func(volume, disk string) (int64, *metapb.ImageUsage) {
 		return m.Nodes.Usage.Used(volume, disk), m.Nodes.Usage.Detail(volume, disk)
 	}
 	for id, w := range m.waiting {
-		o.Waiting = append(o.Waiting, planner.Waiting{Volume: id.volume, Disk: id.disk, ExtentGroups: w.groups, At: w.last.Sub(m.began)})
+		o.Waiting = append(o.Waiting, planner.Waiting{Volume: id.Volume, Disk: id.Disk, ExtentGroups: w.groups, At: w.last.Sub(m.began)})
 	}
 	for id := range m.stalled {
-		o.Stalled = append(o.Stalled, planner.Stall{Volume: id.volume, Disk: id.disk})
+		o.Stalled = append(o.Stalled, planner.Stall{Volume: id.Volume, Disk: id.Disk})
 	}
 	return o
 }
@@ -192,7 +186,7 @@ func (m *Mover) publish(term uint64, v *metadata.View, p *Plan) {
 	if m.last = p; len(p.Active)+len(p.Queued) == 0 {
 		m.bytesDone = 0
 	}
-	maps.DeleteFunc(m.attempts, func(id replicaID, _ int) bool { return v.Move(id.volume).GetToDisk() != id.disk })
+	maps.DeleteFunc(m.attempts, func(id query.Replica, _ int) bool { return v.Move(id.Volume).GetToDisk() != id.Disk })
 }
 
 // keepHistory stores the history of a round whose changes are committed.

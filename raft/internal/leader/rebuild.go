@@ -3,11 +3,10 @@ package leader
 import (
 	"context"
 	"fmt"
-	"maps"
-	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -18,20 +17,17 @@ const (
 	grantsAtOnce = 8  // volumes given a new primary in one round
 )
 
-// Rebuilder starts rebuilds. It marks unavailable disks as lost and ensures that the affected
-// volumes have a primary. Its work per round is bounded, so that a rack failure causes no storm of
-// commands. It is not safe for concurrent use.
+// Rebuilder starts rebuilds. It keeps the rebuild clocks, marks absent disks as lost, and ensures
+// that the affected volumes have a primary. Its commands per round are bounded, so that a rack
+// failure causes no storm of them. It is not safe for concurrent use.
 type Rebuilder struct {
 	*Selector
-	After time.Duration // of unavailability until a disk is lost; 0: never
-	// Publish receives how long each disk has been unavailable, by id, in every round.
-	Publish func(map[string]time.Duration)
+	After time.Duration // until a rebuild clock expires; 0: never
 
-	timer       roundTimer
-	lull        Lull                     // of the search for primaries to replace
-	unavailable map[string]time.Duration // as observed, by disk id
-	impaired    map[string]time.Duration // recent time spent impaired, by disk id
-	cursor      block.VolumeID           // the last volume handled; zero: start from the first
+	timer  roundTimer
+	clocks rebuildClocks
+	lull   Lull           // of the search for primaries to replace
+	cursor block.VolumeID // the last volume handled; zero: start from the first
 }
 
 // Round is to be called every MaintainEvery.
@@ -40,13 +36,13 @@ func (r *Rebuilder) Round(ctx context.Context, term uint64) {
 	if v.Cluster() == nil {
 		return
 	}
-	passed, newTerm := r.timer.lap(term, r.Clock())
-	if newTerm {
-		r.unavailable, r.impaired = nil, nil
-	}
 	r.expireMaintenance(ctx, v)
-	if r.After > 0 {
-		r.markLostDisks(ctx, v, term, passed)
+	if c := r.Decide(v, term); c != nil {
+		lost := c.GetMarkDisks().GetDisks()
+		r.Log.Warn("disks were unavailable for too long; rebuilding their replicas on other disks", "disks", len(lost), "disk_id", lost[0], "limit", r.After)
+		if _, err := r.Propose(ctx, c); err != nil {
+			r.Log.Warn("cannot mark unavailable disks as lost; will retry", "err", err)
+		}
 	}
 	if !r.lull.Lasts(r.Clock(), term, v.Index(), r.Nodes.Revision()) && r.replacePrimaries(ctx, v) {
 		r.lull.End()
@@ -71,59 +67,32 @@ func (r *Rebuilder) expireMaintenance(ctx context.Context, v *metadata.View) {
 	}
 }
 
-// markLostDisks marks disks as lost that were unavailable for too long.
-func (r *Rebuilder) markLostDisks(ctx context.Context, v *metadata.View, term uint64, passed time.Duration) {
-	r.trackOutages(v, term, passed)
-	var lost []string
-	for _, id := range slices.Sorted(maps.Keys(r.unavailable)) {
-		switch {
-		case r.unavailable[id] < query.RebuildDelay(v, query.Disk(v, id), r.After) || query.Disk(v, id).GetLost() || len(lost) == lostAtOnce:
-		case query.RebuildPostponed(v, query.Disk(v, id), r.Clock()) > 0:
-		case query.Disk(v, id).GetNode() == "" && !v.Holds(id):
-			r.unavailable[id] = 0 // orphaned and empty: check again after another period
-		default:
-			lost = append(lost, id)
-		}
+// Decide advances and publishes the clocks. It returns the command that marks the overdue disks as
+// lost, or nil.
+func (r *Rebuilder) Decide(v *metadata.View, term uint64) *metapb.Command {
+	passed, newTerm := r.timer.lap(term, r.Clock())
+	if newTerm {
+		r.clocks = inheritedClocks(r.Nodes.Absences(), r.After)
 	}
-	if len(lost) == 0 {
-		return
+	var now liveness.Absences
+	if r.After > 0 {
+		now = r.advanceClocks(v, term, passed)
 	}
-	r.Log.Warn("disks were unavailable for too long; rebuilding their replicas on other disks", "disks", len(lost), "disk_id", lost[0], "limit", r.After)
-	_, err := r.Propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: &metapb.MarkDisks{Disks: lost, Mark: metapb.MarkDisks_LOST}}})
-	if err != nil {
-		r.Log.Warn("cannot mark unavailable disks as lost; will retry", "err", err)
-	}
-}
-
-// impairmentDecay is the healthy time that cancels one unit of impaired time.
-const impairmentDecay = 4
-
-// trackOutages updates how long each disk has been unavailable or impaired. An impaired disk is
-// timed even while it is lost, because a restart of its server clears that mark. Its time runs down
-// slowly instead of restarting, so that a disk that is impaired only intermittently is replaced
-// too.
-func (r *Rebuilder) trackOutages(v *metadata.View, term uint64, passed time.Duration) {
-	unavailable, impaired, replaceable := map[string]time.Duration{}, map[string]time.Duration{}, r.Nodes.Replaceable(v)
+	r.Nodes.SetAbsences(term, now)
+	mark := &metapb.MarkDisks{Mark: metapb.MarkDisks_LOST}
 	for _, d := range v.Disks() {
-		id := d.GetId()
-		before, known := r.unavailable[id]
-		if known {
-			before += passed
-		}
-		switch {
-		case replaceable[id]:
-			unavailable[id] = max(before, r.impaired[id])
-			impaired[id] = min(unavailable[id], 2*r.After)
-			continue
-		case !d.GetLost() && r.Nodes.ObservedUnavailable(v, id, term):
-			unavailable[id] = before
-		}
-		if left := r.impaired[id] - passed/impairmentDecay; left > 0 {
-			impaired[id] = left
+		switch id := (query.Replica{Disk: d.GetId()}); {
+		case !now.Overdue[id] || d.GetLost() || len(mark.Disks) == lostAtOnce:
+		case d.GetNode() == "" && !v.Holds(d.GetId()):
+			delete(r.clocks, id) // orphaned and empty: check again after another period
+		default:
+			mark.Disks = append(mark.Disks, d.GetId())
 		}
 	}
-	r.unavailable, r.impaired = unavailable, impaired
-	r.Publish(maps.Clone(unavailable))
+	if mark.Disks == nil {
+		return nil
+	}
+	return &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}}
 }
 
 // replacePrimaries grants volumes with background work to another node if their primary is down. A

@@ -21,6 +21,7 @@ import (
 type Selector struct {
 	Env
 	Serving *liveness.Serving
+	Paths   CutPaths
 	// Answers reports whether a node is alive, probing it unless it was heard from within silence.
 	Answers func(ctx context.Context, v *metadata.View, node string, silence time.Duration) bool
 }
@@ -88,7 +89,7 @@ func (s *Selector) assess(v *metadata.View, id block.VolumeID, entry string) (li
 		return cmp.Or(query.TrueFirst(a.GetRack() == vol.GetRack(), b.GetRack() == vol.GetRack()), cmp.Compare(room[b.GetName()], room[a.GetName()]))
 	})
 	attachments, impaired := v.Attachments(id), s.impairedNodes(disks, has)
-	local := query.LocalConsumer(vol, attachments).GetNode()
+	local, cuts := query.LocalConsumer(vol, attachments).GetNode(), s.Paths.of(id, s.Clock())
 	for _, n := range nodes {
 		c := primaries.Candidate{Node: n.GetName(), Entry: n.GetName() == entry, Local: n.GetName() == local}
 		switch {
@@ -100,7 +101,9 @@ func (s *Selector) assess(v *metadata.View, id block.VolumeID, entry string) (li
 			c.Fitness = primaries.Hung
 		case unsafe[c.Node]:
 			c.Fitness = primaries.Unsafe
-		case impaired[c.Node] == primaries.Impaired:
+		case c.Node != primary && cuts.leadTo(c.Node):
+			c.Fitness = primaries.Unreached
+		case impaired[c.Node] == primaries.Impaired, c.Node != primary && cuts[c.Node] != nil:
 			c.Fitness = primaries.Impaired
 		case !n.GetUp() || s.Serving.Health(n).Unready:
 			c.Fitness = primaries.Unready

@@ -56,6 +56,8 @@ func (o *Observations) impairmentOf(d *metapb.Disk) metapb.Disk_Impairment {
 		return metapb.Disk_UNREACHABLE
 	case !d.Impaired() && rec.flapping(o.clock()):
 		return metapb.Disk_FLAPPING
+	case !d.Impaired() && d.GetErrors().GetFailure() != "":
+		return metapb.Disk_FAILING
 	}
 	return d.GetImpairment()
 }
@@ -69,33 +71,15 @@ func ReportedImpairment(in *metapb.ReportDisksRequest, disk string) metapb.Disk_
 	return metapb.Disk_IMPAIRMENT_UNSPECIFIED
 }
 
-// Replaceable returns the impaired disks whose rebuild timer runs. If most disks are slow or
-// flapping, the cluster is overloaded, and rebuilds would add to that.
-func (o *Observations) Replaceable(v *metadata.View) map[string]bool {
-	ids, usable, impaired := map[string]bool{}, 0, 0
-	disks := o.Disks(v)
-	for _, d := range disks {
-		if d.GetState() != metapb.Disk_FAILED {
-			usable++
-		}
-		if d.Impaired() {
-			impaired++
-		}
-	}
-	for _, d := range disks {
-		if d.Stalled() || d.Impaired() && 2*impaired <= usable {
-			ids[d.GetId()] = true
-		}
-	}
-	return ids
-}
-
 // StaysLost reports whether a heartbeat must not be committed for a disk, because that would end
 // its rebuild although it has not recovered.
 func (t *Tracker) StaysLost(v *metadata.View, in *metapb.ReportDisksRequest, reported *metapb.Disk) bool {
 	known := query.Disk(v, reported.GetId())
-	if !known.GetLost() || known.GetNode() != in.GetNode() || known.GetState() == metapb.Disk_FAILED || reported.GetState() == metapb.Disk_FAILED {
+	if !known.GetLost() || known.GetNode() != in.GetNode() || reported.GetState() == metapb.Disk_FAILED {
 		return false
+	}
+	if failing := in.GetErrors()[reported.GetId()].GetFailure() != ""; failing || known.GetState() == metapb.Disk_FAILED {
+		return failing
 	}
 	now := &metapb.Disk{Node: in.GetNode(), Impairment: ReportedImpairment(in, reported.GetId())}
 	t.mu.Lock()

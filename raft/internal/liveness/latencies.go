@@ -4,20 +4,26 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
-// slowness is what a node's last heartbeat says about latencies and waits. See "Latencies and waits"
-// in DESIGN.md. It is replaced, never changed.
+// slowness is what a node's last heartbeat says about latencies, waits and resyncs. See "Latencies
+// and waits" in DESIGN.md. It is replaced, never changed.
 type slowness struct {
 	disks   map[string]*metapb.Latency
 	volumes []*metapb.VolumeLatency
 	waits   []*metapb.Wait
+	missing map[query.Replica]int64 // the bytes left to resync
 }
 
 func slownessOf(in *metapb.ReportDisksRequest) *slowness {
-	return &slowness{in.GetDiskLatencies(), in.GetVolumeLatencies(), in.GetWaits()}
+	s := &slowness{in.GetDiskLatencies(), in.GetVolumeLatencies(), in.GetWaits(), map[query.Replica]int64{}}
+	for _, m := range in.GetMissingReplicas() {
+		s.missing[query.Replica{Volume: query.ID(m.GetVolumeId()), Disk: m.GetDiskId()}] = max(m.GetLeft(), 0)
+	}
+	return s
 }
 
 // blocks reports whether a wait makes its volume count as blocked.

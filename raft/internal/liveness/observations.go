@@ -34,6 +34,7 @@ type Observations struct {
 	reports    map[string]*metapb.Disk        // by disk id
 	conditions map[string][]*metapb.Condition // by node, as it reported last
 	ports      replicaPorts
+	absences   Absences
 }
 
 // nodeRecord is the liveness record of one node.
@@ -66,6 +67,7 @@ func (o *Observations) Snapshot() *Observations {
 	return &Observations{
 		self: o.self, downAfter: o.downAfter, clock: func() time.Time { return now }, term: o.term,
 		records: maps.Clone(o.records), reports: maps.Clone(o.reports), conditions: maps.Clone(o.conditions), ports: o.ports.clone(),
+		absences: o.absences,
 	}
 }
 

@@ -105,6 +105,17 @@ func (u *Usage) ChargedOn(disk string) (sum int64) {
 	return sum
 }
 
+// ChargedByVolume returns Charged for each image of a disk, by volume id.
+func (u *Usage) ChargedByVolume(disk string) map[string]int64 {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	charged := make(map[string]int64, len(u.images[disk]))
+	for id, image := range u.images[disk] {
+		charged[id] = image.charged()
+	}
+	return charged
+}
+
 func (s imageSpace) charged() int64 {
 	if s.detail != nil {
 		return s.detail.GetCharged()
@@ -251,6 +262,15 @@ func (t *Traffic) addUp(registered []*metapb.Node, nodes *Tracker, now time.Time
 	return sum
 }
 
+// AtLimit names the rate limit that a volume runs at, or is empty.
+func (t *Traffic) AtLimit(v *metadata.View, nodes *Tracker, vol *metapb.Volume) string {
+	if p := vol.Wanted(); p.GetIops() == 0 && p.GetThroughput() == 0 {
+		return ""
+	}
+	sum, _ := t.recentSum(v, nodes, metapb.GetTrafficRequest_ORDER_UNSPECIFIED)
+	return sum.volumes[vol.GetId()].GetTraffic().AtLimit(vol.Wanted())
+}
+
 // Summary answers a valid request of GetTraffic.
 func (t *Traffic) Summary(v *metadata.View, nodes *Tracker, in *metapb.GetTrafficRequest) (*metapb.GetTrafficResponse, error) {
 	sum, list := t.recentSum(v, nodes, in.GetOrder())
@@ -273,6 +293,7 @@ func (t *Traffic) Summary(v *metadata.View, nodes *Tracker, in *metapb.GetTraffi
 		}
 		out.Volumes = append(out.Volumes, &metapb.VolumeTraffic{
 			VolumeId: vol.GetId(), VolumeName: vol.GetName(), Node: v.Grant(id).GetNode(), Traffic: busy.GetTraffic(),
+			AtLimit: busy.GetTraffic().AtLimit(vol.Wanted()),
 		})
 		if len(out.Volumes) == limit {
 			break

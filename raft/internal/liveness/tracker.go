@@ -47,7 +47,7 @@ func (t *Tracker) BeginTerm(v *metadata.View, term uint64) {
 	clear(t.reports)
 	clear(t.conditions)
 	t.Usage.reset()
-	t.ports, t.began, t.inherited = replicaPorts{}, t.clock(), map[string]bool{}
+	t.ports, t.began, t.inherited, t.absences = replicaPorts{}, t.clock(), map[string]bool{}, inheritedAbsences(v)
 	for _, d := range v.Disks() {
 		if d.GetLost() && v.Outage(d.GetNode()) == nil {
 			t.inherited[d.GetId()] = true

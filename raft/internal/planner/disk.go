@@ -163,7 +163,7 @@ func (r *round) loadDisks() {
 		d, node := r.disk(reported.Id), nodes[reported.Node]
 		d.Disk, d.class = reported, class{node.GetRack(), placement.DiskType(reported), reported.Reflink}
 		d.reachable = node.GetUp() && d.State != metapb.Disk_FAILED && d.Impairment != metapb.Disk_HUNG
-		d.cordoned, d.departure = node.GetCordoned(), node.GetDeparture()
+		d.cordoned, d.departure, r.types[d.diskType] = node.GetCordoned(), node.GetDeparture(), true
 		if key := (name{d.Node, d.FileSystem}); d.reachable && key.id != "" {
 			d.fileSystem = cmp.Or(spaces[key], d.fileSystem)
 			spaces[key] = d.fileSystem

@@ -35,6 +35,7 @@ type job struct {
 	estimate
 	family *family
 	parts  []part // those of a volume are adjacent
+	reach  reach
 
 	urgent  bool
 	writer  *volume  // whose writes wait, if it is of this family
@@ -84,7 +85,7 @@ func (j *job) limit() float64 {
 		return brim - fill.Margin // it yields above the brim, and any other replica above the high-water mark
 	case j.family != nil && j.family.retained:
 		return ceiling
-	case j.urgent, j.from != nil && placement.Leaves(j.from.Disk):
+	case j.reach != ownType && (j.urgent || j.from != nil && placement.Leaves(j.from.Disk)):
 		return brim
 	case j.goal == freeSpace, j.goal == reachHome:
 		return ceiling
@@ -118,7 +119,7 @@ func (j *job) staysInRack(p part) bool {
 // admitsClass reports whether a part may move to disks of a class.
 func (j *job) admitsClass(p part, c class) bool {
 	switch {
-	case !p.allows(c), j.needsOwnRack(p) && p.inRack(c.rack, j.from), j.staysInRack(p) && c.rack != j.from.rack:
+	case !p.allows(c), !j.admitsType(p, c.diskType), j.needsOwnRack(p) && p.inRack(c.rack, j.from), j.staysInRack(p) && c.rack != j.from.rack:
 		return false
 	case j.goal == reachHome:
 		return c.rack == p.home
@@ -126,7 +127,8 @@ func (j *job) admitsClass(p part, c class) bool {
 		return true
 	}
 	leavesHome := j.from.rack == p.home && c.rack != p.home && !p.inRack(p.home, j.from)
-	needsReflink := j.from.reflink && (j.optional() || j.family.needsReflink && len(j.family.volumes) > 1)
+	unmixes := p.strays(j.from) && c.diskType == p.ownType
+	needsReflink := j.from.reflink && (j.optional() && !unmixes || j.family.needsReflink && len(j.family.volumes) > 1)
 	return !leavesHome && (c.reflink || !needsReflink)
 }
 

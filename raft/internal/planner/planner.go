@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -43,6 +44,8 @@ type Observed struct {
 
 	Waiting []Waiting // in any order
 	Stalled []Stall   // in any order
+	// Overdue has the replicas that have not caught up in time.
+	Overdue map[query.Replica]bool
 
 	// StayedSince is the time, like Attachment.created_at, since which a consumer must have stayed on
 	// its node for a replica to follow it.
@@ -137,6 +140,7 @@ func Plan(v State, o Observed) Result {
 	}
 	r.review(metapb.Move_BALANCE)
 	if r.historyComplete() {
+		r.unmix()
 		r.balance()
 		r.gather()
 	}

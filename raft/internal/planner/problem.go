@@ -1,9 +1,13 @@
 package planner
 
 import (
+	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/remedy"
@@ -37,7 +41,7 @@ func (r *round) report(j *job, proceeds bool) {
 			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s%s.", v.Name, r.obstacle(j, parts[0]), j.describeWait())
 			p.Purge = remedy.Purge(v.deletedID())
 		case !proceeds:
-			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s.", v.Name, r.obstacle(j, parts[0]))
+			p.Remedy = fmt.Sprintf("Volume %s cannot move: %s.", v.Name, r.obstacle(j, parts[0])) + r.typeAdvice(j, parts[0])
 		case r.paused(j):
 			p.Remedy = remedy.MovesPaused
 		default:
@@ -60,6 +64,8 @@ func (j *job) cause(p part) string {
 		what = fmt.Sprintf("has data with no replica in its rack %q", p.home)
 	case j.from.Lost:
 		what = "has a replica on lost disk " + j.from.Id
+	case j.reason == metapb.Move_REBUILD && !j.from.aboveHighWater():
+		what = "has a replica that does not catch up on disk " + j.from.Id
 	case j.reason == metapb.Move_REBUILD:
 		what = "has an out-of-sync replica on full disk " + j.from.Id
 	case j.reason == metapb.Move_DRAIN && !j.from.Drained:
@@ -158,6 +164,34 @@ func (r *round) obstacle(j *job, p part) string {
 		return fmt.Sprintf("it has used the maximum of %d disks: free space on those, or copy it to a new volume", query.MaxDisksPerVolume)
 	}
 	return fmt.Sprintf("there is no %s: add a node or a disk%s", wanted, giveUp)
+}
+
+// typeAdvice returns sentences, with a leading space, if only the type in a volume's policy keeps a
+// part from a disk. An empty disk without an assigned type may be a successor that lacks its label.
+func (r *round) typeAdvice(j *job, p part) (advice string) {
+	wanted := p.Wanted().DiskType
+	if wanted == "" || j.family.retained || j.goal != addReplica && j.goal != replaceDisk || !p.ready(j.need) || len(r.problems) >= maxExplained {
+		return ""
+	}
+	untyped := *p.volume
+	untyped.Volume = proto.CloneOf(p.Volume)
+	untyped.Wanted().DiskType = ""
+	j = r.withParts(j, []part{p})
+	unlike := func(d *disk) float64 { return math.Abs(float64(d.Capacity - cmp.Or(j.from, p.disks[0]).Capacity)) }
+	var blank *disk
+	for _, d := range r.disks {
+		if d.diskType == wanted || !j.admits(part{&untyped, p.disks, p.groups}, d) || j.size(d) > d.room(j.limit()) {
+			continue
+		}
+		advice = fmt.Sprintf(" Disks of another type have room: `gabion volume set %s --type any` allows them.", p.Id)
+		if d.AssignedType == "" && len(d.families) == 0 && (blank == nil || unlike(d) < unlike(blank)) {
+			blank = d
+		}
+	}
+	if blank != nil {
+		advice = fmt.Sprintf(" If the empty disk %s is of type %q, run `gabion disk set %[1]s --type %[2]s`.", blank.Id, wanted) + advice
+	}
+	return advice
 }
 
 // giveUpAdvice continues a sentence with the drain that stops a part from waiting for a rack. It is

@@ -74,34 +74,39 @@ func untidy(t *testing.T, random *rand.Rand, clones bool) *world {
 	return w
 }
 
+// converge runs the planner until it is idle, and fails if a layout recurs or a solvable problem remains.
+func (w *world) converge() {
+	seen := []string{w.placements()}
+	w.runUntilIdle(func() {
+		now := w.placements()
+		if len(w.last.Active) > 0 {
+			w.t.Logf("%v: %v", w.now, w.last.Changes)
+		}
+		switch i := slices.Index(seen, now); {
+		case slices.ContainsFunc(w.volumes, func(v *testVolume) bool { return v.move != nil }):
+			// Half-way through a move, a share can be divided as it was before it was gathered.
+		case i < 0:
+			seen = append(seen, now)
+		case i < len(seen)-1:
+			w.t.Fatalf("a layout recurs: %s", now)
+		}
+	})
+	for _, p := range w.last.Problems {
+		if !p.Blocked {
+			w.t.Errorf("no move solves %+v", p)
+		}
+	}
+}
+
 func TestConvergesWithoutOscillation(t *testing.T) {
 	t.Parallel()
 	forSeeds(t, func(t *testing.T, random *rand.Rand) {
 		clones := random.IntN(3) > 0
 		w := untidy(t, random, clones)
-		seen := []string{w.placements()}
-		w.runUntilIdle(func() {
-			now := w.placements()
-			if len(w.last.Active) > 0 {
-				t.Logf("%v: %v", w.now, w.last.Changes)
-			}
-			switch i := slices.Index(seen, now); {
-			case slices.ContainsFunc(w.volumes, func(v *testVolume) bool { return v.move != nil }):
-				// Half-way through a move, a share can be divided as it was before it was gathered.
-			case i < 0:
-				seen = append(seen, now)
-			case i < len(seen)-1:
-				t.Fatalf("a layout recurs: %s", now)
-			}
-		})
+		w.converge()
 		// Only the size of part of a family is uncertain.
 		if len(w.stalled) > 0 && !clones {
 			t.Errorf("targets overflowed: %v", w.stalled)
-		}
-		for _, p := range w.last.Problems {
-			if !p.Blocked {
-				t.Errorf("no move solves %+v", p)
-			}
 		}
 	})
 }

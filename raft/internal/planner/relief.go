@@ -21,6 +21,9 @@ const (
 func (r *round) relieve() {
 	for _, d := range r.sourcesAbove(placement.HighWater) {
 		shares := r.movableShares(d, nil, false)
+		for _, j := range shares {
+			j.reach = noSlower
+		}
 		for d.least() > d.level(ceiling) {
 			t := r.evict(shares, d.least()-d.level(lowWater))
 			if t == nil {
@@ -85,9 +88,24 @@ func (f *family) rebuilds() bool {
 	return slices.ContainsFunc(f.volumes, func(v *volume) bool { return v.move.GetReason() == metapb.Move_REBUILD })
 }
 
-// evict chooses a transfer towards freeing some bytes, from shares in descending order of size: the
-// smallest whole share that suffices, or the largest that fits anywhere, or part of one.
+// evict chooses a transfer towards freeing some bytes, from shares in descending order of size. It
+// prefers one that stays on its own type.
 func (r *round) evict(shares []*job, wanted int64) *transfer {
+	if len(r.types) > 1 {
+		own := make([]*job, len(shares))
+		for i, j := range shares {
+			own[i] = j.within(ownType)
+		}
+		if t := r.evictBySize(own, wanted); t != nil {
+			return t
+		}
+	}
+	return r.evictBySize(shares, wanted)
+}
+
+// evictBySize takes the smallest whole share that suffices, or the largest that fits anywhere, or part
+// of one.
+func (r *round) evictBySize(shares []*job, wanted int64) *transfer {
 	order := slices.DeleteFunc(slices.Clone(shares), func(j *job) bool { return !j.family.idle() })
 	sufficient := 0
 	for sufficient < len(order) && order[sufficient].shared >= wanted {

@@ -43,7 +43,7 @@ func (p part) needs() (needs []need) {
 // mustLeave returns why the volume's replica cannot stay on a disk, if it cannot.
 func (v *volume) mustLeave(d *disk) metapb.Move_Reason {
 	switch {
-	case d.Lost, d.reachable && d.aboveHighWater() && !v.live(d):
+	case d.Lost, slices.Contains(v.overdue, d), d.reachable && d.aboveHighWater() && !v.live(d):
 		return metapb.Move_REBUILD
 	case d.Drained, v.displacedFrom(d):
 		return metapb.Move_DRAIN
@@ -105,6 +105,7 @@ func (p part) leastValuable() *disk {
 			by(func(d *disk) bool { return !p.allows(d.class) }),
 			by(func(d *disk) bool { return p.inRack(d.rack, d) }),
 			by(func(d *disk) bool { return !slices.Contains(p.family.consumers, d.Node) }),
+			by(p.strays),
 			by(func(d *disk) bool { return d.rack != p.home }),
 			slices.Index(p.disks, b)-slices.Index(p.disks, a),
 		)

@@ -19,6 +19,7 @@ type round struct {
 	disksOfNode map[string][]*disk // that take data
 	pools       []*pool
 	racks       map[string]map[string]bool // with undrained disks, up or down, by type ("": any)
+	types       map[string]bool            // of all disks; "" if one has none
 	families    []*family
 	volumeByID  map[block.VolumeID]*volume
 	stored      []*transfer // the moves of live volumes in the view
@@ -43,6 +44,7 @@ func newRound(v State, o Observed) *round {
 		diskByID:    make(map[string]*disk, len(o.Cluster.Disks)),
 		disksOfNode: make(map[string][]*disk, len(o.Cluster.Nodes)),
 		racks:       map[string]map[string]bool{},
+		types:       map[string]bool{},
 		volumeByID:  make(map[block.VolumeID]*volume, v.VolumeCount()),
 		shortages:   map[string]int64{},
 		storedFrom:  map[*fileSystem][]*transfer{},

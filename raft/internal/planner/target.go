@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
+	"github.com/gabion-storage/gabion/raft/placement"
 )
 
 // offersPerPool is how many fitting disks of a pool are compared, beginning with the emptiest.
@@ -84,12 +85,14 @@ func (j *job) compare(a, b offer) int {
 	by := func(good func(offer) bool) int { return query.TrueFirst(good(a), good(b)) }
 	fill := func(o offer) float64 { return o.to.fraction(o.to.most() + o.size) }
 	return cmp.Or(
+		by(func(o offer) bool { return !slices.Contains(p.overdue, j.from) || o.to.Node != j.from.Node }), // the node may be at fault
 		by(func(o offer) bool { return p.spreads() && !p.inRack(o.to.rack, j.from) }),
 		by(func(o offer) bool { return o.to.rack == p.home && !p.inRack(p.home, j.from) }),
 		by(func(o offer) bool { return o.to.reflink && cmp.Or(j.from, p.disks[0]).reflink }),
 		by(func(o offer) bool { return slices.Contains(j.family.targets, o.to) }),
 		by(func(o offer) bool { return slices.Contains(j.family.disks, o.to) && (!j.urgent || fill(o) <= ceiling) }),
 		by(func(o offer) bool { return fill(o) <= lowWater }),
+		placement.Speed(b.to.diskType)-placement.Speed(a.to.diskType),
 		len(b.groups)-len(a.groups),
 		by(func(o offer) bool { return o.to.hasSlot(j, o.size) }),
 		cmp.Compare(fill(a), fill(b)),
@@ -137,6 +140,9 @@ func (j *job) helps(group uint32, freed int64) bool {
 
 // place finds a target for all of a job, or else for as much as it takes.
 func (r *round) place(j *job) *transfer {
+	if t := r.placeOnOwnType(j); t != nil {
+		return t
+	}
 	limit, enough := j.limit(), int64(math.MaxInt64)
 	if j.goal == freeSpace {
 		limit, enough = ceiling, j.from.least()-j.from.level(lowWater)

@@ -18,9 +18,11 @@ type volume struct {
 	layout   []part            // one for each replica set
 	home     string            // the rack that should hold a replica, or all with access SAME_RACK
 	racks    map[string]bool   // that have undrained disks of its type
+	ownType  string            // that of its policy, or else of its layout
 	move     *metapb.Move      // stored
 	local    locality
 	stalls   []*disk
+	overdue  []*disk // its replicas there have not caught up in time
 	arrived  []*disk // whose reports may lack groups that have just moved there
 
 	transfer *transfer // active in this round
@@ -45,6 +47,7 @@ type family struct {
 	retained     bool     // it has only deleted volumes and their snapshots, apart from live relatives
 	yielded      []string // the ids of the disks that it has left since it was deleted
 	needsReplica bool     // it needs a replica added or replaced
+	mixed        bool     // a volume of any type has disks of several
 	cloning      bool     // it has a pending clone
 	loading      bool     // a restore or an import will add data that no report shows yet
 	consumers    []string // the nodes that its volumes follow
@@ -77,11 +80,17 @@ func (r *round) loadVolumes() {
 		if v.restricted() && v.home == "" {
 			v.home = r.view.RackOf(v.id)
 		}
+		r.loadType(v)
 		r.loadLocality(v)
 		f.needsReflink = f.needsReflink || v.id != f.id && !v.Snapshot
 		f.loading = f.loading || v.Loading() && v.Standby().GetApplied() == nil
 		f.cloning = f.cloning || len(v.PendingClones) > 0
 		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v
+	}
+	for m := range r.Overdue {
+		if v, d := r.volumeByID[m.Volume], r.diskByID[m.Disk]; v != nil && d != nil && v.replica(d).GetState() == metapb.Replica_OUT {
+			v.overdue = append(v.overdue, d)
+		}
 	}
 	for _, s := range r.Stalled {
 		if v, d := r.volumeByID[s.Volume], r.diskByID[s.Disk]; v != nil && d != nil {

@@ -2,6 +2,7 @@ package primaries
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -18,6 +19,8 @@ type Volume struct {
 type Handover struct {
 	Volume   block.VolumeID
 	From, To Candidate
+	// Waiter is the node whose clients wait because it cannot reach From; empty: none.
+	Waiter string
 }
 
 // Balance returns up to limit handovers, the most useful first.
@@ -56,7 +59,7 @@ func Balance(volumes []Volume, w Weight, limit int) (plan []Handover) {
 // best returns the best worthwhile handover of a volume, given the load that the plan adds to nodes.
 func (w Weight) best(v *Volume, added map[string]int) (best Handover, found bool) {
 	for _, to := range v.Others {
-		h := Handover{v.ID, v.Primary, to}
+		h := Handover{Volume: v.ID, From: v.Primary, To: to}
 		h.From.Load += added[h.From.Node]
 		h.To.Load += added[h.To.Node]
 		if w.worthwhile(h) && (!found || w.compare(h.To, best.To) < 0) {
@@ -87,6 +90,8 @@ func (w Weight) worthwhile(h Handover) bool {
 // Why explains a handover, in words that follow "the node is the primary of the volume, because".
 func (h Handover) Why() string {
 	switch {
+	case h.Waiter != "":
+		return fmt.Sprintf("node %q, which has a client, cannot reach node %q", h.Waiter, h.From.Node)
 	case h.From.Fitness >= OutOfSync:
 		return "the previous primary has no in-sync replica"
 	case h.From.Fitness == Unsafe:

@@ -18,6 +18,7 @@ const (
 	Retiring          // the node is cordoned, or its replica is being drained
 	Unready           // its server is starting or stopping
 	Impaired          // its disk is slow, its server flaps, or it is cut off on the replica port
+	Unreached         // the server of one of the volume's clients cannot reach it
 	Unsafe            // it uses the volume as a kernel device, and its disks are buffered
 	Hung              // its disk completes no writes
 	OutOfSync

@@ -14,6 +14,12 @@ import (
 	"github.com/gabion-storage/gabion/raft/placement"
 )
 
+// Replica names a volume's present or future replica on a disk.
+type Replica struct {
+	Volume block.VolumeID
+	Disk   string
+}
+
 // Disk returns the disk with an id in text form, or nil.
 func Disk(v *metadata.View, id string) *metapb.Disk { return v.Disk(DiskID(id)) }
 

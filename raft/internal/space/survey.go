@@ -11,6 +11,7 @@ type Usage interface {
 	Known(disk string) bool
 	Used(volume, disk string) int64
 	Charged(volume, disk string) int64
+	ChargedByVolume(disk string) map[string]int64
 	Detail(volume, disk string) *metapb.ImageUsage
 	Preallocation(volume, disk string) *metapb.Preallocation
 	Owned(v *metadata.View, volume, disk string) (bytes int64, known bool)

@@ -42,7 +42,7 @@ func ListenLocal(metadata net.Listener) (net.Listener, error) {
 
 // ServeLocal answers Local until ctx ends.
 func (k *Keeper) ServeLocal(ctx context.Context, l net.Listener) {
-	_ = socket.Accept(ctx, l, k.config.Log, func(conn net.Conn) {
+	err := socket.Accept(ctx, l, k.config.Log, func(conn net.Conn) {
 		path := ""
 		if k.Mode() >= metapb.TLSMode_TLS_OPTIONAL {
 			path = k.store.path(credentialsFile)
@@ -50,6 +50,9 @@ func (k *Keeper) ServeLocal(ctx context.Context, l net.Listener) {
 		_, _ = io.WriteString(conn, path+"\n")
 		_ = conn.Close()
 	})
+	if err != nil {
+		k.config.Log.Warn("the CLI on this machine can no longer find this server's credentials, and needs --credentials", "err", err)
+	}
 }
 
 // Local looks for a server of this machine at one of the metadata addresses, run by this user or,

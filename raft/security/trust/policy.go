@@ -61,6 +61,9 @@ func (p policy) Admit(state *tls.ConnectionState) error {
 		return fmt.Errorf("%w: this cluster requires TLS for %s", block.ErrPermission, rule.name)
 	}
 	id, err := p.Identify(state)
+	if err != nil && p.port == NBD {
+		id, _, err = p.IdentifyNBD(state)
+	}
 	switch {
 	case err != nil:
 		return err
@@ -84,8 +87,10 @@ func (p policy) ServerTLS() *tls.Config {
 		SessionTicketsDisabled: true, // the kernel's NBD driver fails on any record that is not data
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 			// `gabion attach` gives qemu and libnbd the cluster CA, and cannot choose their name.
-			clusterOnly := hello.ServerName == pki.ServerName || p.port == NBD && hello.ServerName != pki.ExternalServerName
-			return v.present(!clusterOnly), nil
+			if p.port == NBD && hello.ServerName != pki.ExternalServerName {
+				return v.presentToNBD(), nil
+			}
+			return v.present(hello.ServerName != pki.ServerName), nil
 		},
 		VerifyConnection: func(s tls.ConnectionState) error {
 			p.awaitRegistration(s.PeerCertificates)

@@ -8,6 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/placement"
@@ -19,6 +20,8 @@ import (
 type Planner struct {
 	// Usage returns the bytes that an image takes, and how it shares them. It may be nil.
 	Usage func(volume, disk string) (int64, *metapb.ImageUsage)
+	// Overdue has the replicas whose rebuild clocks have expired.
+	Overdue map[query.Replica]bool
 
 	history planner.History
 	reports []planner.Waiting
@@ -58,7 +61,7 @@ func (p *Planner) MayMarkOut(v *metadata.View, topology placement.Cluster, now t
 
 func (p *Planner) observe(topology placement.Cluster, now time.Duration) planner.Observed {
 	p.reports = slices.DeleteFunc(p.reports, func(w planner.Waiting) bool { return w.At+leader.WaitingFor <= now })
-	o := planner.Observed{Cluster: topology, Usage: p.Usage, Now: now, History: p.history, Waiting: p.reports}
+	o := planner.Observed{Cluster: topology, Usage: p.Usage, Overdue: p.Overdue, Now: now, History: p.history, Waiting: p.reports}
 	maps.DeleteFunc(p.stalls, func(_ planner.Stall, expires time.Duration) bool { return expires <= now })
 	o.Stalled = slices.Collect(maps.Keys(p.stalls))
 	return o

@@ -225,6 +225,7 @@ func (c *Core) Tick(now time.Duration) {
 	if c.over != nil {
 		return
 	}
+	c.limitDelays()
 	c.queues.tick(c)
 	c.countStranded()
 	c.countOutages()

@@ -148,8 +148,8 @@ func (t *groupTable) touches(op *Op, groups []block.GroupIndex) bool {
 	return slices.ContainsFunc(groups, func(r block.GroupIndex) bool { return first <= r && r <= last })
 }
 
-func (t *groupTable) holdsPartOf(rep *Replica, r *block.Request) bool {
-	for off, end := r.Offset, r.Offset+r.Length; off < end; {
+func (t *groupTable) holdsPartOf(rep *Replica, off, end int64) bool {
+	for off < end {
 		set, stop := t.stretch(off, end)
 		if set >= firstSet && slices.Contains(t.set(set).replicas, rep) {
 			return true

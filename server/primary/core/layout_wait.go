@@ -23,7 +23,7 @@ func (l *layouts) covers(c *Core, op *Op) bool {
 		}
 	}
 	for _, rep := range c.replicas {
-		if rep.holdsData() && !rep.hasLayout(own) && c.groups.holdsPartOf(rep, op.Req) ||
+		if rep.holdsData() && !rep.hasLayout(own) && c.groups.holdsPartOf(rep, op.Req.Offset, op.Req.Offset+op.Req.Length) ||
 			rep.holdsData() && !rep.hasLayout(others) && rep.state == replicaLive && rep.layout.call.ticks < LateTicks {
 			return false
 		}

@@ -46,6 +46,7 @@ type liveness struct {
 	answered [queueKinds]int // start tick of the newest answered request of each kind
 	steps    []int           // start ticks of the driver's steps
 	probe    int             // ticks for which its disk's probe has stood still
+	slowest  peak            // of its work, with or without progress
 
 	still   int // ticks for which it has had work and made no progress
 	overdue int // by how many ticks that exceeds what its work allows; negative if it does not
@@ -150,6 +151,7 @@ func (w *watchdog) measureStandstills(c *Core) {
 // awaits notes work that has waited for a replica for age ticks.
 func (w *watchdog) awaits(c *Core, rep *Replica, age, ticks int, lost bool) {
 	l, still := &rep.liveness, age
+	l.slowest.note(age, c.ticks)
 	if !lost && age < lostTicks {
 		still = min(age, c.ticks-l.advanced)
 	}

@@ -62,8 +62,11 @@ func (c *Core) advanceMigration() {
 		if !c.layouts.announced(c, m.to) && !c.groups.coveredElsewhere(m.to, isComplete) {
 			c.lose(m.to, errNoSource)
 		}
-		// A lost guest fails the migration, unless MoveExtentGroup may be committed.
-		if m.to.state == replicaUnreachable && !m.to.commitPending {
+		switch {
+		case m.to.state != replicaUnreachable, m.to.commitPending: // MoveExtentGroup may be committed
+		case m.to.catchUp.paused && !m.cancelled && c.groups.coveredElsewhere(m.to, isComplete):
+			c.resumeMigration()
+		default:
 			c.migrationFailed(m.to.problem)
 		}
 	}
@@ -156,23 +159,42 @@ func difference(a, b []block.DiskID) []block.DiskID {
 // allocateTarget allocates the extent group on the target disk as soon as that disk is ready.
 func (c *Core) allocateTarget() {
 	to := c.migration.to
-	host := to.host
-	switch {
+	switch why := to.host.unfitToHost(); {
 	case c.migration.cancelled:
 		c.endMigration()
-	case host.state == replicaUnreachable && host.deferred:
-		c.migrationFailed(host.problem)
-	case host.recorded && !host.inSync(): // it must resync first
-		c.migrationFailed(fmt.Sprintf("the replica on target disk %s is marked out and must resync first", host.Disk))
-	case host.state != replicaLive && (host.state != replicaSealed || host.recorded), !host.cleanedUp(), to.busy > 0, !host.hasLayout(1):
-	default:
-		to.Handle, to.local, to.seal.fenced, to.size, to.state = host.Handle, host.local, true, host.size, replicaSealed
-		to.seal.Incarnation = host.seal.Incarnation
+	case why != "":
+		c.migrationFailed(why)
+	case to.mayArrive():
+		to.arrive()
 		to.allocate = call{running: true, life: to.life}
 		to.busy++
-		c.migration.phase, host.migration.hosted = migrationAllocating, true
+		c.migration.phase = migrationAllocating
 		c.act(ArriveGroup{Replica: to, ExtentGroup: c.migration.group.Index})
 	}
+}
+
+// unfitToHost says why a replica's disk cannot receive an extent group. It is empty if it may.
+func (rep *Replica) unfitToHost() string {
+	switch {
+	case rep.state == replicaUnreachable && rep.deferred:
+		return rep.problem
+	case rep.recorded && !rep.inSync():
+		return fmt.Sprintf("the replica on target disk %s is marked out and must resync first", rep.Disk)
+	}
+	return ""
+}
+
+// mayArrive reports whether a guest is idle, and its host is ready for it.
+func (rep *Replica) mayArrive() bool {
+	host := rep.host
+	return (host.state == replicaLive || host.state == replicaSealed && !host.recorded) && host.cleanedUp() && rep.busy == 0 && host.hasLayout(1)
+}
+
+// arrive lets a guest use its host's seal.
+func (rep *Replica) arrive() {
+	host := rep.host
+	rep.Handle, rep.local, rep.seal.fenced, rep.size, rep.state = host.Handle, host.local, true, host.size, replicaSealed
+	rep.seal.Incarnation, host.migration.hosted = host.seal.Incarnation, true
 }
 
 // Arrived takes the result of ArriveGroup. From now on the guest receives new writes and resyncs the
@@ -285,7 +307,8 @@ func (c *Core) endMigration() {
 	m := &c.migration
 	if to := m.to; to != nil {
 		to.state, to.resync, to.commitPending, to.lease.until = replicaUnreachable, nil, false, 0
-		to.life++
+		to.life, to.attempts = to.life+1, 0
+		to.catchUp.forget()
 		c.examineSyncing(to)
 	}
 	if m.phase != migrationVerifying && m.phase != migrationDropping { // a drop takes no slot

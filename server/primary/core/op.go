@@ -51,7 +51,8 @@ type Op struct {
 	startTime  time.Duration // of a large request that measures the window, or unknown
 	startTick  int
 
-	age age // see waiting.go
+	age   age   // see waiting.go
+	delay delay // see delay.go
 
 	refusal   *refusal      // of the disk or placement that last had no room for it, or nil
 	refusedAt time.Duration // when it was first refused
@@ -163,7 +164,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	if op.kind = kindOf(r); op.kind.large() {
 		c.queues.timing++
 	}
-	op.age, op.unbuffered, op.restarts = age{}, false, false
+	op.age, op.delay, op.unbuffered, op.restarts = age{}, delay{}, false, false
 	if r.Op != block.OpWrite {
 		c.timed++
 	}

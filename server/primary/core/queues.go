@@ -80,6 +80,12 @@ func newQueues() (s queues) {
 	return s
 }
 
+// narrowWrites returns the bounds on writes to their floors, before a slow replica receives them.
+func (s *queues) narrowWrites() {
+	s.of[largeWrites].window = inflight.New(minWindow, maxWindow)
+	s.of[smallWrites].depth, s.of[smallWrites].slack = minDepth, 0
+}
+
 // SharesDisk says, before a Tick, whether another volume is using a disk of this one.
 func (c *Core) SharesDisk(shared bool) {
 	accepted := soloQueue

@@ -3,6 +3,7 @@ package core
 import (
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -26,13 +27,15 @@ type repair struct {
 	selectedFrom int64
 
 	// Each of these belongs to one kind.
-	old          *Replica      // kindPartial: the preferred source, with the content before the write
-	stale        []*Replica    // kindPartial: never sources, because they failed the write
-	resyncing    *Replica      // kindResync: the only target
-	life         uint64        // kindResync: the target's life
-	delays       *resync       // kindSources: the migration that waits for it, or nil
-	step         *scrubStep    // kindScrub
-	verification *verification // kindDrop
+	old          *Replica          // kindPartial: the preferred source, with the content before the write
+	stale        []*Replica        // kindPartial: never sources, because they failed the write
+	resyncing    *Replica          // kindResync: the only target
+	life         uint64            // kindResync: the target's life
+	regions      block.DirtyExtent // kindResync: of the step that it is a piece of
+	rest         int64             // kindResync: the bytes of that step that follow
+	delays       *resync           // kindSources: the migration that waits for it, or nil
+	step         *scrubStep        // kindScrub
+	verification *verification     // kindDrop
 
 	// For repairs that precede the deletion of a replica; see verify.go.
 	leaving *Replica // that replica
@@ -48,8 +51,9 @@ type repair struct {
 	again bool     // one failed
 	full  *Replica // an in-sync target that had no room
 
-	turn block.DiskID // AskTurn.To, if the next attempt has waited for its turn; else zero
-	pace Turn
+	turn  block.DiskID // AskTurn.To, if the next attempt has waited for its turn; else zero
+	pace  Turn
+	began time.Duration // when its turn came
 }
 
 // readOnly reports whether the repair has not had to change any data. It then is no mutation.
@@ -123,6 +127,9 @@ func (c *Core) examineRepair(op *Op) {
 		}
 	}
 	if len(work) == 0 {
+		if op.differs() { // a paused replica may have the other content
+			c.noteMissed(op.window)
+		}
 		c.windowRepaired(op)
 		return
 	}
@@ -131,7 +138,7 @@ func (c *Core) examineRepair(op *Op) {
 		op.first = c.sequence
 		c.mutating++
 	}
-	m.waits, m.again, m.full = len(work), false, nil
+	m.waits, m.again, m.full, op.startTick = len(work), false, nil, c.ticks
 	m.turn = block.DiskID{} // its turn covers one attempt
 	c.epochs.enter(op)
 	c.setState(op, opRepairing)
@@ -215,6 +222,7 @@ func (c *Core) repairAnswered(op *Op, from, to *Replica, copied int64, of *Repli
 	}
 	if op.first != 0 && m.kind != kindResync { // a resync only removes differences
 		c.expiry.writes.note(op.window, c.info.Size, len(c.replicas))
+		c.noteMissed(op.window)
 	}
 	c.epochs.begun[op.epoch%2]--
 	switch {
@@ -308,7 +316,7 @@ func (c *Core) repaired(op *Op) {
 		m.delays.running--
 	case m.kind == kindScrub && c.over == nil:
 		c.scrub.stepEnded(c, m)
-	case m.kind == kindResync && !m.obsolete():
-		m.resyncing.resync.compared(m.copied)
+	case m.kind == kindResync && !m.obsolete() && c.over == nil:
+		c.pieceEnded(m)
 	}
 }

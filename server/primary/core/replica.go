@@ -45,6 +45,7 @@ type Replica struct {
 	lastFailure    string  // why the last attempt failed
 	markOutRefused bool    // a MarkOut was rejected; reset at the next retry
 	resync         *resync // progress of its resync, or nil
+	catchUp        catchUp
 	// restored lists, in order, the extent groups in which it has lacked extents since it was last in sync.
 	restored []block.GroupIndex
 	// The target of a migration is a guest: a separate Replica that resyncs the one extent group. It
@@ -97,7 +98,7 @@ type sealState struct {
 	fenced       bool          // sealed in this generation, which excludes older primaries
 	checksums    bool          // as the last seal requested
 	corrupt      bool          // the last seal failed because the replica's files are damaged
-	switching    bool          // it is being sealed again only to change that
+	switching    bool          // it is being sealed again only to change that, or to pause its guest
 }
 
 // call tracks one kind of call to a replica, of which at most one is in flight. Its result is
@@ -298,10 +299,11 @@ func (c *Core) Sealed(rep *Replica, m replicaio.Replica, s block.Sealed, err err
 		if rep.problem != "" && rep.Handle != nil && !rep.local && !switched {
 			c.reconnects.Links++
 		}
+		unsettled := c.keepProgress(rep, s)
 		rep.state, rep.Handle, rep.seal.Sealed, rep.seal.tick = replicaSealed, m, s, c.ticks
 		rep.local, rep.seal.fenced = !m.Remote(), true
 		rep.lease.end()
-		rep.size, rep.problem, rep.migration.unsettled, rep.migration.since = rep.requestedSize, "", s.Unsettled, 0
+		rep.size, rep.problem, rep.migration.unsettled, rep.migration.since = rep.requestedSize, "", unsettled, 0
 		rep.sync.quiet, rep.cleared = progress{}, progress{}
 		rep.layout.due, c.layouts.behind = true, true // the record may have been lost with its image
 		c.stamps.confirm(rep, s.Stamp)

@@ -218,6 +218,7 @@ func (c *Core) returned(op *Op) {
 		c.mutating--
 		c.stamps.written = true
 		c.expiry.writes.note(op.window, c.info.Size, len(c.replicas))
+		c.noteMissed(op.window)
 	}
 	o := c.evaluate(op)
 	if op.Undone && o.outcome == outcomeOK { // the replica that refused is not required

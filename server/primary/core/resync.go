@@ -15,6 +15,7 @@ import (
 type resync struct {
 	phase     resyncPhase
 	after     block.Sequence      // the last mutation that was not sent to it
+	began     int                 // the tick at which it first received mutations
 	dirtyBits []block.DirtyExtent // regions to compare, starting at next
 	next      int
 	// exact means that the write set decides what is compared. The replica's dirty bits then only show
@@ -25,9 +26,10 @@ type resync struct {
 	lookahead lookahead
 	hold      Hold
 	released  bool // by hold
-	// Repairs in progress, regions in total, regions started, and bytes copied.
+	// Repairs in progress, regions in total, regions finished, and bytes copied.
 	running, total, done int
 	copied               int64
+	flushed              int64 // copied, when the last sync began
 	// noRoom means that a region did not fit. The attempt goes on before it fails, because later
 	// regions may have been trimmed, and copying those frees space.
 	noRoom bool
@@ -49,6 +51,10 @@ var (
 	errOtherSource = errors.New("the source replica restarted")
 )
 
+// flushAhead is the copied bytes from which a replica is synced once before it is required, so that no
+// FLUSH waits for their writeback.
+const flushAhead = 8 << 20
+
 // The delay after a failed attempt grows, because each attempt compares all dirty regions again.
 const (
 	resyncBackoff       = time.Second
@@ -57,6 +63,9 @@ const (
 
 // resyncFailed records why an attempt failed and when the next may start.
 func (c *Core) resyncFailed(rep *Replica, err error) {
+	if !errors.Is(err, errDelays) {
+		rep.catchUp.forget()
+	}
 	if errors.Is(err, errMissedAllocation) {
 		return
 	}
@@ -95,6 +104,10 @@ func (c *Core) startResync(rep *Replica) {
 	rep.restore = call{running: true, life: rep.life}
 	rep.busy++
 	groups := c.groupsToRestore(rep)
+	for _, group := range groups {
+		off, end := c.groupRange(group)
+		rep.catchUp.remove(c.geometry, off, end)
+	}
 	rep.restored = slices.Compact(slices.Sorted(slices.Values(slices.Concat(rep.restored, groups))))
 	c.act(RestoreGroups{Replica: rep, ExtentGroups: groups})
 }
@@ -125,7 +138,10 @@ func (c *Core) Restored(rep *Replica, err error) {
 // mirror makes the replica receive every mutation that starts from now on.
 func (c *Core) mirror(rep *Replica) {
 	rep.state, rep.stamp.rejected = replicaResyncing, false
-	rep.resync.phase, rep.resync.after = resyncDraining, c.sequence
+	rep.resync.phase, rep.resync.after, rep.resync.began = resyncDraining, c.sequence, c.ticks
+	if rep.catchUp.stride != nil {
+		c.queues.narrowWrites()
+	}
 }
 
 // advanceResyncs advances every resync.
@@ -206,7 +222,9 @@ func (c *Core) resyncRegions(rep *Replica, dirtyBits []block.DirtyExtent) {
 		set := c.groups.at(m.Extent.GroupOf())
 		return set < firstSet || !slices.Contains(c.groups.set(set).replicas, rep)
 	})
-	for _, m := range j.dirtyBits {
+	for i := range j.dirtyBits {
+		m := &j.dirtyBits[i]
+		m.Regions &^= rep.catchUp.equal[m.Extent]
 		j.total += bits.OnesCount64(m.Regions)
 	}
 }
@@ -218,7 +236,7 @@ func (c *Core) compareAhead(rep *Replica) {
 		return
 	}
 	j := rep.resync
-	for j.next < len(j.dirtyBits) && j.running < j.lookahead.steps() {
+	for j.next < len(j.dirtyBits) && j.running < rep.stepsAtOnce() {
 		if !c.skipHoles(rep) {
 			return
 		}
@@ -229,32 +247,53 @@ func (c *Core) compareAhead(rep *Replica) {
 		}
 		some := c.regionBatch(m.Regions)
 		m.Regions &^= some
-		j.done += bits.OnesCount64(some)
 		off, length := c.regionRange(m.Extent, some)
 		if length <= 0 {
+			j.done += bits.OnesCount64(some)
 			continue
 		}
 		j.running++
 		step := resyncRepair(off, length, rep, c.leavingFor(rep))
+		step.regions = block.DirtyExtent{Extent: m.Extent, Regions: some}
 		if j.exact && !rep.wasRestored(m.Extent.GroupOf()) {
 			step.selected, step.selectedFrom = c.expiry.writes.writtenBlocks(off, length), off
 		}
-		c.startStep(step.following(j.survey))
+		c.startPiece(step.following(j.survey))
 	}
 	switch {
 	case j.next < len(j.dirtyBits) || j.running > 0:
 	case j.noRoom:
 		c.lose(rep, errFull)
-	case c.leavingNote(j.survey):
+	case c.leavingNote(j.survey), rep.sync.running:
+	case j.copied-j.flushed >= flushAhead:
+		j.flushed = j.copied
+		c.startSync(rep)
 	case rep.size >= c.wantedSize: // a required replica must be large enough for every write
 		j.phase, rep.commitPending = resyncSyncing, true
 		c.startSync(rep)
 	}
 }
 
-func (j *resync) compared(copied int64) {
-	j.running--
-	j.copied += copied
+// pieceEnded goes on to the rest of a step, or counts the step.
+func (c *Core) pieceEnded(m *repair) {
+	rep := m.resyncing
+	rep.resync.copied += m.copied
+	rep.catchUp.observe(m, c.clock.latest)
+	if m.rest > 0 {
+		next := resyncRepair(m.off+m.length, m.rest, rep, m.leaving)
+		next.regions, next.survey, next.selected, next.selectedFrom = m.regions, m.survey, m.selected, m.selectedFrom
+		c.startPiece(next)
+		return
+	}
+	rep.resync.running--
+	rep.finished(m.regions)
+}
+
+// finished counts regions that a resync has compared or skipped.
+func (rep *Replica) finished(x block.DirtyExtent) {
+	if rep.resync.done += bits.OnesCount64(x.Regions); !rep.resync.noRoom {
+		rep.catchUp.add(x)
+	}
 }
 
 func (c *Core) resyncSynced(rep *Replica) {
@@ -284,7 +323,10 @@ func (c *Core) markInCommand() Command {
 // restartResyncs aborts the resyncs that relied on a source which has since restarted.
 func (c *Core) restartResyncs(source *Replica) {
 	for _, rep := range c.replicas {
-		if rep.resync != nil && c.groups.share(rep, source) {
+		if !c.groups.share(rep, source) {
+			continue
+		}
+		if rep.catchUp.forget(); rep.resync != nil {
 			c.lose(rep, errOtherSource)
 		}
 	}
@@ -314,7 +356,7 @@ func (c *Core) markedIn(m ReplicaRecord) {
 		copied = rep.resync.copied
 		c.scrub.noteUncertain(c, rep.resync.uncertain)
 	}
-	rep.restored = nil
+	rep.restored, rep.catchUp = nil, catchUp{}
 	rep.resync, rep.commitPending, rep.reconciled, rep.attempts, rep.lastFailure = nil, false, c.reconciliation.number, 0, ""
 	if rep.state == replicaResyncing {
 		c.report(EventMemberJoined, rep.Disk, "the replica on disk %s is in sync again; %d bytes were copied", rep.Disk, copied)

@@ -59,6 +59,8 @@ type ReplicaStatus struct {
 	Disk  block.DiskID
 	State ReportedState
 	Left  int64 // bytes left to compare in its resync
+	// Slowed means that its resync was paused for delaying requests, and has not regained its speed.
+	Slowed bool
 	// Returning means that an unreachable replica has been reached again, and makes progress.
 	Returning bool
 	// Lags means that the replica has lately had a backlog, or stood still for a second or more.
@@ -106,7 +108,7 @@ func (c *Core) Status() VolumeStatus {
 }
 
 func (c *Core) replicaStatus(rep *Replica) ReplicaStatus {
-	m := ReplicaStatus{Disk: rep.Disk, State: StateOut, Lags: c.lags(rep)}
+	m := ReplicaStatus{Disk: rep.Disk, State: StateOut, Lags: c.lags(rep), Slowed: rep.catchUp.stride != nil}
 	switch {
 	case rep.resync != nil:
 		m.State, m.Left = StateResyncing, int64(rep.resync.total-rep.resync.done)*c.geometry.RegionSize()
@@ -180,7 +182,11 @@ func (c *Core) degraded() (problem, remedy string) {
 		if !rep.recorded || rep.inSync() || rep.groups == 0 {
 			continue
 		}
-		if m := c.replicaStatus(rep); m.State == StateResyncing {
+		switch m := c.replicaStatus(rep); {
+		case m.Slowed && (m.State == StateResyncing || rep.problem == errDelays.Error()):
+			return fmt.Sprintf("The replica on disk %s is marked out, and its resync is slow: %v.", rep.Disk, errDelays),
+				"Check that disk and the network to its node; the resync continues in smaller steps."
+		case m.State == StateResyncing:
 			return fmt.Sprintf("The replica on disk %s is resyncing: %d MiB left to compare.", rep.Disk, (m.Left+1<<20-1)>>20),
 				"No action is required."
 		}

@@ -1,7 +1,6 @@
 package core
 
 import (
-	"math/bits"
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -107,13 +106,13 @@ func (j *resync) surveying() bool { return j.survey != nil && !j.survey.applied 
 
 // skipHoles removes the regions without data from the next extent of a resync or migration, and from
 // the rest of its extent group. It returns false while it waits for the survey. Only a group with a
-// wholly dirty extent is worth one.
+// wholly dirty extent is worth one. A guest's survey comes first, because copiesLater relies on it.
 func (c *Core) skipHoles(rep *Replica) bool {
 	j := rep.resync
 	left := j.dirtyBits[j.next:]
 	group := left[0].Extent.GroupOf()
 	if j.survey == nil || j.survey.group != group {
-		if left[0].Regions != ^uint64(0) {
+		if left[0].Regions != ^uint64(0) && rep.host == nil {
 			return true
 		}
 		j.survey = c.surveyFor(rep, group)
@@ -124,7 +123,7 @@ func (c *Core) skipHoles(rep *Replica) bool {
 	for i := 0; i < len(left) && left[i].Extent.GroupOf() == group; i++ {
 		holes := left[i].Regions &^ j.survey.data[left[i].Extent-group.First()]
 		left[i].Regions &^= holes
-		j.done += bits.OnesCount64(holes)
+		rep.finished(block.DirtyExtent{Extent: left[i].Extent, Regions: holes})
 	}
 	j.survey.applied = true
 	return true
@@ -140,7 +139,11 @@ func (c *Core) surveyFor(rep *Replica, group block.GroupIndex) *survey {
 			r.Purpose = ForReplacement
 		}
 		off, end := c.groupRange(group)
-		return c.startRelatedSurvey(group, r, c.parked() > 0 || c.mayDiffer(rep, set, off, end))
+		dirty := c.parked() > 0 || c.mayDiffer(rep, set, off, end)
+		if rep.catchUp.paused && len(r.Sources) > 0 { // it is not empty, and may have missed trims
+			return c.startSurvey(group, append(r.Sources, rep), dirty)
+		}
+		return c.startRelatedSurvey(group, r, dirty)
 	}
 	if j := rep.resync; len(r.Sources) > 0 && !c.whollyDirty(group, j.dirtyBits[j.next:]) {
 		return c.startSurvey(group, append(r.Sources, rep), false)

@@ -128,7 +128,7 @@ func (c *Core) TurnCame(a AskTurn, paced bool) bool {
 	if c.over != nil || m.obsolete() {
 		return false
 	}
-	if paced {
+	if m.began = c.clock.latest; paced {
 		m.turn = a.To
 	}
 	switch window := lookahead(a.Window); m.kind {

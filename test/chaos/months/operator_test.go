@@ -67,11 +67,13 @@ func (w *world) swapDisk() {
 }
 
 func (w *world) tune() {
-	w.do("disk set", oneOf(w, w.disks...).id, "--type", oneOf(w, "ssd", "nvme"))
+	relabelled := oneOf(w, w.disks...).id
+	w.do("disk set", relabelled, "--type", oneOf(w, "ssd", "nvme"))
 	w.do("rebalance limit", oneOf(w, "110MiB/s", "none"))
 	w.do("rebalance pause")
 	on(isVolume, (*world).rewrite)(w)
 	w.do("rebalance resume")
+	w.do("disk set", relabelled, "--type", "auto") // or the status warns of mixed volumes
 }
 
 func (w *world) changeCredentials() {

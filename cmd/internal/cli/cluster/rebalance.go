@@ -20,7 +20,7 @@ import (
 const rebalanceHelp = `Show the planned data movement and its progress. The cluster moves data by itself,
 for these reasons, in order of priority:
 
-  rebuild   a disk was unavailable for longer than --rebuild-after
+  rebuild   a replica was missing for longer than --rebuild-after
   drain     an operator is draining a disk
   policy    a volume's replicas do not match its policy
   relief    a disk is more than 90% full

@@ -51,7 +51,7 @@ type (
 		MaxFileSize int64  `json:"max_file_size,omitempty"` // bytes; absent: unknown
 		Type        string `json:"type,omitempty"`          // absent: unknown
 		Removed     bool   `json:"removed,omitempty"`       // listed until its replicas are rebuilt
-		Impairment  string `json:"impairment,omitempty"`    // hung, slow, unreachable or flapping
+		Impairment  string `json:"impairment,omitempty"`    // hung, slow, failing, unreachable or flapping
 
 		Space   *view.Space  `json:"space,omitempty"`  // only in `disk list`
 		Latency view.Latency `json:"latency,omitzero"` // likewise

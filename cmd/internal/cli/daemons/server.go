@@ -62,7 +62,7 @@ func addServerFlags(f *pflag.FlagSet, c *storagenode.Config) {
 		"The Raft leader's value applies (default 10, and at least 64TiB per node)")
 	f.Var(app.IntervalFlag(&c.DeleteRetention), "delete-retention", "how long a deleted volume can be undeleted, such as 1d; 0 removes it at once.\n"+
 		"The Raft leader's value applies (default 1d; a cluster from an earlier release keeps its own)")
-	f.DurationVar(&c.RebuildAfter, "rebuild-after", 10*time.Minute, "rebuild a disk's replicas elsewhere after it has been failed or unreachable for this long;\n"+
+	f.DurationVar(&c.RebuildAfter, "rebuild-after", 10*time.Minute, "rebuild a replica elsewhere after it has been missing, and not catching up, for this long;\n"+
 		"0 disables this. The Raft leader's value applies, so use the same value on all servers")
 	f.DurationVar(&c.LocalityAfter, "locality-after", 10*time.Minute, "move a replica of a volume with --locality consumer after its consumer has stayed on a node for this long.\n"+
 		"The Raft leader's value applies")

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -24,6 +25,7 @@ type volumeTrafficView struct {
 	Name    string `json:"name"`
 	Claim   string `json:"claim,omitempty"`
 	Primary string `json:"primary,omitempty"`
+	AtLimit string `json:"at_limit,omitempty"`
 	operationsView
 }
 
@@ -43,7 +45,7 @@ func viewTraffic(r *metapb.GetTrafficResponse, at time.Time, claimOf func(volume
 	v := trafficView{Time: at.UTC(), Total: viewOperations(r.GetTotal()), Volumes: []volumeTrafficView{}, SilentNodes: r.GetSilentNodes()}
 	for _, busy := range r.GetVolumes() {
 		v.Volumes = append(v.Volumes, volumeTrafficView{
-			busy.GetVolumeId(), busy.GetVolumeName(), claimOf(busy.GetVolumeId()), busy.GetNode(), viewOperations(busy.GetTraffic()),
+			busy.GetVolumeId(), busy.GetVolumeName(), claimOf(busy.GetVolumeId()), busy.GetNode(), busy.GetAtLimit(), viewOperations(busy.GetTraffic()),
 		})
 	}
 	return v
@@ -78,7 +80,11 @@ func (v trafficView) lines() (lines []string) {
 		fmt.Sprintf(trafficColumns, "R-IOPS", "W-IOPS", "READ/s", "WRITE/s", "R-LAT", "W-LAT", "F-LAT", width, "PRIMARY", "VOLUME"),
 		row(v.Total, "", "(all volumes)")) // a volume of this name would be quoted
 	for _, busy := range v.Volumes {
-		lines = append(lines, row(busy.operationsView, busy.Primary, withClaim(busy.Name, busy.Claim)))
+		name := withClaim(busy.Name, busy.Claim)
+		if busy.AtLimit != "" {
+			name += "  (at its " + app.Printable(busy.AtLimit) + " limit)"
+		}
+		lines = append(lines, row(busy.operationsView, busy.Primary, name))
 	}
 	return lines
 }

@@ -74,6 +74,9 @@ func showVolume(t *app.Table, v *metapb.Volume, d view.Details, diskName func(st
 	if d.WantedPolicy != nil {
 		t.Row("changing to", describeChanges(v.GetPolicy(), v.Wanted()))
 	}
+	if d.AtLimit != "" {
+		t.Row("throttled", describeThrottling(d))
+	}
 	if d.Rack != "" {
 		t.Row("rack", d.Rack)
 	}
@@ -107,6 +110,14 @@ func showVolume(t *app.Table, v *metapb.Volume, d view.Details, diskName func(st
 	for _, c := range d.Conditions {
 		t.Row(c.Severity, app.Printable(c.Problem+" "+c.Remedy))
 	}
+}
+
+func describeThrottling(d view.Details) string {
+	advice := fmt.Sprintf("`gabion volume set %s --iops unlimited`", d.ID)
+	if d.AtLimit != "iops" {
+		advice = fmt.Sprintf("`gabion volume set %s --throughput unlimited`", d.ID)
+	}
+	return fmt.Sprintf("it runs at its %s limit: raise that, or lift it with %s", app.Printable(d.AtLimit), advice)
 }
 
 // showStandby leaves out the failure, which the volume's conditions report.

@@ -1,0 +1,100 @@
+package planner
+
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
+)
+
+// This file has the rules of "Types of disk" in DESIGN.md.
+
+// reach limits the types of disk among which a job searches. A stored move does not record it.
+type reach uint8
+
+const (
+	anyType  reach = iota
+	noSlower       // those that do not slow the replica set down
+	ownType
+)
+
+// loadType finds a volume's own type. A preference for a rack must not take the volume off that type.
+func (r *round) loadType(v *volume) {
+	if v.ownType = v.Wanted().DiskType; v.ownType != "" {
+		return
+	}
+	if v.ownType = v.layout[0].disks[0].diskType; len(r.types) == 1 {
+		return
+	}
+	tally := placement.TypeTally{}
+	for _, p := range v.layout {
+		for _, d := range p.disks {
+			tally.Add(d.Disk, len(p.groups))
+		}
+	}
+	v.ownType, v.family.mixed = tally.Own(), v.family.mixed || len(tally) > 1
+	if !v.restricted() && !r.racks[v.ownType][v.home] {
+		v.home = ""
+	}
+}
+
+// strays reports whether a disk has a type, and that is not the volume's own.
+func (v *volume) strays(d *disk) bool { return d.diskType != "" && d.diskType != v.ownType }
+
+// admitsType reports whether a part may move to a type that its policy allows.
+func (j *job) admitsType(p part, diskType string) bool {
+	switch {
+	case diskType == p.ownType:
+		return true
+	case j.reach == ownType:
+		return false
+	case j.goal == reachHome:
+		return p.ownType == ""
+	case j.optional():
+		return diskType == j.from.diskType
+	}
+	return j.reach == anyType || slices.ContainsFunc(p.disks, func(d *disk) bool { return !placement.MayBeSlower(diskType, d.diskType) })
+}
+
+func (j *job) within(limit reach) *job {
+	next := *j
+	next.reach = limit
+	return &next
+}
+
+// placeOnOwnType is like place, but stays on the volumes' own type. A repair must find room there
+// for all of its data, or the volume would fill that type and still be mixed.
+func (r *round) placeOnOwnType(j *job) *transfer {
+	if len(r.types) == 1 || j.reach == ownType || !slices.ContainsFunc(j.parts, func(p part) bool { return p.Wanted().DiskType == "" }) {
+		return nil
+	}
+	j = j.within(ownType)
+	unreclaimed := func(d *disk, limit float64) int64 { return d.room(limit) - r.yieldsTo(j, d) }
+	if j.goal != freeSpace && !r.fitsAmong(j, unreclaimed, j.admits) {
+		return nil
+	}
+	return r.place(j)
+}
+
+// unmix brings a share of each mixed family back to its own type.
+func (r *round) unmix() {
+	for _, f := range r.families {
+		if !f.mixed || !f.mayRebalance() {
+			continue
+		}
+		for _, from := range f.disks {
+			parts := f.share(from)
+			if !parts[0].strays(from) {
+				continue
+			}
+			j := r.newJob(need{metapb.Move_BALANCE, freeSpace, from}, parts).within(ownType)
+			t := r.bestOffer(j, lowWater, func(d *disk) (offer, bool) {
+				return offer{to: d, size: j.size(d)}, !j.guessed && r.fitsOptional(j, d, lowWater)
+			})
+			if t != nil {
+				r.submit(t)
+				break
+			}
+		}
+	}
+}

@@ -1,0 +1,137 @@
+package core
+
+import (
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	inflight "github.com/gabion-storage/gabion/server/primary/internal/window"
+)
+
+// A resync or migration that has delayed a request is paused. It keeps its progress, and continues in
+// smaller steps. See "Pauses" in server/primary/REPLICAS.md.
+
+const (
+	// The bytes that such a copy has in flight start at minStride. At maxStride it is an ordinary copy again.
+	minStride = 32 << 10
+	maxStride = 4 * RepairStep
+	// strideLatency is the duration of a step that is always acceptable.
+	strideLatency = 400 * time.Millisecond
+	// After an attempt of so many ticks, the delay before the next one starts to double afresh: 5 s.
+	steadyTicks = 25
+)
+
+var errDelays = errors.New("it was paused, because its disk or link delayed requests for 2 s")
+
+// catchUp is the part of a replica's resync or migration that outlasts a pause.
+type catchUp struct {
+	equal  map[block.ExtentIndex]uint64 // the regions that need no more work; never iterated
+	paused bool                         // a pause has interrupted the collection of equal
+	stride *inflight.Window             // bounds the bytes in flight after a pause, or is nil
+}
+
+// forget makes the next attempt start from the beginning.
+func (k *catchUp) forget() { k.equal, k.paused = nil, false }
+
+// add records regions in which the replica now equals its sources.
+func (k *catchUp) add(x block.DirtyExtent) {
+	if k.equal == nil {
+		k.equal = map[block.ExtentIndex]uint64{}
+	}
+	k.equal[x.Extent] |= x.Regions
+}
+
+// remove takes back the regions of a range.
+func (k *catchUp) remove(g block.Geometry, off, end int64) {
+	for x := g.Extent(off); x <= g.Extent(end-1); x++ {
+		if regions, ok := k.equal[x]; ok {
+			k.equal[x] = regions &^ g.Regions(x, off, end-off)
+		}
+	}
+}
+
+// noteMissed records a mutation or repair that has ended, for the replicas that may have missed it.
+func (c *Core) noteMissed(w window) {
+	for _, rep := range c.replicas {
+		if rep.catchUp.paused && (rep.state != replicaResyncing || rep.resync.phase == resyncDraining) {
+			rep.catchUp.remove(c.geometry, w.off, w.end)
+		}
+	}
+}
+
+// pause takes a dispensable replica out of service. Only closing the link cancels a guest's calls, so
+// a host that is in sync and makes progress is sealed again instead of being marked out.
+func (c *Core) pause(rep *Replica) {
+	stride := inflight.New(minStride, maxStride)
+	stride.Accept(strideLatency + time.Duration(c.excuse(rep))*TickEvery)
+	rep.catchUp.paused, rep.catchUp.stride = true, &stride
+	if rep.resync == nil {
+		c.resyncFailed(rep, errDelays)
+	} else if c.ticks-rep.resync.began >= steadyTicks {
+		rep.attempts = 0
+	}
+	if host := rep.host; host != nil {
+		c.migration.lastFailure = errDelays.Error()
+		if !host.local {
+			host.seal.switching, rep = host.inSync() && rep.liveness.still < delayTicks, host
+		}
+	}
+	c.lose(rep, errDelays)
+}
+
+// keepProgress takes a seal before the replica's state has it, and returns the extent groups to settle.
+// Progress lasts as long as the disk's open instance, and a paused guest keeps its group.
+func (c *Core) keepProgress(rep *Replica, s block.Sealed) (unsettled []block.GroupIndex) {
+	continuous := s.Incarnation == rep.seal.Incarnation
+	if !continuous {
+		rep.catchUp.forget()
+	}
+	if guest := rep.guest; guest != nil && guest.catchUp.paused {
+		if i := slices.Index(s.Unsettled, c.migration.group.Index); i >= 0 && continuous {
+			return slices.Delete(slices.Clone(s.Unsettled), i, i+1)
+		}
+		guest.catchUp.forget()
+	}
+	return s.Unsettled
+}
+
+// resumeMigration continues a paused migration after its delay. It first waits for the repairs of
+// damaged sources, which the next attempt would not find again.
+func (c *Core) resumeMigration() {
+	to := c.migration.to
+	switch why := to.host.unfitToHost(); {
+	case why != "":
+		c.migrationFailed(why)
+	case c.clock.tick >= to.seal.notBefore && to.mayArrive() && !c.locks.some(func(op *Op) bool { return op.repair != nil && op.repair.delays != nil }):
+		to.arrive()
+		to.resync = new(resync)
+		c.mirror(to)
+	}
+}
+
+// startPiece starts a step of a resync or migration, or as much of it as the replica's stride allows.
+func (c *Core) startPiece(m *repair) {
+	if stride := m.resyncing.catchUp.stride; stride != nil && m.length > stride.Size() {
+		m.length, m.rest = stride.Size(), m.length-stride.Size()
+	}
+	c.startStep(m)
+}
+
+// observe adjusts the stride to a piece that has ended.
+func (k *catchUp) observe(m *repair, now time.Duration) {
+	if k.stride == nil {
+		return
+	}
+	if k.stride.Observe(inflight.Transfer{Bytes: m.length, Start: m.began, End: now, Limited: true}); k.stride.Size() == maxStride {
+		k.stride = nil
+	}
+}
+
+// stepsAtOnce returns how many steps a replica's resync keeps started.
+func (rep *Replica) stepsAtOnce() int {
+	if stride := rep.catchUp.stride; stride != nil {
+		return max(1, int(stride.Size()/RepairStep))
+	}
+	return rep.resync.lookahead.steps()
+}
