@@ -18,7 +18,6 @@ const (
 	maxServerCredentials = 2048 // part of maxCredentials
 	maxRevoked           = 8192
 	maxJoinTokens        = 1024
-	maxEarlierCAs        = 8 // the rotations that a running NBD client can outlive
 
 	maxCertificate = 4096 // bytes
 	maxSealingKey  = 64   // bytes

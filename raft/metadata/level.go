@@ -3,7 +3,6 @@ package metadata
 import (
 	"fmt"
 
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -42,10 +41,6 @@ func (v *View) AtOldestLevel() *View {
 	d.level = min(v.level, OldestLevel)
 	if d.archive = v.archive.refiled(d.level); v.settings != nil {
 		d.editSettings().Repositories = nil
-	}
-	if v.security != nil {
-		d.security = proto.CloneOf(v.security)
-		d.security.Trust.EarlierCrossCertificates = nil
 	}
 	for vol := range values(v.volumes) {
 		if vol.Schedules.GetBackup().GetLostBackupId() != "" {

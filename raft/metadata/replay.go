@@ -86,9 +86,6 @@ func (r rules) reclaimsSnapshots() bool { return r >= 12 }
 // archivesDoubtAsLoss: the archive keeps BlocksUnverified with the losses.
 func (r rules) archivesDoubtAsLoss() bool { return r >= 13 }
 
-// keepsCrossCertificates: the end of a CA rotation keeps its cross-certificate for NBD clients.
-func (r rules) keepsCrossCertificates() bool { return r >= 13 }
-
 // inheritsDiskTypes: a disk that takes the place of another gets its assigned type.
 func (r rules) inheritsDiskTypes() bool { return r >= 13 }
 

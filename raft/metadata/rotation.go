@@ -59,10 +59,6 @@ func (d *draft) finishRotation(c *metapb.SecurityCommand_FinishRotation) error {
 		return overtaken("the set of servers")
 	}
 	s, cutShort := d.editSecurity(), 0
-	if d.rules.keepsCrossCertificates() {
-		earlier := s.Trust.EarlierCrossCertificates
-		s.Trust.EarlierCrossCertificates = append([][]byte{s.Trust.CrossCertificate}, earlier[:min(len(earlier), maxEarlierCAs-1)]...)
-	}
 	s.Trust.PreviousCa, s.Trust.CrossCertificate, s.RotationForced = nil, nil, false
 	s.Credentials = slices.DeleteFunc(s.Credentials, func(k *metapb.Credential) bool { return k.Outdated && isServer(k) })
 	for i, old := range s.Credentials {

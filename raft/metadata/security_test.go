@@ -1,7 +1,6 @@
 package metadata
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -210,26 +209,4 @@ func FuzzSecurityCommand(f *testing.F) {
 			s.apply(secure(c))
 		}
 	})
-}
-
-func TestRotationsKeepTheirCrossCertificates(t *testing.T) {
-	s := bootstrapped(t, firstSecurity(metapb.TLSMode_TLS_REQUIRED, "n1"))
-	rotate := func(ca int, level uint32) [][]byte {
-		s.must(rotateTo(ca, s.View().serverCredentials()))
-		finish := secure(&metapb.SecurityCommand{Kind: &metapb.SecurityCommand_FinishRotation_{FinishRotation: &metapb.SecurityCommand_FinishRotation{Now: 1}}})
-		finish.Level = level
-		s.must(finish)
-		return s.View().Security().Trust.EarlierCrossCertificates
-	}
-	if kept := rotate(2, OldestLevel); kept != nil {
-		t.Errorf("a command of the last release keeps %x", kept)
-	}
-	for n := range maxEarlierCAs + 1 {
-		if kept := rotate(3+n, Level); len(kept) != min(n+1, maxEarlierCAs) || !bytes.Equal(kept[0], numbered(3+n)) {
-			t.Errorf("after %d rotations: %x", n+1, kept)
-		}
-	}
-	if v := s.View(); v.AtOldestLevel().Security().Trust.EarlierCrossCertificates != nil || v.Security().Trust.EarlierCrossCertificates == nil {
-		t.Error("the last release would get the cross-certificates, or the original has lost them")
-	}
 }

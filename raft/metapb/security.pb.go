@@ -253,10 +253,8 @@ type Trust struct {
 	Ca               []byte                 `protobuf:"bytes,3,opt,name=ca,proto3" json:"ca,omitempty"`                                                     // the CA that issues certificates
 	PreviousCa       []byte                 `protobuf:"bytes,4,opt,name=previous_ca,json=previousCa,proto3" json:"previous_ca,omitempty"`                   // trusted until a rotation finishes
 	CrossCertificate []byte                 `protobuf:"bytes,5,opt,name=cross_certificate,json=crossCertificate,proto3" json:"cross_certificate,omitempty"` // ca, signed by previous_ca
-	// The cross-certificates of the last finished rotations, the newest first. They make no CA trusted.
-	EarlierCrossCertificates [][]byte `protobuf:"bytes,6,rep,name=earlier_cross_certificates,json=earlierCrossCertificates,proto3" json:"earlier_cross_certificates,omitempty"`
-	unknownFields            protoimpl.UnknownFields
-	sizeCache                protoimpl.SizeCache
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Trust) Reset() {
@@ -320,13 +318,6 @@ func (x *Trust) GetPreviousCa() []byte {
 func (x *Trust) GetCrossCertificate() []byte {
 	if x != nil {
 		return x.CrossCertificate
-	}
-	return nil
-}
-
-func (x *Trust) GetEarlierCrossCertificates() [][]byte {
-	if x != nil {
-		return x.EarlierCrossCertificates
 	}
 	return nil
 }
@@ -1660,15 +1651,14 @@ const file_security_proto_rawDesc = "" +
 	"\x06SERVER\x10\x03\x12\x0e\n" +
 	"\n" +
 	"CONTROLLER\x10\x04\x12\b\n" +
-	"\x04NODE\x10\x05\"\xe8\x01\n" +
+	"\x04NODE\x10\x05\"\xaa\x01\n" +
 	"\x05Trust\x12&\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x12.gabion.v1.TLSModeR\x04mode\x12\x1b\n" +
 	"\tplain_nbd\x18\x02 \x01(\bR\bplainNbd\x12\x0e\n" +
 	"\x02ca\x18\x03 \x01(\fR\x02ca\x12\x1f\n" +
 	"\vprevious_ca\x18\x04 \x01(\fR\n" +
 	"previousCa\x12+\n" +
-	"\x11cross_certificate\x18\x05 \x01(\fR\x10crossCertificate\x12<\n" +
-	"\x1aearlier_cross_certificates\x18\x06 \x03(\fR\x18earlierCrossCertificates\"\xf7\x02\n" +
+	"\x11cross_certificate\x18\x05 \x01(\fR\x10crossCertificate\"\xf7\x02\n" +
 	"\bSecurity\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12&\n" +
 	"\x05trust\x18\x02 \x01(\v2\x10.gabion.v1.TrustR\x05trust\x121\n" +

@@ -16,9 +16,9 @@ import (
 // ownerGuard lets a client with the role node open only the attachments of the node that its
 // certificate names, so that a leaked token is useless to other nodes (B165). It runs where the
 // client connects, because the primary sees only the relaying server's certificate. A
-// certificate that has lapsed opens only the attachments that its node had by then.
+// certificate that has expired opens only the attachments that its node had by then.
 type ownerGuard struct {
-	identify func(*tls.ConnectionState) (id *metapb.Identity, lapsed time.Time, err error)
+	identify func(*tls.ConnectionState) (id *metapb.Identity, expired time.Time, err error)
 	// known returns a volume's attachments in this server's copy of the metadata, which may lag.
 	// current asks the leader.
 	known   func(block.VolumeID) []*metapb.Attachment
@@ -27,7 +27,7 @@ type ownerGuard struct {
 
 // check leaves malformed names, unknown volumes and wrong tokens for the primary to refuse.
 func (e ownerGuard) check(ctx context.Context, name string, state *tls.ConnectionState) error {
-	id, lapsed, err := e.identify(state)
+	id, expired, err := e.identify(state)
 	if err != nil || id.GetRole() != metapb.Identity_NODE {
 		return err
 	}
@@ -38,9 +38,9 @@ func (e ownerGuard) check(ctx context.Context, name string, state *tls.Connectio
 	case a != nil && a.GetNode() != id.GetName():
 		return fmt.Errorf("%w: %s may not use the attachment of node %q: use the credentials that `gabion attach` creates for that node",
 			block.ErrPermission, id.Text(), a.GetNode())
-	case !lapsed.IsZero() && (a == nil || a.GetCreatedAt() > lapsed.UnixNano()):
-		return fmt.Errorf("%w: the certificate of %s expired or lost its CA at %s, and opens only the attachments of that time: "+
-			"use the credentials that `gabion attach` creates for that node", block.ErrPermission, id.Text(), lapsed.UTC().Format(time.RFC3339))
+	case !expired.IsZero() && (a == nil || a.GetCreatedAt() > expired.UnixNano()):
+		return fmt.Errorf("%w: the certificate of %s expired at %s, and opens only the attachments of that time: "+
+			"use the credentials that `gabion attach` creates for that node", block.ErrPermission, id.Text(), expired.UTC().Format(time.RFC3339))
 	}
 	return nil
 }

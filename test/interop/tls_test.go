@@ -139,10 +139,5 @@ func TestTLSRotation(t *testing.T) {
 	t.Run("after, with both CAs", a.works)
 	gabion(t, "credentials", "renew", a.dir)
 	t.Run("after, with the new CA", a.works)
-	t.Run("after, with the old CA", before.works)
-
-	gabion(t, "detach", "v", "--node", "a")
-	later := access{gabion(t, "attach", "v", "--node", "a", "--nbd-credentials", a.dir), a.dir}
-	t.Run("a later attachment, with the new CA", later.works)
-	t.Run("a later attachment, with the old CA", later.in(before.dir).refused("lost its CA"))
+	t.Run("after, with the old CA", before.refused("certificate"))
 }

@@ -29,11 +29,16 @@ func (k *Keeper) Identify(state *tls.ConnectionState) (*metapb.Identity, error) 
 		if _, err := pki.Verify(chain, v.issuersOf(chain[0]), x509.ExtKeyUsageClientAuth); err != nil {
 			return nil, err
 		}
-		k.verdicts.Lock()
-		state.VerifiedChains = [][]*x509.Certificate{chain}
-		k.verdicts.Unlock()
+		k.markVerified(state)
 	}
 	return v.holderOf(chain[0])
+}
+
+// markVerified lets a connection outlive its certificate and its CA.
+func (k *Keeper) markVerified(state *tls.ConnectionState) {
+	k.verdicts.Lock()
+	defer k.verdicts.Unlock()
+	state.VerifiedChains = [][]*x509.Certificate{state.PeerCertificates}
 }
 
 // issuersOf returns the CAs that may vouch for a certificate. It splits certificates as holderOf

@@ -118,47 +118,35 @@ func TestConnectionOutlivesExpiryButNotRevocation(t *testing.T) {
 	})
 }
 
-func TestLapsedCertificateReachesOnlyNBD(t *testing.T) {
+func TestExpiredCertificateReachesOnlyNBD(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k, stranger := bootstrapped(t), bootstrapped(t)
 		key, expiry := register(k, "node:a"), time.Now().Add(time.Hour)
-		node, foreign := signed(k, "node:a", key), signed(stranger, "node:a", key)
+		node := signed(k, "node:a", key)
 		others := map[string]*tls.ConnectionState{
 			"an admin": signed(k, "admin:a", register(k, "admin:a")), "a server": signed(k, "server:n2", register(k, "server:n2")),
 			"an unknown key": signed(k, "node:a", testkit.Must(pki.NewKey())), "another name": signed(k, "node:b", key),
-			"another CA, before any rotation": foreign,
+			"another CA": signed(stranger, "node:a", key),
 		}
-		wantLapse := func(peer *tls.ConnectionState, want time.Time) {
-			t.Helper()
-			if _, got, err := k.IdentifyNBD(peer); err != nil || !got.Equal(want) {
-				t.Errorf("it lapsed at %v, want %v: %v", got, want, err)
-			}
-			for _, port := range []Port{NBD, Raft, Replica, Relay, HTTP} {
-				if err := k.Policy(port).Admit(peer); (err == nil) != (port == NBD) {
-					t.Errorf("port %v: %v", port, err)
-				}
-			}
-			wantVerdict(t, k, peer, "the certificate of node:a") // as the metadata service asks
-		}
+		connect := func() *tls.ConnectionState { return &tls.ConnectionState{PeerCertificates: node.PeerCertificates} }
 		time.Sleep(2 * time.Hour)
-		wantLapse(node, expiry)
+		if _, got, err := k.IdentifyNBD(node); err != nil || !got.Equal(expiry) {
+			t.Errorf("it expired at %v, want %v: %v", got, expiry, err)
+		}
+		for _, port := range []Port{NBD, Raft, Replica, Relay, HTTP} {
+			if err := k.Policy(port).Admit(connect()); (err == nil) != (port == NBD) {
+				t.Errorf("port %v: %v", port, err)
+			}
+		}
+		wantVerdict(t, k, connect(), "expired at") // as the metadata service asks
 		for name, peer := range others {
 			if k.Policy(NBD).Admit(peer) == nil {
 				t.Errorf("the NBD port admits %s", name)
 			}
 		}
 
-		// Without its CA, a certificate counts until the rotation at most, and until its key's last expiry.
-		rotated := expiry.Add(-time.Minute)
-		change(k, func(s *metapb.Security) {
-			s.RotatedAt, s.Credentials[1].ExpiresAt = rotated.UnixNano(), expiry.UnixNano()
-		})
-		wantLapse(foreign, rotated)
-		change(k, func(s *metapb.Security) { s.RotatedAt = time.Now().UnixNano() })
-		wantLapse(signed(stranger, "node:a", key), expiry)
-
 		change(k, func(s *metapb.Security) { s.Credentials = slices.Delete(s.Credentials, 1, 2) })
-		if k.Policy(NBD).Admit(node) == nil {
+		if k.Policy(NBD).Admit(node) == nil || k.Policy(NBD).Admit(connect()) == nil {
 			t.Error("the NBD port admits a revoked key")
 		}
 	})

@@ -87,10 +87,8 @@ func (p policy) ServerTLS() *tls.Config {
 		SessionTicketsDisabled: true, // the kernel's NBD driver fails on any record that is not data
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 			// `gabion attach` gives qemu and libnbd the cluster CA, and cannot choose their name.
-			if p.port == NBD && hello.ServerName != pki.ExternalServerName {
-				return v.presentToNBD(), nil
-			}
-			return v.present(hello.ServerName != pki.ServerName), nil
+			clusterOnly := hello.ServerName == pki.ServerName || p.port == NBD && hello.ServerName != pki.ExternalServerName
+			return v.present(!clusterOnly), nil
 		},
 		VerifyConnection: func(s tls.ConnectionState) error {
 			p.awaitRegistration(s.PeerCertificates)

@@ -155,7 +155,7 @@ that uses it, such as "gabion credentials renew".` + tlsWaitHelp + " Here --time
 			})
 		}),
 	}
-	cmd.Flags().BoolVar(&in.Force, "force", false, "wait only for the servers, and lock out the clients that have not renewed, except from their attachments")
+	cmd.Flags().BoolVar(&in.Force, "force", false, "wait only for the servers, and lock out the clients that have not renewed")
 	return cmd
 }
 
