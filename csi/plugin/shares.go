@@ -32,11 +32,13 @@ func (p *Plugin) openShares(context.Context) error {
 	if !p.NFS {
 		records, err := share.Records(dir)
 		if n := len(records); n > 0 {
-			err := fmt.Errorf("%w: this node has mounted %d shared file systems, but --nfs is missing: restore the chart value nfs.enabled", block.ErrPrecondition, n)
-			p.misconfigured = errors.Join(p.misconfigured, err)
-			p.log.Error("their I/O waits", "err", err)
+			err = fmt.Errorf("%w: this node has mounted %d shared file systems, but --nfs is missing: restore the chart value nfs.enabled", block.ErrPrecondition, n)
 		}
-		return err
+		if err != nil { // the plugin still serves its block volumes
+			p.misconfigured = errors.Join(p.misconfigured, err)
+			p.log.Error("the I/O of shared file systems waits", "err", err)
+		}
+		return nil
 	}
 	gateway, err := daemon.ListenTCP(p.NFSAddress, int(p.NFSPort), "--nfs-port")
 	if err != nil {

@@ -56,7 +56,7 @@ func Listen(address string) (net.Listener, error) {
 	return config.Listen(context.Background(), "tcp", address)
 }
 
-// retryAfter is the delay before accepting again when no file descriptor is free.
+// retryAfter is the delay before accepting again after an error.
 const retryAfter = time.Second
 
 // Accept passes connections to handle, and closes ln when it returns. It returns nil if ctx ends or
@@ -71,9 +71,10 @@ func Accept(ctx context.Context, ln net.Listener, log *slog.Logger, handle func(
 			handle(conn)
 		case ctx.Err() != nil || errors.Is(err, net.ErrClosed):
 			return nil
-		case errors.Is(err, unix.EMFILE), errors.Is(err, unix.ENFILE), errors.Is(err, unix.ENOBUFS), errors.Is(err, unix.ENOMEM):
-			// Waiting delays one new client, whereas returning would stop the server for all.
-			log.Warn("cannot accept a connection; raise the limit of open files", "err", err)
+		case errors.As(err, new(syscall.Errno)) && !errors.Is(err, unix.EINVAL): // EINVAL: it no longer listens
+			// The kernel lacks a resource, or reports the network error of one new connection. Waiting
+			// delays new clients, whereas returning would stop the server for all.
+			log.Warn("cannot accept a connection; check the limit of open files", "err", err)
 			select {
 			case <-time.After(retryAfter):
 			case <-ctx.Done():
