@@ -52,7 +52,7 @@ func (in *Input) mixedCondition(vol *metapb.Volume) *metapb.Condition {
 	v, id := in.View, query.ID(vol.GetId())
 	tally := v.DiskTypes(id)
 	own := tally.Own()
-	remedy := fmt.Sprintf("It returns to type %q when such disks have room below %.0f%%, on a node for each replica: add one, or free space.", own, 100*fill.LowWater)
+	remedy := fmt.Sprintf("It returns to type %q when such disks have room below %.0f%%, on a node for each replica: add one, or free space.", own, 100*(fill.HighWater-fill.Margin))
 	if v.Move(id).GetReason() == metapb.Move_BALANCE && placement.DiskType(query.Disk(v, v.Move(id).GetToDisk())) == own {
 		remedy = "The data moves automatically; see `gabion rebalance`."
 	} else if advice := in.otherTypeAdvice(vol, own); advice != "" {

@@ -18,24 +18,41 @@ const (
 	ownType
 )
 
-// loadType finds a volume's own type. A preference for a rack must not take the volume off that type.
-func (r *round) loadType(v *volume) {
-	if v.ownType = v.Wanted().DiskType; v.ownType != "" {
+// loadTypes finds the own types of a family's volumes. Relatives move together, so each keeps to the
+// fastest of those types. A preference for a rack must not take a volume off its type.
+func (r *round) loadTypes(f *family) {
+	var untyped []*volume
+	for _, v := range f.volumes {
+		if v.ownType = v.Wanted().DiskType; v.ownType != "" {
+			continue
+		}
+		if v.ownType = v.layout[0].disks[0].diskType; len(r.types) > 1 {
+			v.ownType, untyped = v.tally().Own(), append(untyped, v)
+		}
+	}
+	if untyped == nil {
 		return
 	}
-	if v.ownType = v.layout[0].disks[0].diskType; len(r.types) == 1 {
-		return
+	fastest := slices.MaxFunc(untyped, func(a, b *volume) int { return placement.Speed(a.ownType) - placement.Speed(b.ownType) }).ownType
+	for _, v := range untyped {
+		if fastest != "" && v.ownType != "" && !placement.MayBeSlower(fastest, v.ownType) {
+			v.ownType = fastest
+		}
+		f.mixed = f.mixed || slices.ContainsFunc(v.layout, func(p part) bool { return slices.ContainsFunc(p.disks, v.strays) })
+		if !v.restricted() && !r.racks[v.ownType][v.home] {
+			v.home = ""
+		}
 	}
+}
+
+func (v *volume) tally() placement.TypeTally {
 	tally := placement.TypeTally{}
 	for _, p := range v.layout {
 		for _, d := range p.disks {
 			tally.Add(d.Disk, len(p.groups))
 		}
 	}
-	v.ownType, v.family.mixed = tally.Own(), v.family.mixed || len(tally) > 1
-	if !v.restricted() && !r.racks[v.ownType][v.home] {
-		v.home = ""
-	}
+	return tally
 }
 
 // strays reports whether a disk has a type, and that is not the volume's own.
@@ -76,7 +93,8 @@ func (r *round) placeOnOwnType(j *job) *transfer {
 	return r.place(j)
 }
 
-// unmix brings a share of each mixed family back to its own type.
+// unmix brings a share of each mixed family back to its own type. It fills a disk beyond the low-water
+// mark, because it undoes a slowdown that the cluster has caused.
 func (r *round) unmix() {
 	for _, f := range r.families {
 		if !f.mixed || !f.mayRebalance() {
@@ -88,8 +106,8 @@ func (r *round) unmix() {
 				continue
 			}
 			j := r.newJob(need{metapb.Move_BALANCE, freeSpace, from}, parts).within(ownType)
-			t := r.bestOffer(j, lowWater, func(d *disk) (offer, bool) {
-				return offer{to: d, size: j.size(d)}, !j.guessed && r.fitsOptional(j, d, lowWater)
+			t := r.bestOffer(j, ceiling, func(d *disk) (offer, bool) {
+				return offer{to: d, size: j.size(d)}, !j.guessed && r.fitsOptional(j, d, ceiling)
 			})
 			if t != nil {
 				r.submit(t)

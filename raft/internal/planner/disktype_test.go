@@ -67,9 +67,9 @@ func TestDiskTypes(t *testing.T) {
 			w.fillTo(100, "b2s")
 			w.lose("b1")
 			w.expectFinal("v [a1 b2s][0 1]")
-			w.fillTo(690, "b2")
+			w.fillTo(770, "b2")
 			w.expectFinal("v [a1 b2s][0 1]")
-			w.fillTo(670, "b2")
+			w.fillTo(750, "b2")
 			w.disks["b2"].Reflink = false
 			w.expectFinal("v [a1 b2][0 1]")
 		})},
@@ -81,6 +81,13 @@ func TestDiskTypes(t *testing.T) {
 		{"the fastest type wins", "a1 b1 c1 a1h b1h c1h", typed(func(w *world) {
 			w.snapshot("s", w.volume("v", "a1h b1h c1", 10))
 			w.expectFinal("v [a1 b1 c1][0]; s [a1 b1 c1][0]")
+		})},
+		{"relatives on the slower type follow", "a1 b1 a1h b1h", typed(func(w *world) {
+			v := w.volume("v", "a1h b1h", 10)
+			w.snapshot("s", v)
+			w.clone("c", v)
+			v.extend("a1 b1", 10)
+			w.expectFinal("v [a1 b1][0 1]; s [a1 b1][0]; c [a1 b1][0]")
 		})},
 		{"of unknown speeds, the usual type wins", "a1 b1 a1h b1h", func(w *world) {
 			w.label("gold", "a1 b1")
@@ -206,6 +213,11 @@ func TestMixedVolumesReturnToTheirFastestType(t *testing.T) {
 		}
 		w.converge()
 		for v, want := range own {
+			for relative, faster := range own {
+				if relative.family == v.family && faster == "nvme" {
+					want = faster
+				}
+			}
 			if got := w.tally(v); len(got) > 1 || got.Own() != want {
 				t.Errorf("volume %s is on %v, want %s", v.Name, got, want)
 			}

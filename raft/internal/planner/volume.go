@@ -47,7 +47,7 @@ type family struct {
 	retained     bool     // it has only deleted volumes and their snapshots, apart from live relatives
 	yielded      []string // the ids of the disks that it has left since it was deleted
 	needsReplica bool     // it needs a replica added or replaced
-	mixed        bool     // a volume of any type has disks of several
+	mixed        bool     // a volume of any type has a disk that is not of its own type
 	cloning      bool     // it has a pending clone
 	loading      bool     // a restore or an import will add data that no report shows yet
 	consumers    []string // the nodes that its volumes follow
@@ -80,12 +80,14 @@ func (r *round) loadVolumes() {
 		if v.restricted() && v.home == "" {
 			v.home = r.view.RackOf(v.id)
 		}
-		r.loadType(v)
 		r.loadLocality(v)
 		f.needsReflink = f.needsReflink || v.id != f.id && !v.Snapshot
 		f.loading = f.loading || v.Loading() && v.Standby().GetApplied() == nil
 		f.cloning = f.cloning || len(v.PendingClones) > 0
 		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v
+	}
+	for _, f := range r.families {
+		r.loadTypes(f)
 	}
 	for m := range r.Overdue {
 		if v, d := r.volumeByID[m.Volume], r.diskByID[m.Disk]; v != nil && d != nil && v.replica(d).GetState() == metapb.Replica_OUT {
