@@ -85,3 +85,39 @@ func TestCutPathsExpire(t *testing.T) {
 		t.Errorf("after the last report, the plans are %v and %v", early, late)
 	}
 }
+
+// The primary cannot reach the client's node either, and marks its replica out after the plan.
+func TestDetourRechecksItsTarget(t *testing.T) {
+	t.Parallel()
+	b := newBalancing(t)
+	b.attach("v", "n1")
+	b.after(2 * stableAfter)
+	cut := &metapb.CutPaths{VolumeId: b.id, Nodes: []string{"n1", "n3"}, Waiting: true}
+	testkit.Must(b.ReportCutPaths(t.Context(), &metapb.ReportCutPathsRequest{Node: "n2", Volumes: []*metapb.CutPaths{cut}}))
+	plan := b.after(time.Second)
+	if len(plan) != 1 || plan[0].To.Node != "n2" {
+		t.Fatalf("the plan is %v", plan)
+	}
+	wantError(t, b.n1.markOut(b.disks[1], true), nil)
+	b.balancer.CarryOut(t.Context(), plan)
+	if got := b.withCuts(0, nil, false); got != "n1" {
+		t.Errorf("the primary is %s, whose replica is out", got)
+	}
+}
+
+// The client's server cannot reach a node that is down for everybody.
+func TestDeadNodeImpairsNoReporter(t *testing.T) {
+	t.Parallel()
+	b := newBalancing(t)
+	b.disks = b.disks[:2]
+	b.attach("v", "n2")
+	var plan []primaries.Handover
+	for range 6 * stableAfter / time.Second {
+		cut := &metapb.CutPaths{VolumeId: b.id, Nodes: []string{"n3"}}
+		testkit.Must(b.ReportCutPaths(t.Context(), &metapb.ReportCutPathsRequest{Node: "n2", Volumes: []*metapb.CutPaths{cut}}))
+		plan = append(plan, b.after(time.Second)...)
+	}
+	if len(plan) == 0 || plan[0].To.Node != "n2" {
+		t.Errorf("the primary does not follow its consumer: %v", plan)
+	}
+}

@@ -250,7 +250,10 @@ func (b *Balancer) request(lifetime context.Context, h primaries.Handover) {
 		return
 	}
 	if h.Waiter != "" { // a failover, because the primary's last sync may need the cut path
-		err = b.Grant(ctx, GrantTo(v.Node(to), id, h.Why()))
+		// The primary may have marked the target's replica out since the plan.
+		if still, found := b.detour(b.View(), id); found && still.To.Node == to {
+			err = b.Grant(ctx, GrantTo(v.Node(to), id, h.Why()))
+		}
 	} else if b.mayHandOver(v, id) && !v.Node(to).GetCordoned() && b.answers(ctx, v, from) {
 		err = b.HandOver(ctx, v.Node(from), &metapb.HandOverRequest{VolumeId: id.String(), To: to, Why: h.Why(), IfSmooth: true})
 	}
