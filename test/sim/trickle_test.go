@@ -231,6 +231,23 @@ func TestPausedMoveKeepsItsHostIn(t *testing.T) {
 	s.settled()
 }
 
+// The target is in sync for the first extent group, and its disk alone is overloaded.
+func TestMoveToAnOverloadedDiskPausesOnce(t *testing.T) {
+	s, n1, from, to := towardsSlowLink(t, setup{})
+	s.until("the first group has moved", func() bool { return s.hasGroups(to.id.String()) })
+	s.net.join(to.host.server)
+	to.host.limitDisks(bulk / 64)
+	links, stop := len(s.primary().links), s.keepBusy(n1, groupSize)
+	s.run(2 * time.Minute)
+	if opened := len(s.primary().links) - links; opened > 1 {
+		t.Errorf("the primary has connected to the target %d more times", opened)
+	}
+	stop()
+	to.host.limitDisks(1 << 30)
+	s.emptied(from)
+	s.undisturbed(n1, n1.name.session)
+}
+
 // All disks are equally slow, so the target of the resync delays nobody.
 func TestResyncUnderOverloadIsNotPaused(t *testing.T) {
 	s, n1 := overloaded(t)

@@ -18,10 +18,17 @@ func (rep *Replica) dispensable() bool {
 // when a request has waited too long.
 func (c *Core) limitDelays() {
 	for _, rep := range c.replicas {
-		if rep.dispensable() && rep.busy > 0 && c.countDelay(rep) >= delayTicks+c.excuse(rep) {
+		if rep.dispensable() && rep.busy > 0 && rep.pauseHelps() && c.countDelay(rep) >= delayTicks+c.excuse(rep) {
 			c.pause(rep)
 		}
 	}
+}
+
+// pauseHelps is false for a guest that already takes the smallest steps beside a host that is in sync.
+// The host, which is required, is then just as slow, and a pause would only interrupt its work.
+func (rep *Replica) pauseHelps() bool {
+	stride := rep.catchUp.stride
+	return rep.host == nil || !rep.host.inSync() || stride == nil || stride.Size() > minStride
 }
 
 // countDelay returns the ticks of the request that a replica has delayed longest. A request that
@@ -63,11 +70,14 @@ func (c *Core) excuse(rep *Replica) (ticks int) {
 	return ticks
 }
 
-// waitsFor reports whether an op waits for a replica, or in the range lock for an op that does.
+// waitsFor reports whether an op waits for a replica, or in the range lock for an op that does. An op
+// that other required replicas have not answered either waits for those.
 func (c *Core) waitsFor(op *Op, rep *Replica) (waits bool) {
 	switch op.state {
 	case opRunning:
-		return unansweredIOs(op, rep) > 0
+		return unansweredIOs(op, rep) > 0 && !slices.ContainsFunc(c.replicas, func(o *Replica) bool {
+			return o != rep && o != rep.host && o.required() && unansweredIOs(op, o) > 0
+		})
 	case opRepairing:
 		if target := op.repair.resyncing; target != nil {
 			return target == rep

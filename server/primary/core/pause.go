@@ -22,12 +22,13 @@ const (
 	steadyTicks = 25
 )
 
-var errDelays = errors.New("it was paused, because its disk or link delayed requests for 2 s")
+var errDelays = errors.New("it was paused, because it delayed requests for 2 s")
 
 // catchUp is the part of a replica's resync or migration that outlasts a pause.
 type catchUp struct {
 	equal  map[block.ExtentIndex]uint64 // the regions that need no more work; never iterated
 	paused bool                         // a pause has interrupted the collection of equal
+	exact  bool                         // as in the attempt that has collected equal
 	stride *inflight.Window             // bounds the bytes in flight after a pause, or is nil
 }
 

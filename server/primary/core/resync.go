@@ -168,6 +168,10 @@ func (c *Core) findRegions(rep *Replica, sources []*Replica) {
 	j := rep.resync
 	// The write set cannot replace a snapshot's dirty bits, which its disk may set on its own.
 	j.phase, j.exact = resyncReading, rep.host == nil && c.expiry.writes.known() && !c.info.Snapshot
+	if rep.catchUp.exact && !j.exact { // that attempt has compared only the written blocks of its regions
+		rep.catchUp.equal = nil
+	}
+	rep.catchUp.exact = j.exact
 	switch {
 	case rep.host != nil:
 		c.resyncRegions(rep, c.allRegions())
