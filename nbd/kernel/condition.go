@@ -24,6 +24,7 @@ type memory struct {
 
 	route    route
 	activity activity
+	backlog  backlog
 	silent   bool      // its server was found dead since the supervisor last asked
 	down     time.Time // when it first needed a reconnect; zero after one has succeeded
 	served   time.Time // it last made progress, or was connected and idle

@@ -102,7 +102,10 @@ func (k *memory) follows(r *record) bool {
 // that is dead or replaced, it destroys the sockets and returns the reason. That is always safe, so
 // it needs no lock.
 func (m *Manager) observe(r *record) (reason error) {
-	busy, sockets := m.cfg.Kernel.InFlight(r.Index) > 0, m.sockets(r)
+	inFlight, sockets := m.cfg.Kernel.InFlight(r.Index), m.sockets(r)
+	if inFlight > maxLate {
+		m.measureBacklog(r)
+	}
 	inquire := false
 	m.conditions.with(r.Backend(), func(k *memory) {
 		switch {
@@ -111,7 +114,7 @@ func (m *Manager) observe(r *record) (reason error) {
 			k.activity = activity{}
 		default:
 			k.down = time.Time{} // another process may have reconnected it
-			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets, busy)
+			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets, inFlight > 0)
 			if a := k.activity; a.drained.After(a.replied) {
 				k.served = a.drained
 			} else {

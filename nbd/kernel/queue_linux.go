@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -58,20 +59,20 @@ func (l *Linux) SetAttribute(index int, backend, name string, value int64) error
 }
 
 // SetTimer implements Kernel.
-func (l *Linux) SetTimer(index int, backend string) error {
-	return l.SetAttribute(index, backend, timerAttribute, requestTimer.Milliseconds())
+func (l *Linux) SetTimer(index int, backend string, timer time.Duration) error {
+	return l.SetAttribute(index, backend, timerAttribute, timer.Milliseconds())
 }
 
 // LacksTimer implements Kernel.
-func (l *Linux) LacksTimer(index int) bool {
+func (l *Linux) LacksTimer(index int, timer time.Duration) bool {
 	d := l.device(index)
 	lock, err := d.lockQueue(unix.LOCK_SH | unix.LOCK_NB)
 	if err != nil {
 		return false
 	}
 	defer func() { _ = lock.Close() }()
-	timer := d.number(timerAttribute)
-	return timer > 0 && timer != requestTimer.Milliseconds()
+	has := d.number(timerAttribute)
+	return has > 0 && has != timer.Milliseconds()
 }
 
 // lockQueue takes the lock on blockSizeAttribute, until the file is closed.

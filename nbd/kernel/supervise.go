@@ -127,7 +127,7 @@ func (k *supervisor) supervise(ctx context.Context, d found) error {
 // reconnect tries once to give a device new sockets.
 func (k *supervisor) reconnect(ctx context.Context, d found) error {
 	m, r := k.w.m, d.rec
-	if err := m.enforceOutageLimit(ctx, r); err != nil && !errors.Is(err, block.ErrNotFound) {
+	if err := m.recallRequests(ctx, r); err != nil && !errors.Is(err, block.ErrNotFound) {
 		return err
 	}
 	silent := m.conditions.silent(r)
@@ -141,7 +141,12 @@ func (k *supervisor) reconnect(ctx context.Context, d found) error {
 		// The metadata query may be stuck on the same server, so try that server last.
 		r.tryLast(r.Server)
 	}
-	if err := m.repair(ctx, r, false); err != nil {
+	attempt, cancel := ctx, context.CancelFunc(func() {})
+	if r.patient() && !r.ShortTimeout && m.cfg.Kernel.InFlight(r.Index) > maxLate {
+		attempt, cancel = context.WithTimeout(ctx, recallAfter) // a live server can delay a session without limit
+	}
+	defer cancel()
+	if err := m.repair(attempt, r, false); err != nil {
 		return k.handleFailure(ctx, d, err)
 	}
 	return nil

@@ -18,11 +18,13 @@ const (
 	// giveUpTimeout makes the driver give up a socket by itself. It differs from requestTimer, so
 	// that sysfs shows it.
 	giveUpTimeout = 2 * time.Second
+	// recallAfter is the length of an outage from which the driver takes its sent requests back.
+	recallAfter = 5 * time.Second
 )
 
 // lacksTimer reports whether a device is not yet, or not any more, set up as a patient one.
 func (m *Manager) lacksTimer(r *record) bool {
-	return r.patient() && m.cfg.Kernel.LacksTimer(r.Index)
+	return r.patient() && m.cfg.Kernel.LacksTimer(r.Index, m.timer(r))
 }
 
 // timeouts returns the change that gives a device its usual timeouts. setTimer must follow it.
@@ -43,7 +45,7 @@ func (m *Manager) setTimer(ctx context.Context, r *record) {
 	device, done := *r, make(chan struct{})
 	m.running.Go(func() {
 		defer close(done)
-		if err := m.cfg.Kernel.SetTimer(device.Index, device.Backend()); err != nil && m.conditions.mayWarn(&device) {
+		if err := m.cfg.Kernel.SetTimer(device.Index, device.Backend(), m.timer(&device)); err != nil && m.conditions.mayWarn(&device) {
 			m.cfg.Log.Warn("cannot set a device's request timer, so a failover takes it 30 s", "volume_id", device.Volume, "device", device.path(), "err", err)
 		}
 	})
@@ -82,13 +84,16 @@ func (m *Manager) restoreTimeout(ctx context.Context, r *record) error {
 	return m.state.save(r)
 }
 
-// enforceOutageLimit fails the requests that a patient device sent on a socket that has been dead
-// for the dead-connection timeout. The driver applies that limit only to requests it has not sent.
-func (m *Manager) enforceOutageLimit(ctx context.Context, r *record) error {
-	if !r.patient() || m.conditions.outage(r) < r.DeadTimeout || m.cfg.Kernel.InFlight(r.Index) == 0 {
+// recallRequests makes the driver take back the requests that a patient device sent on a socket that
+// has been dead for a while. The driver logs a sent request at every expiry of its timer, and applies
+// the dead-connection timeout only to unsent ones.
+func (m *Manager) recallRequests(ctx context.Context, r *record) error {
+	outage := m.conditions.outage(r)
+	if !r.patient() || outage < min(recallAfter, r.DeadTimeout) || m.cfg.Kernel.InFlight(r.Index) == 0 {
 		return nil
 	}
-	return m.shortenTimeouts(ctx, r, Change{Timeout: giveUpTimeout, DeadTimeout: time.Second})
+	left := (r.DeadTimeout - outage).Truncate(time.Second) + time.Second
+	return m.shortenTimeouts(ctx, r, Change{Timeout: giveUpTimeout, DeadTimeout: max(left, time.Second)})
 }
 
 // change has no rescue: a resize waits for replies, so closing sockets would not unblock it.

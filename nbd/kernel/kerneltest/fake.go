@@ -21,7 +21,6 @@ const (
 	goingDown    = 5 * time.Millisecond
 	nbdMajor     = 43
 	defaultTimer = 30 * time.Second // without a request timeout
-	shortTimer   = time.Second
 )
 
 // Fake is a machine: a kernel.Kernel and the kernel.Dialer that goes with it.
@@ -49,6 +48,7 @@ type Fake struct {
 	mu       sync.Mutex
 	changed  chan struct{} // closed when anything changes; nil while nobody waits
 	closed   bool
+	expiries int
 	devices  map[int]*device
 	goneAt   map[int]time.Time
 	servers  map[string]*Server
@@ -287,15 +287,15 @@ func (f *Fake) freeze(d *device) {
 }
 
 // LacksTimer implements kernel.Kernel.
-func (f *Fake) LacksTimer(index int) bool {
+func (f *Fake) LacksTimer(index int, timer time.Duration) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.devices[index]
-	return d != nil && d.frozen == 0 && d.timer != shortTimer
+	return d != nil && d.frozen == 0 && d.timer != timer
 }
 
 // SetTimer implements kernel.Kernel. It freezes the queue like a resize.
-func (f *Fake) SetTimer(index int, backend string) error {
+func (f *Fake) SetTimer(index int, backend string, timer time.Duration) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.devices[index]
@@ -303,7 +303,7 @@ func (f *Fake) SetTimer(index int, backend string) error {
 		return fmt.Errorf("%w: nbd%d", block.ErrNotFound, index)
 	}
 	f.freeze(d)
-	d.timer = shortTimer
+	d.timer = timer
 	return nil
 }
 

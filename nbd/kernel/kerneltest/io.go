@@ -156,6 +156,7 @@ func (f *Fake) send(d *device, p *slot, parked func() bool) (answered bool, err 
 				return false, nil
 			}
 			begin, expired = time.Now(), nil
+			f.expiries++
 		}
 		if expired == nil {
 			expired = time.After(timer)
@@ -163,4 +164,11 @@ func (f *Fake) send(d *device, p *slot, parked func() bool) (answered bool, err 
 		f.await(expired)
 	}
 	return false, nil
+}
+
+// Expiries counts the timers that have expired and restarted. The real driver logs each.
+func (f *Fake) Expiries() int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.expiries
 }

@@ -14,6 +14,7 @@ func slowOrDead() []lab.Scenario {
 		{Name: "slow/lone-flush", Run: frozenUnderALoneFlush},
 		{Name: "slow/black-hole", Run: blackHole},
 		{Name: "slow/outage-limit", Run: sentRequestMeetsTheLimit},
+		{Name: "slow/kernel-log", Run: quietKernelLog, Timeout: 5 * time.Minute},
 		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Released: true, CPUs: 2, Timeout: 5 * time.Minute},
 		{Name: "sockets/one-or-two", Run: oneSocketOrTwo, Released: true, CPUs: 2, Long: true, Timeout: 10 * time.Minute},
 	}
@@ -79,6 +80,35 @@ func slowRequest(t *lab.T) {
 	t.Figure("the kernel has logged the write %d times", len(t.KernelLines("stuck request")))
 	t.NoIOErrors()
 	t.Check(device.Close(), "closing the device")
+}
+
+// quietKernelLog: a full queue logs at most ten lines a second, in an outage and at a rate limit.
+func quietKernelLog(t *lab.T) {
+	s, p := cluster(t, lab.Everywhere()...)
+	d := newThrottled(t, s, p, "v")
+	measure := func(what string, span time.Duration) {
+		before := len(t.KernelLines("nbd"))
+		t.Pause(span)
+		rate := float64(len(t.KernelLines("nbd"))-before) / span.Seconds()
+		if t.Figure("%s: %.1f kernel log lines a second", what, rate); rate > 10 {
+			t.Errorf("%s: the kernel logs too much", what)
+		}
+	}
+	s.Process().Freeze()
+	done, stop := d.flood(128, 4096)
+	awaitTimer(t, d.volume, "2000")
+	t.Pause(3 * time.Second) // for the timers of the sent requests
+	measure("a frozen server", 10*time.Second)
+	s.Process().Thaw()
+	t.Eventually(time.Minute, "the requests continue", func() bool { return done.Load() > 128 })
+	stop()
+
+	d.set("--throughput", "5")
+	_, stop = d.flood(128, 256<<10)
+	t.Eventually(time.Minute, "a longer timer", func() bool { return d.volume.Queue("queue/io_timeout") == "13000" })
+	measure("a rate limit", 15*time.Second)
+	stop()
+	t.NoIOErrors()
 }
 
 // blackHole: the device's connection loses all packets, while the server greets new ones. That
