@@ -47,8 +47,9 @@ func (c *Client) WatchClaims(ctx context.Context, visit func(PersistentVolumeCla
 	return watch(ctx, c, visit, "api", "v1", "persistentvolumeclaims")
 }
 
-// SetVolumeName restricts a claim to one PersistentVolume. Kubernetes refuses if it has another.
-func (c *Client) SetVolumeName(ctx context.Context, claim Reference, name string) error {
-	changes := fields{"metadata": fields{"uid": claim.UID}, "spec": fields{"volumeName": name}}
+// SetVolumeName restricts a claim to one PersistentVolume, and adds annotations in the same change.
+// Kubernetes refuses if the claim has another volume. annotations must not be nil.
+func (c *Client) SetVolumeName(ctx context.Context, claim Reference, name string, annotations map[string]string) error {
+	changes := fields{"metadata": fields{"uid": claim.UID, "annotations": annotations}, "spec": fields{"volumeName": name}}
 	return c.patch(ctx, changes, namespaced(claim.Namespace, "persistentvolumeclaims", claim.Name)...)
 }

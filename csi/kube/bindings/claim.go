@@ -63,6 +63,18 @@ func populator(c kube.PersistentVolumeClaim) string {
 	return s.Kind + "." + s.Group + "/" + s.Namespace + "/" + s.Name
 }
 
+// populatedMarks returns the annotations that tell a claim's owner that the data is there. Without
+// them, CDI never completes a DataVolume whose claim it has not filled itself.
+func populatedMarks(c kube.PersistentVolumeClaim) map[string]string {
+	marks := map[string]string{}
+	for _, owner := range c.Metadata.Owners {
+		if owner.Kind == "DataVolume" && strings.HasPrefix(owner.APIVersion, "cdi.kubevirt.io/") {
+			marks["cdi.kubevirt.io/storage.populatedFor"] = owner.Name
+		}
+	}
+	return marks
+}
+
 // names reports whether a volume records this very claim.
 func (b binding) names(v *metapb.Volume) bool {
 	return v.GetClaim() != nil && v.GetClaimState().GetUid() == b.claim.UID

@@ -63,7 +63,7 @@ func (t *tracker) provision(ctx context.Context, ref kube.Reference) error {
 	if err != nil {
 		return err
 	}
-	if err := t.API.SetVolumeName(ctx, claim.Reference(), request.Name); err != nil {
+	if err := t.API.SetVolumeName(ctx, claim.Reference(), request.Name, populatedMarks(claim)); err != nil {
 		return fmt.Errorf("volume %s waited for the claim, but cannot be bound to it: %w", volume.VolumeId, err)
 	}
 	if err := t.API.CreateVolume(ctx, withVolume(manifest, volume)); !errors.Is(err, block.ErrExists) {

@@ -36,7 +36,7 @@ type API interface {
 	PersistentVolumeClaim(ctx context.Context, namespace, name string) (kube.PersistentVolumeClaim, error)
 	StorageClass(ctx context.Context, name string) (kube.Class, error)
 	AttributesClass(ctx context.Context, name string) (kube.Class, error)
-	SetVolumeName(ctx context.Context, claim kube.Reference, name string) error
+	SetVolumeName(ctx context.Context, claim kube.Reference, name string, annotations map[string]string) error
 	CreateVolume(ctx context.Context, v kube.PersistentVolume) error
 	Tell(ctx context.Context, object kube.Reference, component, kind, reason, occasion, message string) error
 }
@@ -58,8 +58,11 @@ type tracker struct {
 // Run follows Kubernetes until ctx ends. Several controllers may run it concurrently.
 func Run(ctx context.Context, c Config) {
 	t := &tracker{Config: c, work: newWork()}
-	for ; ctx.Err() == nil; wait.Sleep(ctx, retryDelay) {
+	for ctx.Err() == nil {
+		began := time.Now()
 		t.warn(ctx, t.follow(ctx))
+		// A new watch does not show deleted objects, so one that has lasted is followed without a gap.
+		wait.Sleep(ctx, retryDelay-time.Since(began))
 	}
 }
 

@@ -21,7 +21,7 @@ const (
 
 // imported returns the claim of one of CDI's DataVolumes.
 func imported(uid string) string {
-	return fmt.Sprintf(`{"metadata": {"ownerReferences": [{"apiVersion": "cdi.kubevirt.io/v1beta1", "kind": "DataVolume", "uid": %q}]},
+	return fmt.Sprintf(`{"metadata": {"ownerReferences": [{"apiVersion": "cdi.kubevirt.io/v1beta1", "kind": "DataVolume", "name": "vm", "uid": %q}]},
 		"spec": {"dataSourceRef": {"apiGroup": "cdi.kubevirt.io", "kind": "VolumeImportSource", "name": "volume-import-source-%[1]s"}}}`, uid)
 }
 
@@ -114,6 +114,18 @@ func TestRecordsAreRepaired(t *testing.T) {
 	})
 }
 
+// The API server ends a watch after ten minutes. The next watch would not show a deleted claim.
+func TestNoGapBetweenWatches(t *testing.T) {
+	inWorld(t, 1, func(w *world) {
+		w.pass(10*time.Minute + time.Second)
+		id := w.provision(w.claim("disk", ""))
+		w.pass(time.Second)
+		if w.calls["RecordClaim"] != 1 {
+			t.Errorf("the volume is %v", w.volume(id))
+		}
+	})
+}
+
 func TestSharedVolumeKeepsItsFirstClaim(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
 		id := w.provision(w.claim("models", ""))
@@ -165,6 +177,9 @@ func TestPopulatedClaimGetsItsUndeletedVolume(t *testing.T) {
 			w.pass(2 * retryDelay)
 			if v := w.volumes.objects[name]; v.Spec.CSI.VolumeHandle != id || w.claims.objects["disk"].Spec.VolumeName != name || w.events != nil {
 				t.Errorf("after a failure of %s, the claim has %+v, and the events %q", interrupted, v, w.events)
+			}
+			if marks := w.claims.objects["disk"].Metadata.Annotations; marks["cdi.kubevirt.io/storage.populatedFor"] != "vm" {
+				t.Errorf("CDI would wait for its populator, because the claim has the annotations %v", marks)
 			}
 		})
 	}

@@ -240,11 +240,11 @@ func (a api) StorageClass(context.Context, string) (c kube.Class, err error) {
 
 func (a api) AttributesClass(context.Context, string) (kube.Class, error) { return kube.Class{}, nil }
 
-func (a api) SetVolumeName(_ context.Context, claim kube.Reference, name string) error {
+func (a api) SetVolumeName(_ context.Context, claim kube.Reference, name string, annotations map[string]string) error {
 	return a.call("SetVolumeName", func() error {
 		c := a.claims.objects[claim.Name]
 		if c.Spec.VolumeName == "" {
-			c.Spec.VolumeName = name
+			c.Spec.VolumeName, c.Metadata.Annotations = name, annotations
 			a.claims.put(claim.Name, c)
 		}
 		return nil
