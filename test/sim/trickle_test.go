@@ -237,10 +237,16 @@ func TestMoveToAnOverloadedDiskPausesOnce(t *testing.T) {
 	s.until("the first group has moved", func() bool { return s.hasGroups(to.id.String()) })
 	s.net.join(to.host.server)
 	to.host.limitDisks(bulk / 64)
-	links, stop := len(s.primary().links), s.keepBusy(n1, groupSize)
-	s.run(2 * time.Minute)
-	if opened := len(s.primary().links) - links; opened > 1 {
-		t.Errorf("the primary has connected to the target %d more times", opened)
+	links, stop := map[*link]bool{}, s.keepBusy(n1, groupSize)
+	for end := s.now + 2*time.Minute; s.now < end; s.run(100 * time.Millisecond) {
+		for _, l := range s.primary().links {
+			if l.disk == to {
+				links[l] = true
+			}
+		}
+	}
+	if len(links) > 2 {
+		t.Errorf("the primary has connected to the target %d times", len(links))
 	}
 	stop()
 	to.host.limitDisks(1 << 30)

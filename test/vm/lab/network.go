@@ -97,6 +97,12 @@ func (n *Network) Limit(rate int64) (restore func()) {
 // SmallSegments makes the consumer node's new connections buffer their data in pieces of 4 KiB.
 func (n *Network) SmallSegments() { n.t.ip("", "link set "+nodeLink+" gso_max_size 4096") }
 
+// JumboFrames gives the link an MTU of 9000.
+func (n *Network) JumboFrames() {
+	n.t.ip("", "link set "+nodeLink+" mtu 9000")
+	n.t.ip(storageNS, "link set n1 mtu 9000")
+}
+
 // Heal undoes Drop.
 func (n *Network) Heal() {
 	n.t.Sh("nft", "delete table inet cut")

@@ -15,6 +15,7 @@ func slowOrDead() []lab.Scenario {
 		{Name: "slow/black-hole", Run: blackHole},
 		{Name: "slow/outage-limit", Run: sentRequestMeetsTheLimit},
 		{Name: "slow/kernel-log", Run: quietKernelLog, Timeout: 5 * time.Minute},
+		{Name: "mtu/control-ports", Run: smallControlSegments},
 		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Released: true, CPUs: 2, Timeout: 5 * time.Minute},
 		{Name: "sockets/one-or-two", Run: oneSocketOrTwo, Released: true, CPUs: 2, Long: true, Timeout: 10 * time.Minute},
 	}
