@@ -89,7 +89,7 @@ func (m *Manager) restoreTimeout(ctx context.Context, r *record) error {
 // the dead-connection timeout only to unsent ones.
 func (m *Manager) recallRequests(ctx context.Context, r *record) error {
 	outage := m.conditions.outage(r)
-	if !r.patient() || outage < min(recallAfter, r.DeadTimeout) || m.cfg.Kernel.InFlight(r.Index) == 0 {
+	if !r.patient() || r.ShortTimeout || outage < min(recallAfter, r.DeadTimeout) || m.cfg.Kernel.InFlight(r.Index) == 0 {
 		return nil
 	}
 	left := (r.DeadTimeout - outage).Truncate(time.Second) + time.Second

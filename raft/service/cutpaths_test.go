@@ -98,6 +98,7 @@ func TestDetourRechecksItsTarget(t *testing.T) {
 	if len(plan) != 1 || plan[0].To.Node != "n2" {
 		t.Fatalf("the plan is %v", plan)
 	}
+	b.n1.refresh()
 	wantError(t, b.n1.markOut(b.disks[1], true), nil)
 	b.balancer.CarryOut(t.Context(), plan)
 	if got := b.withCuts(0, nil, false); got != "n1" {
@@ -109,6 +110,7 @@ func TestDetourRechecksItsTarget(t *testing.T) {
 func TestDeadNodeImpairsNoReporter(t *testing.T) {
 	t.Parallel()
 	b := newBalancing(t)
+	wantError(t, b.n1.markOut(b.disks[2], true), nil)
 	b.disks = b.disks[:2]
 	b.attach("v", "n2")
 	var plan []primaries.Handover

@@ -103,7 +103,7 @@ func (s *Selector) assess(v *metadata.View, id block.VolumeID, entry string) (li
 			c.Fitness = primaries.Unsafe
 		case c.Node != primary && cuts.leadTo(c.Node):
 			c.Fitness = primaries.Unreached
-		case impaired[c.Node] == primaries.Impaired, c.Node != primary && slices.ContainsFunc(cuts[c.Node].GetNodes(), s.Nodes.Up):
+		case impaired[c.Node] == primaries.Impaired, c.Node != primary && slices.ContainsFunc(cuts[c.Node].GetNodes(), s.Nodes.HeardRecently):
 			c.Fitness = primaries.Impaired
 		case !n.GetUp() || s.Serving.Health(n).Unready:
 			c.Fitness = primaries.Unready
