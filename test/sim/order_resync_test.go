@@ -81,7 +81,6 @@ func TestSnapshotsDoNotWaitForEachOther(t *testing.T) {
 	older.joins(out)
 	newer := miss("newer", 2*blockSize)
 	older.leaves(out)
-	out.compared = 0
 	out.host.server.start()
 	s.within(10*time.Second, "the resyncs", func() bool { return s.isIn(out) && older.isIn(out) && newer.isIn(out) })
 	for _, o := range []*sim{older, newer} {

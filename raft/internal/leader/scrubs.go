@@ -86,7 +86,7 @@ func (s *ScrubScheduler) decide(v *metadata.View, now time.Time) (commands []*me
 	for id, vol := range v.Scrubbable() {
 		running := vol.GetIntegrity().GetRunning()
 		if running == nil {
-			if at, ever := s.dueAt(v, vol); ever && now.Before(at) {
+			if at, ever := s.dueAt(v, vol, now); ever && now.Before(at) {
 				s.lull.EndBy(at)
 			} else if ever {
 				// A cancelled scrub goes to the back, so that stuck volumes cannot take every turn.
@@ -123,9 +123,9 @@ func (s *ScrubScheduler) decide(v *metadata.View, now time.Time) (commands []*me
 
 // dueAt is scrubDue, but gives a snapshot's source a quarter of an interval to become fit to share its
 // scrub. Until then, the snapshot would be read in full. A source waits for no snapshot.
-func (s *ScrubScheduler) dueAt(v *metadata.View, vol *metapb.Volume) (at time.Time, ever bool) {
+func (s *ScrubScheduler) dueAt(v *metadata.View, vol *metapb.Volume, now time.Time) (at time.Time, ever bool) {
 	at, ever = scrubDue(vol, s.Interval)
-	if !ever || !vol.GetSnapshot() || !vol.GetIntegrity().GetComplete() || s.Clock().Before(at) {
+	if !ever || !vol.GetSnapshot() || !vol.GetIntegrity().GetComplete() || now.Before(at) {
 		return at, ever
 	}
 	source := query.ID(vol.GetSource().GetVolumeId())

@@ -5,9 +5,14 @@
 {{ . | trim | lower | replace "-" "" | replace "_" "" }}
 {{- end }}
 
+{{- /* Writes a parameter's value as text. toString would write a large number with an exponent. */}}
+{{- define "gabion.parameterText" -}}
+{{ kindIs "string" . | ternary . (toJson .) }}
+{{- end }}
+
 {{- /* Fails unless `value` obeys `rule`, an entry of files/parameters.yaml. */}}
 {{- define "gabion.checkValue" }}
-{{- $text := kindIs "string" .value | ternary .value (toJson .value) }}
+{{- $text := include "gabion.parameterText" .value }}
 {{- if and .rule.pattern (not (regexMatch (printf "(?i)^(%s)$" .rule.pattern) (trim $text))) }}
 {{- fail (printf "%s is %q, but it must be %s" .path $text .rule.choices) }}
 {{- end }}
@@ -20,8 +25,9 @@
 {{- range $name, $class := .Values.storageClasses }}
 {{- range $key, $value := ($class).parameters }}
 {{- $path := printf "storageClasses.%s.parameters.%s" $name $key }}
-{{- if hasKey $folded (include "gabion.fold" $key) }}
-{{- include "gabion.checkValue" (dict "path" $path "value" $value "rule" (get $folded (include "gabion.fold" $key))) }}
+{{- $plain := include "gabion.fold" $key }}
+{{- if hasKey $folded $plain }}
+{{- include "gabion.checkValue" (dict "path" $path "value" $value "rule" (get $folded $plain)) }}
 {{- else if not (regexMatch `^csi\.storage\.k8s\.io/([a-z]+-)*secret-name(space)?$` $key) }}
 {{- fail (printf "%s is unknown: the valid parameters are %s" $path (keys $rules | sortAlpha | join ", ")) }}
 {{- end }}

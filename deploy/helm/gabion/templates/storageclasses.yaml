@@ -22,8 +22,7 @@ allowVolumeExpansion: true
 {{- with $class.parameters }}
 parameters:
   {{- $strings := dict }}
-  {{- /* toString would write a large number with an exponent. */}}
-  {{- range $key, $value := . }}{{ $_ := set $strings $key (kindIs "string" $value | ternary $value (toJson $value)) }}{{ end }}
+  {{- range $key, $value := . }}{{ $_ := set $strings $key (include "gabion.parameterText" $value) }}{{ end }}
   {{- toYaml $strings | nindent 2 }}
 {{- end }}
 {{- with $class.mountOptions }}
