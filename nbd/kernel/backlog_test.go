@@ -1,10 +1,12 @@
 package kernel_test
 
 import (
+	"errors"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -37,12 +39,13 @@ func (r *rig) pace(index, requests int, latency time.Duration) (stop func()) {
 
 func TestOnlyManyLateRequestsLengthenTheTimer(t *testing.T) {
 	for name, c := range map[string]struct {
-		requests       int
-		latency, timer time.Duration
+		requests int
+		latency  time.Duration
+		long     bool
 	}{
-		"many late ones":  {64, 4 * time.Second, 13 * time.Second},
-		"few late ones":   {8, 4 * time.Second, time.Second},
-		"many quick ones": {64, 500 * time.Millisecond, time.Second},
+		"many late ones":  {64, 4 * time.Second, true},
+		"few late ones":   {8, 4 * time.Second, false},
+		"many quick ones": {64, 500 * time.Millisecond, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			patientBubble(t, func(t *testing.T, r *rig) {
@@ -51,8 +54,8 @@ func TestOnlyManyLateRequestsLengthenTheTimer(t *testing.T) {
 				d := r.attach(m, r.volume())
 				end := r.pace(d.Index, c.requests, c.latency)
 				time.Sleep(20 * time.Second)
-				if r.f.LacksTimer(d.Index, c.timer) {
-					t.Errorf("the timer is not %v", c.timer)
+				if long := r.f.LacksTimer(d.Index); long != c.long {
+					t.Errorf("the timer is long: %v", long)
 				}
 				end()
 				time.Sleep(3 * time.Minute)
@@ -60,6 +63,34 @@ func TestOnlyManyLateRequestsLengthenTheTimer(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A full disk holds the writes, but the device must go on reading and trimming.
+func TestHeldRequestsFreezeNoQueue(t *testing.T) {
+	patientBubble(t, func(t *testing.T, r *rig) {
+		m, stop := r.run()
+		defer stop()
+		d := r.attach(m, r.volume())
+		var releases []func()
+		for range 64 {
+			_, release := r.f.StartParked(d.Index)
+			releases = append(releases, release)
+		}
+		end := r.pace(d.Index, 1, 200*time.Millisecond)
+		time.Sleep(time.Minute)
+		for _, release := range releases[1:] {
+			release()
+		}
+		time.Sleep(3 * time.Minute)
+		// At five requests a second, a freeze of a few seconds shows.
+		if n := testkit.Must(r.f.Node(d.Index)); n.Completed < 63+5*235 || !r.f.LacksTimer(d.Index) {
+			t.Errorf("%d requests have ended; the timer is long: %v", n.Completed, r.f.LacksTimer(d.Index))
+		}
+		releases[0]()
+		end()
+		time.Sleep(5 * time.Second)
+		r.isPatient(d.Index, 24*time.Hour)
+	})
 }
 
 // The driver would log each of them every second, for as long as the outage lasts.
@@ -95,4 +126,27 @@ func TestOutageRecallsSentRequests(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The held request has the long timer. It must expire before the resize freezes the queue, or it would fail.
+func TestResizeOfASlowDeviceAwaitsAHeldRequest(t *testing.T) {
+	patientBubble(t, func(t *testing.T, r *rig) {
+		m, stop := r.run()
+		defer stop()
+		v := r.volume()
+		d := r.attach(m, v)
+		end := r.pace(d.Index, 64, 4*time.Second)
+		time.Sleep(20 * time.Second)
+		end()
+		request, release := r.f.StartParked(d.Index)
+		defer r.load(d.Index).end(t, time.Minute)
+		r.f.Change(func() { v.Size = 2 * gib })
+		r.attachment(v, oneHost)
+		r.f.Before("resize", func() { t.Error("the queue is frozen") })
+		if _, err := m.Resize(t.Context(), v.Volume, 2*gib); !errors.Is(err, block.ErrUnavailable) {
+			t.Errorf("Resize: %v", err)
+		}
+		release()
+		testkit.Check(t, <-request)
+	})
 }

@@ -27,6 +27,7 @@ type memory struct {
 	backlog  backlog
 	silent   bool      // its server was found dead since the supervisor last asked
 	down     time.Time // when it first needed a reconnect; zero after one has succeeded
+	recalled bool      // the driver has taken its sent requests back since it last got a socket
 	served   time.Time // it last made progress, or was connected and idle
 }
 

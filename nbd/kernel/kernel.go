@@ -52,12 +52,12 @@ type Kernel interface {
 	// BoundRequests replaces Tune for such a device, and so bounds the data in its socket. It may wait
 	// until the requests in flight are answered.
 	BoundRequests(index int, backend string) error
-	// SetTimer makes a device without a request timeout resend its later requests within this time of
-	// getting a new socket, instead of 30 s. It may wait like BoundRequests.
-	SetTimer(index int, backend string, timer time.Duration) error
+	// SetTimer makes a device without a request timeout resend within about a second of getting a new
+	// socket, instead of 30 s. It may wait like BoundRequests.
+	SetTimer(index int, backend string) error
 	// LacksTimer reports whether SetTimer would change a device. It returns false while the queue is
 	// being changed.
-	LacksTimer(index int, timer time.Duration) bool
+	LacksTimer(index int) bool
 	// Poke reads one uncached page in [0, size) through each of the device's queues, so that every
 	// socket carries a request. It returns when all pages have arrived or ctx ends. A page that the
 	// server cannot read never arrives.

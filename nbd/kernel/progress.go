@@ -103,9 +103,7 @@ func (k *memory) follows(r *record) bool {
 // it needs no lock.
 func (m *Manager) observe(r *record) (reason error) {
 	inFlight, sockets := m.cfg.Kernel.InFlight(r.Index), m.sockets(r)
-	if inFlight > maxLate {
-		m.measureBacklog(r)
-	}
+	m.followBacklog(r, inFlight)
 	inquire := false
 	m.conditions.with(r.Backend(), func(k *memory) {
 		switch {
@@ -113,7 +111,7 @@ func (m *Manager) observe(r *record) (reason error) {
 		case !established(sockets):
 			k.activity = activity{}
 		default:
-			k.down = time.Time{} // another process may have reconnected it
+			k.down, k.recalled = time.Time{}, false // another process may have reconnected it
 			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets, inFlight > 0)
 			if a := k.activity; a.drained.After(a.replied) {
 				k.served = a.drained

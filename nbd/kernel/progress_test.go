@@ -241,8 +241,8 @@ func (r *rig) isPatient(index int, deadTimeout time.Duration) {
 	time.Sleep(time.Minute)
 	release()
 	testkit.Check(r.t, <-request)
-	if n := r.one.Sessions() + r.two.Sessions() - sessions; n != 0 || r.f.LacksTimer(index, time.Second) || r.f.DeadTimeout(index) != deadTimeout {
-		r.t.Errorf("%d reconnects; lacks its timer: %v; outage limit %v", n, r.f.LacksTimer(index, time.Second), r.f.DeadTimeout(index))
+	if n := r.one.Sessions() + r.two.Sessions() - sessions; n != 0 || r.f.LacksTimer(index) || r.f.DeadTimeout(index) != deadTimeout {
+		r.t.Errorf("%d reconnects; lacks its timer: %v; outage limit %v", n, r.f.LacksTimer(index), r.f.DeadTimeout(index))
 	}
 }
 

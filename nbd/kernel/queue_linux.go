@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
-	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -59,20 +58,20 @@ func (l *Linux) SetAttribute(index int, backend, name string, value int64) error
 }
 
 // SetTimer implements Kernel.
-func (l *Linux) SetTimer(index int, backend string, timer time.Duration) error {
-	return l.SetAttribute(index, backend, timerAttribute, timer.Milliseconds())
+func (l *Linux) SetTimer(index int, backend string) error {
+	return l.SetAttribute(index, backend, timerAttribute, requestTimer.Milliseconds())
 }
 
 // LacksTimer implements Kernel.
-func (l *Linux) LacksTimer(index int, timer time.Duration) bool {
+func (l *Linux) LacksTimer(index int) bool {
 	d := l.device(index)
 	lock, err := d.lockQueue(unix.LOCK_SH | unix.LOCK_NB)
 	if err != nil {
 		return false
 	}
 	defer func() { _ = lock.Close() }()
-	has := d.number(timerAttribute)
-	return has > 0 && has != timer.Milliseconds()
+	timer := d.number(timerAttribute)
+	return timer > 0 && timer != requestTimer.Milliseconds()
 }
 
 // lockQueue takes the lock on blockSizeAttribute, until the file is closed.

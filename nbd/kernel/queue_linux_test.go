@@ -39,11 +39,11 @@ func TestNodeSkipsAQueueThatIsBeingChanged(t *testing.T) {
 func TestSetTimer(t *testing.T) {
 	l, d := queueInSysfs(t)
 	testkit.Check(t, os.WriteFile(filepath.Join(d.path, timerAttribute), []byte("3000\n"), 0o600))
-	if err := l.SetTimer(0, "gabion/earlier", requestTimer); !errors.Is(err, block.ErrNotFound) || !l.LacksTimer(0, requestTimer) {
+	if err := l.SetTimer(0, "gabion/earlier"); !errors.Is(err, block.ErrNotFound) || !l.LacksTimer(0) {
 		t.Errorf("the timer of another device: %v", err)
 	}
-	testkit.Check(t, l.SetTimer(0, "gabion/x", requestTimer))
-	if l.LacksTimer(0, requestTimer) {
+	testkit.Check(t, l.SetTimer(0, "gabion/x"))
+	if l.LacksTimer(0) {
 		t.Errorf("the timer is %d ms", d.number(timerAttribute))
 	}
 }

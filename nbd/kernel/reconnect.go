@@ -82,6 +82,7 @@ func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
 		return err
 	}
 	m.deadSockets.reset(r.Index)
+	m.conditions.with(r.Backend(), func(k *memory) { k.recalled = false })
 	change := m.timeouts(r)
 	change.Sockets = s.sockets
 	err := m.calls.do(ctx, call{

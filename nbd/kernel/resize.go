@@ -86,6 +86,9 @@ func (m *Manager) boundWaits(ctx context.Context, r *record) error {
 		return err
 	}
 	wait.Within(ctx, requestTimer+timerSlack, answerPoll, func() bool { return !m.alive(r) })
+	if m.conditions.slow(r) {
+		wait.Within(ctx, longTimer, answerPoll, func() bool { return !m.alive(r) || m.cfg.Kernel.InFlight(r.Index) == 0 })
+	}
 	if err := m.keepsUp(ctx, r); err != nil {
 		return err
 	}

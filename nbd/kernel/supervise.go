@@ -120,6 +120,8 @@ func (k *supervisor) supervise(ctx context.Context, d found) error {
 		return k.reconnect(ctx, d)
 	case r.ShortTimeout || r.Phase == phaseMoving || m.lacksTimer(r):
 		return m.restoreTimeout(ctx, r)
+	case r.patient() && m.conditions.slow(r) && !m.cfg.Kernel.LacksTimer(r.Index):
+		return m.change(ctx, r, Change{Timeout: NoTimeout}) // unlike a write to sysfs, this freezes no queue
 	}
 	return nil
 }
@@ -142,7 +144,7 @@ func (k *supervisor) reconnect(ctx context.Context, d found) error {
 		r.tryLast(r.Server)
 	}
 	attempt, cancel := ctx, context.CancelFunc(func() {})
-	if r.patient() && !r.ShortTimeout && m.cfg.Kernel.InFlight(r.Index) > maxLate {
+	if m.mayRecall(r) && m.cfg.Kernel.InFlight(r.Index) > maxLate {
 		attempt, cancel = context.WithTimeout(ctx, recallAfter) // a live server can delay a session without limit
 	}
 	defer cancel()

@@ -22,9 +22,10 @@ const (
 	recallAfter = 5 * time.Second
 )
 
-// lacksTimer reports whether a device is not yet, or not any more, set up as a patient one.
+// lacksTimer reports whether a device is not yet, or not any more, set up as a patient one. A
+// slow device keeps the driver's long timer.
 func (m *Manager) lacksTimer(r *record) bool {
-	return r.patient() && m.cfg.Kernel.LacksTimer(r.Index, m.timer(r))
+	return r.patient() && !m.conditions.slow(r) && m.cfg.Kernel.LacksTimer(r.Index)
 }
 
 // timeouts returns the change that gives a device its usual timeouts. setTimer must follow it.
@@ -45,7 +46,7 @@ func (m *Manager) setTimer(ctx context.Context, r *record) {
 	device, done := *r, make(chan struct{})
 	m.running.Go(func() {
 		defer close(done)
-		if err := m.cfg.Kernel.SetTimer(device.Index, device.Backend(), m.timer(&device)); err != nil && m.conditions.mayWarn(&device) {
+		if err := m.cfg.Kernel.SetTimer(device.Index, device.Backend()); err != nil && m.conditions.mayWarn(&device) {
 			m.cfg.Log.Warn("cannot set a device's request timer, so a failover takes it 30 s", "volume_id", device.Volume, "device", device.path(), "err", err)
 		}
 	})
@@ -89,11 +90,20 @@ func (m *Manager) restoreTimeout(ctx context.Context, r *record) error {
 // the dead-connection timeout only to unsent ones.
 func (m *Manager) recallRequests(ctx context.Context, r *record) error {
 	outage := m.conditions.outage(r)
-	if !r.patient() || r.ShortTimeout || outage < min(recallAfter, r.DeadTimeout) || m.cfg.Kernel.InFlight(r.Index) == 0 {
+	if !m.mayRecall(r) || outage < min(recallAfter, r.DeadTimeout) || m.cfg.Kernel.InFlight(r.Index) == 0 {
 		return nil
 	}
 	left := (r.DeadTimeout - outage).Truncate(time.Second) + time.Second
-	return m.shortenTimeouts(ctx, r, Change{Timeout: giveUpTimeout, DeadTimeout: max(left, time.Second)})
+	err := m.shortenTimeouts(ctx, r, Change{Timeout: giveUpTimeout, DeadTimeout: max(left, time.Second)})
+	m.conditions.with(r.Backend(), func(k *memory) { k.recalled = err == nil })
+	return err
+}
+
+// mayRecall reports whether a device may have sent requests without a timeout. ShortTimeout cannot
+// tell, because it is saved before the change and cleared after the next one.
+func (m *Manager) mayRecall(r *record) (yes bool) {
+	m.conditions.with(r.Backend(), func(k *memory) { yes = r.patient() && !k.recalled })
+	return yes
 }
 
 // change has no rescue: a resize waits for replies, so closing sockets would not unblock it.

@@ -21,6 +21,7 @@ const (
 	goingDown    = 5 * time.Millisecond
 	nbdMajor     = 43
 	defaultTimer = 30 * time.Second // without a request timeout
+	shortTimer   = time.Second
 )
 
 // Fake is a machine: a kernel.Kernel and the kernel.Dialer that goes with it.
@@ -287,15 +288,15 @@ func (f *Fake) freeze(d *device) {
 }
 
 // LacksTimer implements kernel.Kernel.
-func (f *Fake) LacksTimer(index int, timer time.Duration) bool {
+func (f *Fake) LacksTimer(index int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.devices[index]
-	return d != nil && d.frozen == 0 && d.timer != timer
+	return d != nil && d.frozen == 0 && d.timer != shortTimer
 }
 
 // SetTimer implements kernel.Kernel. It freezes the queue like a resize.
-func (f *Fake) SetTimer(index int, backend string, timer time.Duration) error {
+func (f *Fake) SetTimer(index int, backend string) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	d := f.devices[index]
@@ -303,7 +304,7 @@ func (f *Fake) SetTimer(index int, backend string, timer time.Duration) error {
 		return fmt.Errorf("%w: nbd%d", block.ErrNotFound, index)
 	}
 	f.freeze(d)
-	d.timer = timer
+	d.timer = shortTimer
 	return nil
 }
 

@@ -105,8 +105,10 @@ func quietKernelLog(t *lab.T) {
 	stop()
 
 	d.set("--throughput", "5")
-	_, stop = d.flood(128, 256<<10)
-	t.Eventually(time.Minute, "a longer timer", func() bool { return d.volume.Queue("queue/io_timeout") == "13000" })
+	done, stop = d.flood(128, 256<<10)
+	t.Eventually(time.Minute, "a longer timer", func() bool { return d.volume.Queue("queue/io_timeout") == "30000" })
+	queued := done.Load() + 2*128
+	t.Eventually(time.Minute, "the earlier requests have ended", func() bool { return done.Load() > queued })
 	measure("a rate limit", 15*time.Second)
 	stop()
 	t.NoIOErrors()
