@@ -219,3 +219,23 @@ func TestDiskThatKeepsFailingStaysLost(t *testing.T) {
 		t.Error("it works, and is lost still")
 	}
 }
+
+// A dead sector ends the disk's instance whenever a cleanup retries it. The replica catches up in between.
+func TestBriefFailuresOfAFailingDiskAddUp(t *testing.T) {
+	t.Parallel()
+	for failure, want := range map[string]bool{"it clicks": true, "": false} {
+		l := newLagging(t, 4, 1)
+		l.catchUp()
+		l.failure = failure
+		d := l.disks[2]
+		for step := range 20 * time.Minute / clockStep {
+			if d.State = metapb.Disk_ONLINE; step%12 < 2 {
+				d.State = metapb.Disk_FAILED
+			}
+			l.step()
+		}
+		if l.lost(d) != want {
+			t.Errorf("with the verdict %q, the disk is lost: %t", failure, l.lost(d))
+		}
+	}
+}

@@ -37,11 +37,22 @@ func (r *run) awaitRedundancy() {
 	r.Pass(faultLasts)
 	r.pauseOperations()
 	r.Await("every volume is redundant while the fault lasts", func() error {
-		for _, command := range []string{"volume", "snapshot"} {
-			for _, v := range query[[]struct{ Name, Health string }](r, command, "list") {
-				if v.Health != "healthy" {
-					return fmt.Errorf("%s is %s", v.Name, v.Health)
-				}
+		for _, v := range query[[]struct{ Name, Health string }](r, "volume", "list") {
+			if v.Health != "healthy" {
+				return fmt.Errorf("%s is %s", v.Name, v.Health)
+			}
+		}
+		for _, snapshot := range query[[]volumeView](r, "snapshot", "list") {
+			out, err := r.try("volume", "show", snapshot.Name)
+			if err != nil { // a scheduled backup may have deleted it
+				return err
+			}
+			shown, states := decode[volumeView](r, out), map[string]int{}
+			for _, m := range shown.Members {
+				states[m.State]++
+			}
+			if states["out"] > 0 && states["in"] < shown.Replicas {
+				return fmt.Errorf("the replicas of %s are %v", snapshot.Name, states)
 			}
 		}
 		return nil

@@ -7,6 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // See "The rebuild clock" in DESIGN.md.
@@ -96,9 +97,14 @@ func (r *Rebuilder) advanceClocks(v *metadata.View, term uint64, passed time.Dur
 }
 
 // heal runs down the clock of a replica or disk that is back. The absence stays on it for a while,
-// so that repeated ones add up, unless a maintenance covers it.
+// so that repeated ones add up, unless a maintenance covers it. A failing disk does not heal, or it
+// could be absent for a few seconds of every minute for ever.
 func (r *Rebuilder) heal(v *metadata.View, id query.Replica, c rebuildClock, passed time.Duration) {
-	if query.RebuildPostponed(v, query.Disk(v, id.Disk), r.Clock()) == 0 {
+	d := query.Disk(v, id.Disk)
+	if d != nil && r.Nodes.Latest(d).GetImpairment() == metapb.Disk_FAILING {
+		passed = 0
+	}
+	if query.RebuildPostponed(v, d, r.Clock()) == 0 {
 		c.progress()
 		c.setback(r.After)
 	}
