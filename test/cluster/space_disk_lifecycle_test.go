@@ -94,7 +94,9 @@ func TestReplaceADeadDiskInPlace(t *testing.T) {
 			n1, n3 := c.Servers[0], c.Servers[2]
 			cli(t, n1, "volume", "move", "v", "--to", "n1")
 			path := n3.Disks[0]
-			cli(t, n1, "disk", "set", "n3:"+path, "--type", "gold")
+			for _, s := range c.Servers {
+				cli(t, n1, "disk", "set", s.Node+":"+s.Disks[0], "--type", "gold")
+			}
 			system(t, "umount", "--lazy", path)
 			if restart {
 				n3.Kill()
