@@ -21,7 +21,7 @@ func TestOwnerGuard(t *testing.T) {
 	node := func(name string) *metapb.Identity { return &metapb.Identity{Role: metapb.Identity_NODE, Name: name} }
 	for name, c := range map[string]struct {
 		caller         *metapb.Identity
-		expired         time.Time
+		expired        time.Time
 		known, current []*metapb.Attachment
 		leader, want   error
 	}{
@@ -31,10 +31,10 @@ func TestOwnerGuard(t *testing.T) {
 		"another node, at a lagging server": {caller: node("n2"), current: attached, want: block.ErrPermission},
 		"an owner that cannot be looked up": {caller: node("n2"), leader: context.DeadlineExceeded, want: block.ErrUnavailable},
 		"a volume for the primary to miss":  {caller: node("n2"), leader: block.ErrNotFound},
-		"expired after the attachment":       {caller: node("n1"), expired: time.Unix(0, 100), known: attached},
-		"expired before the attachment":      {caller: node("n1"), expired: time.Unix(0, 99), known: attached, want: block.ErrPermission},
-		"expired, of another node":           {caller: node("reader"), expired: time.Unix(0, 100), known: attached, want: block.ErrPermission},
-		"expired, and detached":              {caller: node("n1"), expired: time.Unix(0, 100), want: block.ErrPermission},
+		"expired after the attachment":      {caller: node("n1"), expired: time.Unix(0, 100), known: attached},
+		"expired before the attachment":     {caller: node("n1"), expired: time.Unix(0, 99), known: attached, want: block.ErrPermission},
+		"expired, of another node":          {caller: node("reader"), expired: time.Unix(0, 100), known: attached, want: block.ErrPermission},
+		"expired, and detached":             {caller: node("n1"), expired: time.Unix(0, 100), want: block.ErrPermission},
 		"an admin":                          {caller: &metapb.Identity{Role: metapb.Identity_ADMIN, Name: "n2"}, known: attached},
 	} {
 		guard := ownerGuard{
