@@ -71,7 +71,7 @@ func TestQemuOutlivesItsCertificate(t *testing.T) {
 		return fresh
 	}
 	cli(t, s, "tls", "rotate-ca", "--force", "--timeout", "2m")
-	testkit.Check(t, pass(passes+1)) // a rotation interrupts no connection
+	testkit.Check(t, pass(passes+16)) // a rotation interrupts no connection
 	testkit.Check(t, os.WriteFile(filepath.Join(loaded, "ca-cert.pem"), bytesOfFile(t, filepath.Join(newCA(), "ca-cert.pem")), 0o600))
 	refuses(own, "the certificate of node:vm")
 }

@@ -248,7 +248,9 @@ func TestRestoreByClaimName(t *testing.T) {
 	b.restores(claim("again", "shop", both, with("restoreIgnore", source)), '3')
 	b.restores(claim("tested", "shop", with("restoreIgnore", restored)), '2')
 
-	a.check(os.WriteFile(filepath.Join(vault, "backups", strings.Replace(list[3].ID, "-", "/", 1)+".manifest"), []byte("damaged"), 0o600))
+	manifest := filepath.Join(vault, "backups", strings.Replace(list[3].ID, "-", "/", 1)+".manifest")
+	a.check(os.WriteFile(manifest, []byte("damaged"), 0o600))
+	a.check(os.Remove(filepath.Join(filepath.Dir(manifest), "summary"))) // it has a copy of the manifest
 	refused(claim("unreadable", "shop"), list[3].ID, "unreadable")
 	refused(claim("unreadable-or-empty", "other", empty, identified), "unreadable")
 	guarded := claim("guarded", "shop")
