@@ -200,6 +200,8 @@ func TestSwitches(t *testing.T) {
 		{"controller: {fenceDeadNodes: {enabled: true}}", "--fence-dead-nodes", ""},
 		{"storageClasses: {gabion-rack: null}", `name: "gabion-single"`, `name: "gabion-rack"`},
 		{"storageClasses: {x: {parameters: {onFull: ' Error', csi.storage.k8s.io/node-stage-secret-name: a}}}", "onFull: ' Error'", ""},
+		{"", "minAvailable: 100000", "\n  maxUnavailable:"},
+		{"server: {evictionGuard: false}", "\n  maxUnavailable: 1", "minAvailable"},
 		{"storageClasses: {'5': {}}", `name: "5"`, ""},
 		{"storageClasses: {gabion: {default: null, mountOptions: null}}", `name: "gabion"`, ""},
 		{"storageClasses: {gabion: {default: true}}", `is-default-class: "true"`, ""},

@@ -790,7 +790,9 @@ spec:
     # The controller exempts the pod of a cordoned node when all volumes and the quorum can spare it.
     matchExpressions:
       - {key: gabion.dev/eviction, operator: NotIn, values: [allowed]}
-  maxUnavailable: 0
+  # No cluster reaches this number. `maxUnavailable: 0` would count from the StatefulSet's replicas, so
+  # a surplus pod that a scale-down still holds would allow one eviction.
+  minAvailable: 100000
 ---
 # A server identifies an enrolling pod by its token, and reads the pod to learn its node.
 apiVersion: rbac.authorization.k8s.io/v1

@@ -15,7 +15,9 @@ spec:
     # The controller exempts the pod of a cordoned node when all volumes and the quorum can spare it.
     matchExpressions:
       - {key: gabion.dev/eviction, operator: NotIn, values: [allowed]}
-  maxUnavailable: 0
+  # No cluster reaches this number. `maxUnavailable: 0` would count from the StatefulSet's replicas, so
+  # a surplus pod that a scale-down still holds would allow one eviction.
+  minAvailable: 100000
   {{- else }}
   maxUnavailable: 1 # a server is ready when the replicas on its own node are in sync
   {{- end }}
