@@ -2,6 +2,7 @@ package metadata
 
 import (
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -89,6 +90,14 @@ type feature struct {
 var features = []feature{
 	{RepositoryLevel, "known backup repositories", func(c *metapb.Command) bool { return c.GetRecordRepository() != nil }},
 	{RepositoryLevel, "the replacement of lost backups", func(c *metapb.Command) bool { return c.GetSchedule().GetReplace() != nil }},
+	{13, "failing disks", namesFailingDisk},
+}
+
+// namesFailingDisk finds what only the leader's memory should hold. An older voter would halt at it.
+func namesFailingDisk(c *metapb.Command) bool {
+	return slices.ContainsFunc(slices.Concat(c.GetPutNode().GetDisks(), c.GetPutDisks().GetDisks()), func(d *metapb.Disk) bool {
+		return d.GetImpairment() == metapb.Disk_FAILING || d.GetErrors().GetFailure() != ""
+	})
 }
 
 // checkLevel refuses a command that uses a feature above its level.
