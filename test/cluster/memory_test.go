@@ -48,6 +48,7 @@ func TestMemoryDoesNotGrowWithConnections(t *testing.T) {
 		writeGives(t, connect(t, n1, u), 0, nil)
 		return u
 	}
+	cli(t, n1, "rebalance", "pause") // neither server counts the replicas of a volume during its handover
 	other, p := create("other"), noise(1, 0, mib)
 	var slow []cluster.URIs
 	for i := range volumes {

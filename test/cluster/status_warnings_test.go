@@ -20,7 +20,8 @@ import (
 func strictServer(t *testing.T, disks ...string) *cluster.Server {
 	t.Helper()
 	return rig.New(rig.Spec{Buffered: true}).AddWith(t, cluster.Options{
-		Dir: rig.Mount(t, "xfs", rig.SmallestXFS), Disks: disks, Flags: []string{"--default-replicas", "1"}, Env: []string{"GABION_ACCEPT_RISK="},
+		Dir: rig.Mount(t, "xfs", rig.SmallestXFS), Disks: disks, Env: []string{"GABION_ACCEPT_RISK="},
+		Flags: []string{"--default-replicas", "1", "--disk-type="}, // the server detects the type
 	})
 }
 
