@@ -27,6 +27,7 @@ func TestStatusCountsRestorableVolumes(t *testing.T) {
 	if cell, restorable := s.backupCell(t), s.gauge(t, "gabion_volume_restorable"); cell != "never" || restorable != -1 {
 		t.Errorf("before the first backup, the column is %q and the metric is %v", cell, restorable)
 	}
+	outputWith(t, s.Server, "next due", "volume", "show", "db") // the leader plans the job in its next round
 	s.wantShown(t, `next due \d+-01-01 .*\nrestorable +not before its first backup`)
 
 	began := float64(time.Now().Unix())
