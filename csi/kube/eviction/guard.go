@@ -85,7 +85,7 @@ func (g *Guard) round(ctx context.Context, now time.Time) error {
 			v.permit = next
 		}
 	}
-	return cmp.Or(g.publishAll(ctx, s, verdicts, nil), failed, g.replaceFailed(ctx, s))
+	return cmp.Or(g.publishAll(ctx, s, verdicts, nil), failed, g.replaceUnready(ctx, s, verdicts))
 }
 
 // judge decides whether a pod could stop, apart from the turns.

@@ -24,23 +24,45 @@ func (s *survey) outdated(p kube.Pod) bool {
 	return p.Metadata.Labels[revisionLabel] != s.set.Status.UpdateRevision
 }
 
-// due reports whether the StatefulSet's controller is trying to delete a pod. It takes the highest
-// one that is surplus or outdated, when all higher ones are gone or ready. A shutdown does not count.
-func (s *survey) due(p kube.Pod) bool {
+// highest returns the index of the highest pod that is surplus or outdated, if all higher pods are
+// gone or ready. Otherwise, and in a shutdown, it returns -1.
+func (s *survey) highest() int {
 	if s.set.Spec.Replicas == 0 || s.set.Status.ObservedGeneration != s.set.Metadata.Generation {
-		return false
+		return -1
 	}
-	updated := 0
-	for _, higher := range s.pods {
-		switch {
-		case ordinal(higher) <= ordinal(p):
-		case s.surplus(higher), s.outdated(higher), !higher.Ready():
-			return false
-		default:
-			updated++
+	for i, p := range slices.Backward(s.pods) {
+		inOrder := ordinal(p) == s.set.Spec.Replicas-len(s.pods)+i
+		if s.surplus(p) || inOrder && s.outdated(p) {
+			return i
+		}
+		if !inOrder || !p.Ready() {
+			break
 		}
 	}
-	return s.surplus(p) || s.outdated(p) && ordinal(p)+updated == s.set.Spec.Replicas-1
+	return -1
+}
+
+// holdsUp reports whether an outdated pod is unready, and could be replaced.
+func (s *survey) holdsUp(p kube.Pod) bool {
+	n := s.nodes[p.Spec.NodeName]
+	return s.outdated(p) && !p.Ready() && !p.Ending() && (p.Spec.NodeName == "" || n.stays() && !n.unready() && !s.closed(n.Node))
+}
+
+// due reports whether a pod is the next that an update or a scale-down deletes. An unready server
+// that runs goes before the ready ones, because Kubernetes 1.37 deletes no ready pod beside it.
+func (s *survey) due(p kube.Pod) bool {
+	i := s.highest()
+	if i < 0 {
+		return false
+	}
+	if first := s.pods[i]; !s.surplus(first) && first.Ready() && !first.Ending() {
+		for _, lower := range slices.Backward(s.pods[:i]) {
+			if s.holdsUp(lower) && s.servers[lower.Spec.NodeName].GetUp() {
+				return lower.Metadata.Name == p.Metadata.Name
+			}
+		}
+	}
+	return s.pods[i].Metadata.Name == p.Metadata.Name
 }
 
 // replaces reports whether a pod should be deleted now. An update does not stop a server whose node
@@ -56,16 +78,16 @@ func (s *survey) returns(p kube.Pod) bool {
 	return !s.surplus(p) || slices.ContainsFunc(s.pods, waits) && !s.closed(s.nodes[p.Spec.NodeName].Node)
 }
 
-// replaceFailed deletes an outdated pod without a running server, if it holds up the update that
-// may repair it. Kubernetes would replace the higher pods first, which must wait for this one.
-func (g *Guard) replaceFailed(ctx context.Context, s *survey) error {
-	for _, p := range s.pods[:max(slices.IndexFunc(s.pods, s.due), 0)] {
-		if !s.outdated(p) || p.Ready() || p.Ending() {
-			continue
+// replaceUnready deletes a pod that holds up the update that may repair it, if its server is down or
+// has the permit. Before 1.37, Kubernetes would replace the higher pods first, which must wait for
+// this one.
+func (g *Guard) replaceUnready(ctx context.Context, s *survey, verdicts []*verdict) error {
+	for _, p := range s.pods[:max(s.highest(), 0)] {
+		permitted := func(v *verdict) bool {
+			return v.pod.Metadata.UID == p.Metadata.UID && v.held() == replace && v.permit == replace
 		}
-		name := p.Spec.NodeName
-		if n := s.nodes[name]; name == "" || n.stays() && !n.unready() && !s.closed(n.Node) && s.down(name) {
-			g.Log.Info("deleting an outdated pod whose server does not run", "pod", p.Metadata.Name)
+		if name := p.Spec.NodeName; s.holdsUp(p) && (name == "" || s.down(name) || slices.ContainsFunc(verdicts, permitted)) {
+			g.Log.Info("deleting an outdated pod that is not ready", "pod", p.Metadata.Name)
 			return g.API.DeletePod(ctx, g.Namespace, p)
 		}
 	}

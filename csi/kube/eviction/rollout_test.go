@@ -115,6 +115,10 @@ func TestStopsOfEveryKind(t *testing.T) {
 		"a cordon after the permit":      {changes{update, blocked("c", oneReplica), wait, tainted("c", cordonTaint)}, "", "c stopping", oneReplica},
 		"an update of a tainted node":    {changes{update, tainted("c", "foreign")}, "", "", "has a taint"},
 		"an update of the selector":      {changes{update, unlabelled("c"), tainted("c", "foreign")}, "C", "c leaving permitted", ""},
+		"an unready server":              {changes{started("a", "False"), update}, "A", "a stopping returns permitted", "-"},
+		"an unready server is needed":    {changes{started("a", "False"), update, blocked("a", "x")}, "", "a stopping returns", "-"},
+		"two unready servers":            {changes{started("a", "False"), started("b", "False"), update}, "", "b stopping returns", "-"},
+		"unready beside an ending pod":   {changes{update, wait, ending("c"), started("a", "False"), func(w *world) { w.pods["a"].Metadata.Labels[revisionLabel] = "" }}, "C", restarts, ""},
 		"a node leaves before its turn":  {changes{update, blocked("c", "x"), unlabelled("a")}, "a", "a leaving permitted c stopping returns", ""},
 
 		"a pod is lost before it is seen":   {changes{update, evicted("a"), func(w *world) { w.servers["a"].Departure = nil }}, "", "c stopping returns", "node c: a."},
@@ -186,6 +190,20 @@ func TestPermitChangesItsKind(t *testing.T) {
 	w.expect(pause, "c")
 	w.guard = w.newGuard()
 	w.expect(pause, "")
+}
+
+func TestUnreadyServerIsDeletedOnlyWithItsPermit(t *testing.T) {
+	w := newWorld(t)
+	w.startPod("a", "False")
+	update(w)
+	w.obstacles["a"] = "x"
+	if w.expect(time.Minute, ""); len(w.deleted) > 0 {
+		t.Fatalf("despite an obstacle, the guard has deleted %v", w.deleted)
+	}
+	delete(w.obstacles, "a")
+	if w.expect(time.Minute, "A"); !slices.Equal(slices.Compact(w.deleted), []string{"pod-0"}) {
+		t.Errorf("the guard has deleted %v", w.deleted)
+	}
 }
 
 // An update has reached c and b, and is rolled back. The server of b has not started.

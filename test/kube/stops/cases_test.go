@@ -137,6 +137,26 @@ func TestRollbackOfAPartialUpdate(t *testing.T) {
 	})
 }
 
+// With the feature gate, which is the default from 1.37, Kubernetes deletes no ready pod beside an
+// unready one.
+func TestUpgradeBesideAnUnreadyServer(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3, current, "MaxUnavailableStatefulSet=true")
+	c.kubelet.Unready.Store(c.pod(0).UID, true)
+	c.until(func() error {
+		if c.set().Status.ReadyReplicas == 3 {
+			return errors.New("all servers are ready")
+		}
+		return nil
+	})
+	c.must(c.upgrade(c.change()))
+	c.awaitRollout()
+	if stops := c.stops.Load(); stops != 3 {
+		t.Errorf("%d servers were stopped", stops)
+	}
+	c.finish()
+}
+
 // The drain also evicts the controller. Later the cluster grows, and shrinks again.
 func TestSoleServer(t *testing.T) {
 	t.Parallel()

@@ -58,9 +58,9 @@ type cluster struct {
 }
 
 // newCluster installs the chart that belongs to an image.
-func newCluster(t *testing.T, nodes int, tag string) *cluster {
+func newCluster(t *testing.T, nodes int, tag string, gates ...string) *cluster {
 	c := &cluster{T: t, data: make([]byte, 4<<20)}
-	c.startPlane()
+	c.startPlane(gates)
 	c.startKubelet()
 	for range nodes {
 		c.addNode()
@@ -81,12 +81,12 @@ func newCluster(t *testing.T, nodes int, tag string) *cluster {
 	return c
 }
 
-func (c *cluster) startPlane() {
+func (c *cluster) startPlane(gates []string) {
 	starting.Lock()
 	defer starting.Unlock()
 	c.began = time.Now()
 	var err error
-	c.lab, err = lab.StartEmpty(c.Context(), lab.Options{Grace: 24 * time.Hour})
+	c.lab, err = lab.StartEmpty(c.Context(), lab.Options{Grace: 24 * time.Hour, FeatureGates: strings.Join(gates, ",")})
 	c.Cleanup(c.lab.Close)
 	testkit.Check(c.T, err)
 }

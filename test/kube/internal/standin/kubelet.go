@@ -37,6 +37,8 @@ type Kubelet struct {
 	Image func(node, image string) string
 	// Stopping is called before a started container gets SIGTERM, with the other started pods.
 	Stopping func(pod *corev1.Pod, others []*corev1.Pod)
+	// Unready has the UIDs of the pods whose readiness probe fails, as its keys.
+	Unready sync.Map
 
 	mu   sync.Mutex
 	pods map[types.UID]*pod // also those that have ended

@@ -115,7 +115,8 @@ func (p *pod) probe(ctx context.Context, log io.Writer) {
 		} else if failures++; ctx.Err() == nil {
 			fmt.Fprintln(log, "=== not ready:", err)
 		}
-		p.report(ctx, corev1.PodRunning, "", failures < readiness.FailureThreshold)
+		_, unready := p.kubelet.Unready.Load(p.UID)
+		p.report(ctx, corev1.PodRunning, "", !unready && failures < readiness.FailureThreshold)
 	}
 }
 
