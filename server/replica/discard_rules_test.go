@@ -60,9 +60,8 @@ func (rows discardRows) run(t *testing.T, when string, discard func(*discardCase
 		synctest.Test(t, func(t *testing.T) {
 			c := &discardCase{node: newNode(t, "/a"), seal: block.Seal{Generation: 7, Admitted: 6}, reverted: 5, lookup: func() error { return nil }}
 			c.Registry, c.cfg.Registry = c.fates, c
-			s := c.open()
-			t.Cleanup(func() { c.rules.Clear(); c.must(s.Close()) })
-			c.replica = c.sealed(s, volume(), 4)
+			c.replica = c.sealed(c.open(), volume(), 4)
+			t.Cleanup(func() { c.rules.Clear(); c.must(c.replica.store.Close()) })
 			row.change(c)
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 			defer cancel()
@@ -99,11 +98,23 @@ func TestDiscardRules(t *testing.T) {
 }
 
 func TestDiscardRulesOfASeal(t *testing.T) {
+	groups := []block.GroupIndex{0}
+	plain := func(c *discardCase) {
+		c.must(c.replica.store.Close())
+		c.must(c.rules.Add("clone * * unsupported"))
+		c.replica = c.sealed(c.open(), c.replica.desc, 4)
+		c.seal.Allocated, c.seal.Size = groups, c.replica.desc.Size
+	}
 	discardRows{
 		"the seal is repeated":     {func(c *discardCase) { c.seal.Generation = 4 }, imageKept, nil},
 		"the seal is stale":        {func(c *discardCase) { c.seal.Generation = 3 }, imageKept, nil},
 		"the admission is reached": {func(c *discardCase) { c.seal.Admitted = 4 }, imageKept, nil},
 		"no member":                {func(c *discardCase) { c.seal.Admitted = 0 }, imageGone, nil},
+		"a member with reflink":    {func(c *discardCase) { c.seal.Allocated, c.seal.Size = groups, c.replica.desc.Size }, imageGone, nil},
+		"a member without reflink": {plain, imageKept, nil},
+		"it has no extent group":   {func(c *discardCase) { plain(c); c.seal.Allocated = nil }, imageGone, nil},
+		"it was never admitted":    {func(c *discardCase) { plain(c); c.seal.Admitted = 0 }, imageGone, nil},
+		"the volume has shrunk":    {func(c *discardCase) { plain(c); c.seal.Size -= 4096 }, imageGone, nil},
 	}.run(t, "before a seal", (*discardCase).beforeSeal)
 }
 

@@ -19,12 +19,17 @@ func (s *Store) HasLostBlocks(disk block.DiskID, snapshot InSyncImage, off, leng
 }
 
 // discardBeforeSeal deletes the replica's image if a revert has discarded it, so that a seal never
-// gives old data a new generation. Every replica is admitted at or after the revert, so an image
-// that has reached its admission needs no lookup. Called with seat.sealing held.
+// makes old data current. Every replica is admitted at or after the revert, so an image that has
+// reached its admission needs no lookup. Called with seat.sealing held.
 func (rep *Replica) discardBeforeSeal(ctx context.Context, by block.Seal) error {
 	img, err := rep.disk.Image(rep.desc.ID)
 	if err != nil || img.Generation() >= by.Generation || by.Admitted > 0 && img.Generation() >= by.Admitted {
 		return nil //nolint:nilerr // the seal creates a missing image, and reports an unreadable one
+	}
+	// Without reflink, a new image would store the volume again beside its snapshots. A replica's image
+	// is older than its admission, so the primary resyncs it in place, like a rolled-back disk.
+	if !rep.disk.Reflink() && by.Admitted > 0 && len(by.Allocated) > 0 && img.Size() <= by.Size {
+		return nil
 	}
 	if old, err := rep.store.discarded(ctx, img); err != nil || !old {
 		return err

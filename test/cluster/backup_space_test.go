@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -224,6 +225,32 @@ func TestRevertThatDoesNotFitIsRefused(t *testing.T) {
 	c.create(t, c.Server, "db") // its snapshot yields
 	cli(t, c.Server, revert...)
 	sameBytes(t, "the volume", bytesOf(t, c.Server, "db"), old)
+}
+
+// The disks have no reflink, and no room for a second copy of the volume.
+func TestMissedRevertNeedsNoSecondCopy(t *testing.T) {
+	t.Parallel() // it mostly waits
+	servers := rig.Start(t, rig.Spec{Disks: []rig.Disk{{FS: "ext4", Size: 128 * mib}}})
+	c := &crampedVolume{size: 60 * mib}
+	c.Server = servers.Servers[0]
+	cli(t, c.Server, "volume", "create", "db", "--size", "60MiB", "--replicas", "3", "--durability", "flush")
+	c.change(t, 1, mib, mib)
+	monday := bytesOf(t, c.Server, "db")
+	cli(t, c.Server, "snapshot", "create", "db", "monday")
+	c.change(t, 2, 4096, c.size)
+	servers.AwaitVoters(t)
+	away := servers.Servers[2]
+	before := fileSystemUsed(t, away.Disks[0])
+	testkit.Check(t, away.Stop())
+	cli(t, c.Server, revertToMonday()...)
+	ready(t, away)
+	servers.AwaitInSync(t, "db", 3)
+	if taken := fileSystemUsed(t, away.Disks[0]) - before; taken > 2*mib {
+		t.Errorf("the resync has taken %d KiB", taken>>10)
+	}
+	id := c.state(t).GetId()
+	sameBytes(t, "the replica", testkit.Must(os.ReadFile(filepath.Join(away.Disks[0], "volumes", id, "head.img"))), monday)
+	sameBytes(t, "the snapshot", bytesOf(t, away, "monday"), monday)
 }
 
 // The absent node's disk seems to keep the old content, beside which the backup would not fit.
