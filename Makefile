@@ -27,6 +27,9 @@ IN_PAIRS := --no-print-directory --jobs 2 --output-sync
 IMAGE      ?= localhost/gabion-node
 BASES      ?= local
 PLAIN_HTTP ?=
+# ARCH lists the architectures of make dist. Only the command line sets it, because other build
+# systems export this name.
+ARCH       := amd64 arm64
 
 # SEED replays one simulation. With SEED=0 the simulator tries RUNS seeds starting at BASE, or new
 # seeds if BASE=0. FUZZTIME is the duration of each fuzz target.
@@ -95,8 +98,8 @@ build: ## build bin/gabion, one static binary
 image: ## build the container image with buildah; IMAGE=repository VERSION=tag
 	@.ci/image '$(IMAGE)' '$(VERSION)' '$(BASES)'
 
-dist: ## build binaries, Debian packages and the packaged chart into dist/
-	@.ci/dist '$(IMAGE)' '$(VERSION)'
+dist: ## build binaries, Debian packages and the packaged chart into dist/; ARCH=amd64 for one architecture
+	@.ci/dist '$(IMAGE)' '$(VERSION)' '$(ARCH)'
 
 sbom: image dist ## build the image and dist/, and add lists of their contents in SPDX; installs Syft with micromamba
 	@.ci/sbom '$(IMAGE)' '$(VERSION)'
