@@ -128,6 +128,43 @@ func TestOutageRecallsSentRequests(t *testing.T) {
 	}
 }
 
+func TestOnlyALostQuorumRecallsHeldRequests(t *testing.T) {
+	for name, c := range map[string]struct {
+		requests       int
+		lost, recalled bool
+	}{
+		"many requests":     {64, true, true},
+		"few requests":      {8, true, false},
+		"there is a quorum": {64, false, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			patientBubble(t, func(t *testing.T, r *rig) {
+				m, stop := r.run()
+				defer stop()
+				d := r.attach(m, r.volume())
+				var requests []func() error
+				for range c.requests {
+					request, release := r.f.StartParked(d.Index)
+					requests = append(requests, func() error { release(); return <-request })
+				}
+				r.one.Slow(2 * time.Minute)
+				r.md.Away(false, c.lost)
+				time.Sleep(time.Minute)
+				before := r.f.Expiries()
+				time.Sleep(20 * time.Second)
+				if logged := r.f.Expiries() - before; (logged == 0) != c.recalled {
+					t.Errorf("the kernel has logged %d lines", logged)
+				}
+				r.one.Slow(0)
+				r.md.Away(false, false)
+				for _, request := range requests {
+					testkit.Check(t, request())
+				}
+			})
+		})
+	}
+}
+
 // The held request has the long timer. It must expire before the resize freezes the queue, or it would fail.
 func TestResizeOfASlowDeviceAwaitsAHeldRequest(t *testing.T) {
 	patientBubble(t, func(t *testing.T, r *rig) {

@@ -28,7 +28,13 @@ const (
 	// before the last reply or just after. So a device's server is watched for this long after any
 	// traffic.
 	flushWatch = 15 * time.Second
+
+	// A server without a quorum holds requests for hours, and the driver logs each of them every
+	// second. After this long, the device waits for a new session instead, which is silent.
+	holdLimit = 30 * time.Second
 )
+
+var errHeld = fmt.Errorf("%w: neither the server nor the metadata service has answered for %v", block.ErrUnavailable, holdLimit)
 
 var errUndelivered = fmt.Errorf("%w: the server has acknowledged no byte for %v: check the network and its MTU", block.ErrUnavailable, alive.BrokenAfter)
 
@@ -84,6 +90,7 @@ type route struct {
 	outdated  bool   // that service has named another since
 	opening   bool   // this process has opened the session, and awaits that service's first answer
 	inquiring bool
+	unheard   bool // that service has not answered the last query
 }
 
 // follows reports whether r has the newest session that was seen, and starts observing a new one
@@ -112,7 +119,7 @@ func (m *Manager) observe(r *record) (reason error) {
 			k.activity = activity{}
 		default:
 			k.down, k.recalled = time.Time{}, false // another process may have reconnected it
-			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets, inFlight > 0)
+			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets, inFlight)
 			if a := k.activity; a.drained.After(a.replied) {
 				k.served = a.drained
 			} else {
@@ -131,8 +138,8 @@ func (m *Manager) observe(r *record) (reason error) {
 	return reason
 }
 
-// judge applies the rule to a device. busy means that sysfs shows requests in flight.
-func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, busy bool) (inquire bool, reason error) {
+// judge applies the rule to a device. inFlight is the number of requests that sysfs shows.
+func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, inFlight int) (inquire bool, reason error) {
 	a, now := &k.activity, time.Now()
 	received, err := a.update(sockets, now)
 	if received {
@@ -140,7 +147,7 @@ func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, busy boo
 	} else if a.drained.Equal(now) {
 		m.servers.Drained(server)
 	}
-	if !busy && !a.owed {
+	if inFlight == 0 && !a.owed {
 		if a.replied = now; now.Sub(a.used) >= flushWatch {
 			a.heard = now
 			return false, nil
@@ -156,6 +163,8 @@ func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, busy boo
 		return false, nil
 	case k.route.outdated:
 		return false, alive.ErrReplaced
+	case inFlight > maxLate && unanswered >= holdLimit && now.Sub(a.drained) >= holdLimit && k.route.unheard:
+		return false, errHeld
 	case k.route.inquiring || now.Before(a.inquire):
 		return false, nil
 	}
@@ -184,7 +193,7 @@ func (c *conditions) told(r *record, a Attachment, err error) {
 			return
 		}
 		opening := k.route.opening
-		k.route.inquiring, k.route.opening = false, false
+		k.route.inquiring, k.route.opening, k.route.unheard = false, false, err != nil
 		switch {
 		case r.verdict(a, err) != "": // the reconnect finds out the rest
 			k.route.outdated = true

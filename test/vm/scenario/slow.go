@@ -3,6 +3,7 @@ package scenario
 import (
 	"os"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/test/vm/lab"
@@ -15,6 +16,7 @@ func slowOrDead() []lab.Scenario {
 		{Name: "slow/black-hole", Run: blackHole},
 		{Name: "slow/outage-limit", Run: sentRequestMeetsTheLimit},
 		{Name: "slow/kernel-log", Run: quietKernelLog, Timeout: 5 * time.Minute},
+		{Name: "slow/no-quorum", Run: quietWithoutAQuorum, Timeout: 5 * time.Minute},
 		{Name: "mtu/control-ports", Run: smallControlSegments},
 		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Released: true, CPUs: 2, Timeout: 5 * time.Minute},
 		{Name: "sockets/one-or-two", Run: oneSocketOrTwo, Released: true, CPUs: 2, Long: true, Timeout: 10 * time.Minute},
@@ -83,23 +85,58 @@ func slowRequest(t *lab.T) {
 	t.Check(device.Close(), "closing the device")
 }
 
+func expectQuietKernel(t *lab.T, what string, span time.Duration) {
+	before := len(t.KernelLines("nbd"))
+	t.Pause(span)
+	rate := float64(len(t.KernelLines("nbd"))-before) / span.Seconds()
+	if t.Figure("%s: %.1f kernel log lines a second", what, rate); rate > 10 {
+		t.Errorf("%s: the kernel logs too much", what)
+	}
+}
+
+// quietWithoutAQuorum: the device's server runs, but has lost both other servers.
+func quietWithoutAQuorum(t *lab.T) {
+	t.LoadDriver()
+	servers := t.NewRacks()
+	for _, s := range servers {
+		s.Start()
+	}
+	p := t.Plugin()
+	v := t.Volume(p, p, lab.VolumeSpec{Name: "v", Size: 16 * mib, Block: true, Parameters: map[string]string{"replicas": "3"}})
+	v.Create()
+	v.Publish()
+	awaitCLI(t, servers[0], "volume", "move", v.Name, "--to", servers[0].Node())
+	v.Stage()
+	d := &throttled{t: t, volume: v, path: v.PublishTo("pod")}
+	t.Write(d.path, "allocated")
+	t.Eventually(time.Minute, "all servers vote", func() bool {
+		t.Pause(time.Second)
+		status, _ := servers[0].TryCLI("status", "-o", "json") // a warning fails the command
+		return strings.Contains(status, "; survives")
+	})
+	servers[1].Kill()
+	servers[2].Kill()
+	done, stop := d.flood(128, 4096)
+	t.Eventually(90*time.Second, "the driver takes its requests back", func() bool { return v.Queue("queue/io_timeout") == "2000" })
+	t.Pause(3 * time.Second) // for the timers of the sent requests
+	expectQuietKernel(t, "no quorum", 15*time.Second)
+	before := done.Load()
+	servers[1].Start()
+	servers[2].Start()
+	t.Eventually(time.Minute, "the requests continue", func() bool { return done.Load() > before+256 })
+	stop()
+	t.NoIOErrors()
+}
+
 // quietKernelLog: a full queue logs at most ten lines a second, in an outage and at a rate limit.
 func quietKernelLog(t *lab.T) {
 	s, p := cluster(t, lab.Everywhere()...)
 	d := newThrottled(t, s, p, "v")
-	measure := func(what string, span time.Duration) {
-		before := len(t.KernelLines("nbd"))
-		t.Pause(span)
-		rate := float64(len(t.KernelLines("nbd"))-before) / span.Seconds()
-		if t.Figure("%s: %.1f kernel log lines a second", what, rate); rate > 10 {
-			t.Errorf("%s: the kernel logs too much", what)
-		}
-	}
 	s.Process().Freeze()
 	done, stop := d.flood(128, 4096)
 	awaitTimer(t, d.volume, "2000")
 	t.Pause(3 * time.Second) // for the timers of the sent requests
-	measure("a frozen server", 10*time.Second)
+	expectQuietKernel(t, "a frozen server", 10*time.Second)
 	s.Process().Thaw()
 	t.Eventually(time.Minute, "the requests continue", func() bool { return done.Load() > 128 })
 	stop()
@@ -109,7 +146,7 @@ func quietKernelLog(t *lab.T) {
 	t.Eventually(time.Minute, "a longer timer", func() bool { return d.volume.Queue("queue/io_timeout") == "30000" })
 	queued := done.Load() + 2*128
 	t.Eventually(time.Minute, "the earlier requests have ended", func() bool { return done.Load() > queued })
-	measure("a rate limit", 15*time.Second)
+	expectQuietKernel(t, "a rate limit", 15*time.Second)
 	stop()
 	t.NoIOErrors()
 }
