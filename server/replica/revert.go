@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image"
@@ -26,15 +27,26 @@ func (rep *Replica) discardBeforeSeal(ctx context.Context, by block.Seal) error 
 	if err != nil || img.Generation() >= by.Generation || by.Admitted > 0 && img.Generation() >= by.Admitted {
 		return nil //nolint:nilerr // the seal creates a missing image, and reports an unreadable one
 	}
-	// Without reflink, a new image would store the volume again beside its snapshots. A replica's image
-	// is older than its admission, so the primary resyncs it in place, like a rolled-back disk.
-	if !rep.disk.Reflink() && by.Admitted > 0 && len(by.Allocated) > 0 && img.Size() <= by.Size {
-		return nil
-	}
 	if old, err := rep.store.discarded(ctx, img); err != nil || !old {
 		return err
 	}
-	return rep.store.discard(rep.disk, rep.desc.ID)
+	if rep.disk.Reflink() || !img.Sealed() || by.Admitted == 0 || len(by.Allocated) == 0 || img.Size() > by.Size {
+		return rep.store.discard(rep.disk, rep.desc.ID)
+	}
+	// Without reflink, a new image would store the volume again beside its snapshots. This image is
+	// older than its admission, so the primary resyncs it in place, like a rolled-back disk.
+	return rep.noteSpace(keepOnly(img, by.Allocated))
+}
+
+// keepOnly deletes the other extent groups of a discarded image. A primary would take them for a sign
+// of outdated metadata.
+func keepOnly(img *image.Image, groups []block.GroupIndex) error {
+	gone, _, err := img.Unsettled(groups, img.Generation())
+	if err != nil {
+		return err
+	}
+	gone = slices.DeleteFunc(gone, func(g block.GroupIndex) bool { return slices.Contains(groups, g) })
+	return img.Settle(img.Generation(), nil, gone)
 }
 
 // discardBeforeClone deletes the image that a reverting volume has on this disk, to make way for

@@ -8,9 +8,9 @@ import (
 )
 
 // The absent disk has discarded writes in the snapshot's extent group, and a later group. The volume
-// allocates that group again before, during or after the disk's first attempt to catch up.
+// allocates that group again before, during or after the disk's first attempt to catch up, or never.
 func TestMissedRevert(t *testing.T) {
-	eachSeed(t, 18, func(t *testing.T, seed uint64) {
+	eachSeed(t, 16, func(t *testing.T, seed uint64) {
 		s := start(t, seed, setup{replicas: 3, mixed: true, size: 2 * groupSize})
 		n1 := s.device("n1")
 		snapshot := s.snapshotOfNewData(n1, "snap")
@@ -28,7 +28,7 @@ func TestMissedRevert(t *testing.T) {
 			away.host.server.cutPower,
 		}
 		for step := range 3 {
-			if step == int(seed/2%3) {
+			if step == int(seed/2%4) {
 				s.allocate(n1, block.GroupIndex(1), s.on(0), s.on(1), s.on(2))
 			}
 			if step < len(steps) {

@@ -75,7 +75,7 @@ func (a *assessor) chooseBase(id block.VolumeID) {
 	}
 	var evidence []block.Evidence
 	for _, img := range a.all {
-		if uint64(img.Sealed) >= reverted {
+		if uint64(img.Content) >= reverted {
 			a.usable, a.byDisk[img.Disk], evidence = append(a.usable, img), img, append(evidence, img.Evidence)
 		}
 	}
