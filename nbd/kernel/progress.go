@@ -90,7 +90,7 @@ type route struct {
 	outdated  bool   // that service has named another since
 	opening   bool   // this process has opened the session, and awaits that service's first answer
 	inquiring bool
-	unheard   bool // that service has not answered the last query
+	unheard time.Time // since when that service has failed to answer; zero after an answer
 }
 
 // follows reports whether r has the newest session that was seen, and starts observing a new one
@@ -163,7 +163,7 @@ func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, inFlight
 		return false, nil
 	case k.route.outdated:
 		return false, alive.ErrReplaced
-	case inFlight > maxLate && unanswered >= holdLimit && now.Sub(a.drained) >= holdLimit && k.route.unheard:
+	case inFlight > maxLate && !k.route.unheard.IsZero() && min(unanswered, now.Sub(a.drained), now.Sub(k.route.unheard)) >= holdLimit:
 		return false, errHeld
 	case k.route.inquiring || now.Before(a.inquire):
 		return false, nil
@@ -193,7 +193,12 @@ func (c *conditions) told(r *record, a Attachment, err error) {
 			return
 		}
 		opening := k.route.opening
-		k.route.inquiring, k.route.opening, k.route.unheard = false, false, err != nil
+		k.route.inquiring, k.route.opening = false, false
+		if err == nil {
+			k.route.unheard = time.Time{}
+		} else if k.route.unheard.IsZero() {
+			k.route.unheard = time.Now()
+		}
 		switch {
 		case r.verdict(a, err) != "": // the reconnect finds out the rest
 			k.route.outdated = true
