@@ -34,6 +34,7 @@ type config struct {
 	dir       string
 	diskSize  int64
 	flushTime time.Duration
+	noCache   bool
 	tls       bool
 	checksums string
 
@@ -77,6 +78,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.StringVar(&c.dir, "dir", "", "keep all disks in this `directory`; default: XFS in memory, which requires root")
 	f.Int64Var(&c.diskSize, "disk-size", 0, "let all peers share one XFS per replica, of this many `bytes`, written in advance to memory or to -dir; default: sparse disks")
 	f.DurationVar(&c.flushTime, "flush-time", 0, "let each cache flush of a disk in memory take this `time`, such as 4ms; needs FUSE")
+	f.BoolVar(&c.noCache, "no-write-cache", false, "let the disks in memory report no volatile cache, like drives with power-loss protection")
 	f.BoolVar(&c.tls, "tls", false, "use TCP, and TLS on every connection except those of the peer named plain and of other systems")
 	f.StringVar(&c.checksums, "checksums", "", "compare with a volume without checksums; `cache` is cached, or uncached for a volume ten times what the cache covers")
 	f.StringVar(&c.jobsDir, "fio", "bench/fio", "`directory` of the job files")
@@ -116,8 +118,10 @@ func (c config) validate() error {
 		return errors.New("-disk-size must be at least 512 MiB, and needs root and mkfs.xfs")
 	case c.flushTime < 0, c.flushTime > time.Second:
 		return errors.New("-flush-time must be between 0 and 1s")
-	case c.flushTime > 0 && (c.diskKind() != memoryDisks || c.limits || c.neighbour):
-		return errors.New("-flush-time needs disks in memory: run as root, without -dir, -limits and -neighbour")
+	case c.flushTime > 0 && c.noCache:
+		return errors.New("-no-write-cache contradicts -flush-time, because such a disk gets no flushes")
+	case (c.flushTime > 0 || c.noCache) && (c.diskKind() != memoryDisks || c.limits || c.neighbour):
+		return errors.New("-flush-time and -no-write-cache need disks in memory: run as root, without -dir, -limits and -neighbour")
 	case (c.tls || c.selectsMixed()) && special > 0:
 		return errors.New("-rebuild, -drain, -scrub, -trim, -preallocate, -group, -backup, -limits and -neighbour do not support -tls or the case mixed")
 	case special > 1:
@@ -158,6 +162,7 @@ type Setup struct {
 	TLS       bool   `json:"tls,omitempty"`
 	Delay     string `json:"delay,omitempty"`      // what bench/delay adds to a round trip
 	FlushTime string `json:"flush_time,omitempty"` // the value of -flush-time
+	NoCache   bool   `json:"no_write_cache,omitempty"`
 }
 
 // setups returns the setups that c asks for.
@@ -167,7 +172,7 @@ func (c config) setups() (setups []Setup) {
 		counts = append(counts, 1)
 	}
 	for _, replicas := range counts {
-		s := Setup{Replicas: replicas, IOMode: "direct", Disks: c.diskKind(), Checksums: true, Cache: c.checksums, TLS: c.tls}
+		s := Setup{Replicas: replicas, IOMode: "direct", Disks: c.diskKind(), Checksums: true, Cache: c.checksums, TLS: c.tls, NoCache: c.noCache}
 		if replicas == 1 {
 			s.IOMode, s.Checksums = "buffered", c.checksums != ""
 		}
@@ -207,6 +212,9 @@ func (s Setup) String() string {
 	text := fmt.Sprintf("%s, %s I/O, %s", plural(s.Replicas, "replica"), s.IOMode, s.Disks)
 	if s.FlushTime != "" {
 		text += ", " + s.FlushTime + " flushes"
+	}
+	if s.NoCache {
+		text += ", no volatile cache"
 	}
 	if !s.Checksums {
 		text += ", checksums off"

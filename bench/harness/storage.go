@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
+	"github.com/gabion-storage/gabion/internal/testkit/loopdisk"
 	"github.com/gabion-storage/gabion/internal/testkit/slowdisk"
 )
 
@@ -34,19 +35,21 @@ type storage struct {
 	sharedSize int64
 	shared     []string      // the shared file systems, by replica
 	flushTime  time.Duration // of the disks, but not of dir; needs inMemory
+	noCache    bool          // the devices report no volatile cache
 	mounts     []mount
 }
 
 // mount is a mounted file system.
 type mount struct {
-	path string
-	slow *slowdisk.File // its image, if flushes are slow
+	path         string
+	slow         *slowdisk.File // its image, if flushes are slow
+	restoreCache func() error   // of its device, or nil
 }
 
 // openStorage prepares the storage that c asks for in dir. The caller must close it, also after an
 // error.
 func openStorage(ctx context.Context, c config, dir string) (*storage, error) {
-	s := &storage{dir: dir, inMemory: c.diskKind() == memoryDisks, sharedSize: c.diskSize, flushTime: c.flushTime}
+	s := &storage{dir: dir, inMemory: c.diskKind() == memoryDisks, sharedSize: c.diskSize, flushTime: c.flushTime, noCache: c.noCache}
 	if !s.inMemory {
 		return s, nil
 	}
@@ -74,7 +77,7 @@ func (s *storage) mount(ctx context.Context, path string, size int64, flushTime 
 			return err
 		}
 		// Without direct I/O, the loop device would read its file from the page cache.
-		return peer.Run(ctx, "losetup", "--direct-io=on", peer.FirstLine("findmnt", "--noheadings", "--output=SOURCE", "--mountpoint", path))
+		return peer.Run(ctx, "losetup", "--direct-io=on", deviceOf(path))
 	}
 	// /dev/shm is often limited to half of the memory, so the image gets a tmpfs without a limit.
 	memory, err := os.MkdirTemp("", "gabion-bench-")
@@ -102,8 +105,17 @@ func (s *storage) mountImage(ctx context.Context, file, path string, size int64,
 	if err := peer.Run(context.WithoutCancel(ctx), "mount", "-o", "loop,noatime", file, path); err != nil {
 		return errors.Join(err, m.uncover())
 	}
+	if s.noCache {
+		m.restoreCache, err = loopdisk.WriteThrough(deviceOf(path))
+	} else { // a loop device keeps the setting of its previous user
+		err = os.WriteFile(filepath.Join("/sys/block", filepath.Base(deviceOf(path)), "queue/write_cache"), []byte("write back"), 0)
+	}
 	s.mounts = append(s.mounts, m)
-	return nil
+	return err
+}
+
+func deviceOf(mountPoint string) string {
+	return peer.FirstLine("findmnt", "--noheadings", "--output=SOURCE", "--mountpoint", mountPoint)
 }
 
 func formatImage(ctx context.Context, file string, size int64) error {
@@ -137,7 +149,11 @@ func (s *storage) unmount(path string) error {
 	i := slices.IndexFunc(s.mounts, func(m mount) bool { return m.path == path })
 	m := s.mounts[i]
 	s.mounts = slices.Delete(s.mounts, i, i+1)
-	return errors.Join(peer.Run(context.Background(), "umount", path), m.uncover())
+	var err error
+	if m.restoreCache != nil {
+		err = m.restoreCache()
+	}
+	return errors.Join(err, peer.Run(context.Background(), "umount", path), m.uncover())
 }
 
 func (s *storage) close() (err error) {

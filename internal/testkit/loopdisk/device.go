@@ -32,9 +32,9 @@ func attachLoop(file string, options ...string) (device, error) {
 	return device{path, func() error { return run("losetup", "--detach", path) }}, nil
 }
 
-// writeThrough tells the kernel that a loop device has no volatile cache. The setting would outlive
+// WriteThrough tells the kernel that a loop device has no volatile cache. The setting would outlive
 // the attachment, and keep flushes from the device's next user, so the guard holds the device open.
-func writeThrough(loop string) (restore func() error, err error) {
+func WriteThrough(loop string) (restore func() error, err error) {
 	const setting = ` >"/sys/block/${0##*/}/queue/write_cache"`
 	return guarded(`exec 3<"$0"; echo write through`+setting, `echo write back`+setting, loop)
 }

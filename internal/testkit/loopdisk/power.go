@@ -131,7 +131,7 @@ func (d *Powered) powerOn(image string, cache Cache) (string, error) {
 	if err != nil || cache != NoCache {
 		return loop, err
 	}
-	restore, err := writeThrough(loop)
+	restore, err := WriteThrough(loop)
 	if err == nil {
 		d.before = append(d.before, restore)
 	}
