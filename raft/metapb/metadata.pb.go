@@ -3050,6 +3050,7 @@ type ReportDisksRequest struct {
 	MtuMismatches   map[string]uint32 `protobuf:"bytes,34,rep,name=mtu_mismatches,json=mtuMismatches,proto3" json:"mtu_mismatches,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	SentAt          int64             `protobuf:"varint,40,opt,name=sent_at,json=sentAt,proto3" json:"sent_at,omitempty"`                           // by the server's clock
 	MissingReplicas []*MissingReplica `protobuf:"bytes,41,rep,name=missing_replicas,json=missingReplicas,proto3" json:"missing_replicas,omitempty"` // of its primaries; some, if too many
+	Overloaded      bool              `protobuf:"varint,42,opt,name=overloaded,proto3" json:"overloaded,omitempty"`                                 // the server has lately been short of CPU or bandwidth
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -3257,6 +3258,13 @@ func (x *ReportDisksRequest) GetMissingReplicas() []*MissingReplica {
 		return x.MissingReplicas
 	}
 	return nil
+}
+
+func (x *ReportDisksRequest) GetOverloaded() bool {
+	if x != nil {
+		return x.Overloaded
+	}
+	return false
 }
 
 // A replica that is out, as its primary sees it.
@@ -5365,7 +5373,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
 	"\vextent_size\x18\x02 \x01(\x03R\n" +
-	"extentSize\"\xb3\x0f\n" +
+	"extentSize\"\xd3\x0f\n" +
 	"\x12ReportDisksRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
 	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\x124\n" +
@@ -5397,7 +5405,10 @@ const file_metadata_proto_rawDesc = "" +
 	"\x05waits\x18! \x03(\v2\x0f.gabion.v1.WaitR\x05waits\x12W\n" +
 	"\x0emtu_mismatches\x18\" \x03(\v20.gabion.v1.ReportDisksRequest.MtuMismatchesEntryR\rmtuMismatches\x12\x17\n" +
 	"\asent_at\x18( \x01(\x03R\x06sentAt\x12D\n" +
-	"\x10missing_replicas\x18) \x03(\v2\x19.gabion.v1.MissingReplicaR\x0fmissingReplicas\x1a?\n" +
+	"\x10missing_replicas\x18) \x03(\v2\x19.gabion.v1.MissingReplicaR\x0fmissingReplicas\x12\x1e\n" +
+	"\n" +
+	"overloaded\x18* \x01(\bR\n" +
+	"overloaded\x1a?\n" +
 	"\x11MaxFileSizesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\x1aP\n" +

@@ -17,11 +17,12 @@ import (
 // address, so every handover fails.
 type balancing struct {
 	*world
-	disks    []*metapb.Disk
-	id       string
-	n1       *primary
-	stopping string
-	balancer *leader.Balancer
+	disks      []*metapb.Disk
+	id         string
+	n1         *primary
+	stopping   string
+	overloaded []string
+	balancer   *leader.Balancer
 }
 
 func newBalancing(t *testing.T) *balancing {
@@ -39,7 +40,9 @@ func (b *balancing) after(d time.Duration) (plan []primaries.Handover) {
 		b.clock.pass(time.Second)
 		for i := range b.disks {
 			node := fmt.Sprint("n", i+1)
-			testkit.Must(b.ReportDisks(b.t.Context(), &metapb.ReportDisksRequest{Node: node, Disks: b.disks[i : i+1], Unready: node == b.stopping}))
+			testkit.Must(b.ReportDisks(b.t.Context(), &metapb.ReportDisksRequest{
+				Node: node, Disks: b.disks[i : i+1], Unready: node == b.stopping, Overloaded: slices.Contains(b.overloaded, node),
+			}))
 		}
 		plan = b.balancer.Decide(b.service.store.view(), 1)
 	}
@@ -102,6 +105,27 @@ func TestWhereTheBalancerMovesAPrimary(t *testing.T) {
 				t.Errorf("it goes to %q, want %q", got, c.want)
 			}
 		})
+	}
+}
+
+func TestPrimariesLeaveTheirConsumerOnlyInAShortage(t *testing.T) {
+	t.Parallel()
+	b := newBalancing(t)
+	for i := range 32 {
+		id := b.createReplicated(fmt.Sprint("v", i), 3).Id
+		b.serve(id, "n1", b.disks...).commit(b.disks...)
+		if first := b.attach(fmt.Sprint("v", i), "n1").Endpoints[0].Node; first != "n1" {
+			t.Fatalf("client %d is sent to %s", i, first)
+		}
+	}
+	for _, c := range []struct {
+		overloaded []string
+		handovers  int
+	}{{nil, 0}, {[]string{"n2"}, 0}, {[]string{"n1"}, 17}, {[]string{"n1", "n2", "n3"}, 0}} {
+		b.overloaded = c.overloaded
+		if plan := b.after(2 * stableAfter); len(plan) != c.handovers {
+			t.Errorf("with %v overloaded, %d primaries move, want %d", c.overloaded, len(plan), c.handovers)
+		}
 	}
 }
 

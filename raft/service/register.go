@@ -240,7 +240,7 @@ func (s *nodeAPI) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	s.nodes.Heard(v, in.GetNode(), in.GetDisks())
 	s.corruption.Record(ctx, v, node, in.GetDisks())
 	suspects := s.nodes.Report(v, in)
-	s.serving.SetUnready(node, in.GetUnready())
+	s.serving.Report(node, in)
 	s.traffic.Record(in.GetNode(), in.GetTraffic(), s.clock())
 	s.pacer.Report(v, in, s.clock())
 	if err != nil {

@@ -184,12 +184,14 @@ func (s *Server) heartbeatDetails() func(*metapb.ReportDisksRequest, []replica.R
 	host := newHostChecker(&s.Config, s.disks.store.Reports, s.log)
 	tracker := &conditionTracker{disks: s.disks.store.Reports, volumes: s.manager.Status}
 	traffic := &trafficMeter{table: &s.traffic, sampled: time.Now()}
+	shortage := &shortageMeter{times: ownThreadTimes, saturated: s.dialer.Saturated}
 	return func(in *metapb.ReportDisksRequest, disks []replica.Report) {
 		in.Conditions = slices.Concat(s.control.epochConditions(), s.backupConditions(), s.control.tlsConditions(),
 			s.control.bootstrapFlagConditions(), host.conditions(), s.disks.deviceConditions(), tracker.current())
 		busy := s.manager.BusyDisks()
 		in.BusyDisks, in.Unready = view.All(block.DiskID.String, busy[:min(len(busy), maxBusyDisks)]), s.Readiness() != nil
 		traffic.addTo(in, time.Now())
+		in.Overloaded = shortage.short(time.Now())
 		s.stalls.follow(func(id block.VolumeID) string { return s.machine.View().Grant(id).GetNode() })
 		relayed := s.stalls.sample(s.traffic.Progress(), s.relaysUnlimited, time.Now())
 		volumes := s.manager.Status()

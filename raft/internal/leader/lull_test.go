@@ -98,7 +98,7 @@ func (l *idleLeader) beat() {
 		}
 		l.Nodes.Heard(v, in.Node, in.Disks)
 		l.Nodes.Report(v, proto.CloneOf(in))
-		l.Serving.SetUnready(v.Node(in.Node), in.Unready)
+		l.Serving.Report(v.Node(in.Node), in)
 		in.UsageBase = l.Nodes.Usage.Apply(v, in)
 		for _, c := range in.Contents {
 			c.Used = nil

@@ -113,8 +113,10 @@ func (s *Selector) assess(v *metadata.View, id block.VolumeID, entry string) (li
 			c.Fitness = primaries.OtherRack
 		}
 		c.Distance, c.Load = consumerDistance(v, attachments, n), s.Serving.Load(c.Node, id)
+		c.Overloaded = s.Serving.Health(n).Overloaded
 		list = append(list, c)
 	}
+	primaries.FavourConsumers(list)
 	return list
 }
 

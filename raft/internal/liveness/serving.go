@@ -29,9 +29,10 @@ type Serving struct {
 
 // ServerHealth is what a server process has said about its ability to serve.
 type ServerHealth struct {
-	Process string
-	Unready bool      // it is starting or stopping
-	GaveUp  time.Time // when it last resigned from a volume that it could not serve
+	Process    string
+	Unready    bool      // it is starting or stopping
+	Overloaded bool      // it has lately been short of CPU or bandwidth
+	GaveUp     time.Time // when it last resigned from a volume that it could not serve
 }
 
 // Revision returns a number that rises with every change, except by Recount.
@@ -122,9 +123,9 @@ func (s *Serving) Health(n *metapb.Node) ServerHealth {
 	return ServerHealth{}
 }
 
-// SetUnready records whether a node's registered process is starting or stopping.
-func (s *Serving) SetUnready(n *metapb.Node, unready bool) {
-	s.update(n, func(h *ServerHealth) { h.Unready = unready })
+// Report records the heartbeat of a node's registered process.
+func (s *Serving) Report(n *metapb.Node, in *metapb.ReportDisksRequest) {
+	s.update(n, func(h *ServerHealth) { h.Unready, h.Overloaded = in.GetUnready(), in.GetOverloaded() })
 }
 
 // SetGaveUp records that a node's registered process resigned from a volume.

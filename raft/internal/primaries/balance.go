@@ -25,8 +25,8 @@ type Handover struct {
 
 // Balance returns up to limit handovers, the most useful first.
 //
-// It cannot oscillate. Each handover either leaves an unfit node for a fit one, or reaches the
-// local node, or lowers the sum of all volumes' weighted distances and half the squares of all
+// While the nodes stay as they are, it cannot oscillate. Each handover either leaves an unfit node for a fit one, or reaches a
+// local node from another, or lowers the sum of all volumes' weighted distances and half the squares of all
 // nodes' loads.
 func Balance(volumes []Volume, w Weight, limit int) (plan []Handover) {
 	type proposal struct {
@@ -79,8 +79,10 @@ func (w Weight) worthwhile(h Handover) bool {
 		return false
 	case h.From.Fitness != Fit:
 		return true
-	case h.From.Local || h.To.Local:
+	case h.From.Local != h.To.Local:
 		return h.To.Local
+	case h.To.Overloaded:
+		return false
 	case h.To.Distance < h.From.Distance:
 		return w.gain(h) > 0
 	}
@@ -102,6 +104,8 @@ func (h Handover) Why() string {
 		return "the previous primary is cordoned or being drained"
 	case h.To.Distance < h.From.Distance:
 		return "it is nearer to the volume's consumer"
+	case h.From.Distance == SameNode && !h.From.Local:
+		return "the consumer's server is short of CPU or bandwidth"
 	}
 	return "the previous primary served more than its share of volumes"
 }

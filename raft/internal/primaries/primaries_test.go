@@ -13,8 +13,10 @@ import (
 type model struct {
 	nodes   int
 	fitness map[int]Fitness
+	busy    map[int]bool // overloaded
 	volumes []modelVolume
 	local   bool // the volumes have `locality: consumer`
+	shared  bool // their entries have consumers too
 }
 
 type modelVolume struct {
@@ -36,14 +38,19 @@ func (m *model) survey() (list []Volume) {
 	loads := m.loads()
 	for i, v := range m.volumes {
 		out := Volume{ID: block.VolumeID{UUID: block.UUID{byte(i >> 8), byte(i)}}}
+		var all []Candidate
 		for _, n := range v.replicas {
-			c := Candidate{Node: strconv.Itoa(n), Fitness: m.fitness[n], Distance: Far, Load: loads[n], Entry: n == v.entry}
-			if n == v.consumer {
+			c := Candidate{Node: strconv.Itoa(n), Fitness: m.fitness[n], Distance: Far, Load: loads[n], Entry: n == v.entry, Overloaded: m.busy[n]}
+			if n == v.consumer || m.shared && n == v.entry {
 				c.Distance, c.Local = SameNode, m.local
 			} else if n%3 == v.consumer%3 {
 				c.Distance = SameRack
 			}
-			if n == v.primary {
+			all = append(all, c)
+		}
+		FavourConsumers(all)
+		for _, c := range all {
+			if c.Node == strconv.Itoa(v.primary) {
 				c.Load--
 				out.Primary = c
 			} else {
@@ -88,7 +95,7 @@ func TestBalance(t *testing.T) {
 		"a small imbalance":          {served(3, 0, nowhere), nil, []int{3, 0, 0}, 0},
 		"the consumer's node":        {served(1, 0, 2), nil, []int{0, 0, 1}, 1},
 		"the consumer's rack":        {served(1, 0, 4), nil, []int{0, 1, 0}, 1},
-		"all consumers on one node":  {served(60, 0, 0), nil, []int{24, 18, 18}, 36},
+		"all consumers on one node":  {served(60, 0, 0), nil, []int{60, 0, 0}, 0},
 		"balanced, but all far away": {slices.Concat(served(5, 0, 1), served(5, 1, 2), served(5, 2, 0)), nil, []int{5, 5, 5}, 15},
 		"an unsafe consumer":         {served(1, 0, 2), map[int]Fitness{2: Unsafe}, []int{1, 0, 0}, 0},
 		"a cordoned primary":         {served(2, 0, 0), map[int]Fitness{0: Retiring}, []int{0, 1, 1}, 2},
@@ -102,13 +109,24 @@ func TestBalance(t *testing.T) {
 }
 
 func TestLocalityOutweighsLoadButNotFitness(t *testing.T) {
-	m := &model{nodes: 3, volumes: slices.Concat(served(30, 0, 0), served(30, 1, 0)), local: true}
+	m := &model{nodes: 3, volumes: slices.Concat(served(30, 0, 0), served(30, 1, 0)), local: true, busy: map[int]bool{0: true}}
 	if n := m.converge(t); n != 30 || m.loads()[0] != 60 {
 		t.Errorf("%v after %d handovers", m.loads(), n)
 	}
 	m.fitness = map[int]Fitness{0: Retiring}
 	if n := m.converge(t); m.loads()[0] != 0 {
 		t.Errorf("with a cordon, %v after %d handovers", m.loads(), n)
+	}
+}
+
+func TestOverloadedConsumerGivesOnlyToNodesWithRoom(t *testing.T) {
+	m := &model{nodes: 3, volumes: served(60, 0, 0), busy: map[int]bool{0: true, 1: true}, fitness: map[int]Fitness{2: Retiring}}
+	if n := m.converge(t); n != 0 {
+		t.Errorf("without a node that has room, %v after %d handovers", m.loads(), n)
+	}
+	m.fitness = nil
+	if n := m.converge(t); !slices.Equal(m.loads(), []int{33, 0, 27}) {
+		t.Errorf("%v after %d handovers", m.loads(), n)
 	}
 }
 
@@ -126,7 +144,7 @@ func TestDirectClientsMoveLast(t *testing.T) {
 func TestNeverOscillates(t *testing.T) {
 	for seed := range uint64(200) {
 		r := rand.New(rand.NewPCG(seed, 0))
-		m := &model{nodes: 3 + r.IntN(10), fitness: map[int]Fitness{r.IntN(20): Retiring}}
+		m := &model{nodes: 3 + r.IntN(10), fitness: map[int]Fitness{r.IntN(20): Retiring}, busy: map[int]bool{r.IntN(4): true, r.IntN(20): true}, shared: seed%4 == 0}
 		consumers := 1 + r.IntN(m.nodes+3)
 		for range 1 + r.IntN(400) {
 			replicas := r.Perm(m.nodes)[:1+r.IntN(3)]

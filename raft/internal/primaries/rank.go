@@ -37,12 +37,21 @@ const (
 
 // Candidate is a node that might serve a volume.
 type Candidate struct {
-	Node     string
-	Fitness  Fitness
-	Distance Distance
-	Load     int  // the attached volumes that it serves, without this one
-	Entry    bool // a client of the volume is connected to it
-	Local    bool // it is the consumer of a volume with `locality: consumer`, which outweighs load
+	Node       string
+	Fitness    Fitness
+	Distance   Distance
+	Load       int  // the attached volumes that it serves, without this one
+	Entry      bool // a client of the volume is connected to it
+	Local      bool // it has a consumer, and should serve the volume whatever its Load
+	Overloaded bool // its server is short of CPU or bandwidth
+}
+
+// FavourConsumers makes the consumers' nodes Local, except overloaded ones that another node can relieve.
+func FavourConsumers(list []Candidate) {
+	relief := slices.ContainsFunc(list, func(c Candidate) bool { return c.Fitness == Fit && !c.Overloaded })
+	for i, c := range list {
+		list[i].Local = c.Local || c.Distance == SameNode && !(c.Overloaded && relief)
+	}
 }
 
 // Weight is the difference in load that one step of Distance makes up for.

@@ -130,3 +130,15 @@ func (p *path) full(moved bool) bool {
 	}
 	return time.Since(p.movedAt) < maxSilence
 }
+
+// Saturated reports whether the paths to several servers are full, so that this server's own network is
+// the likely bottleneck.
+func (d *Dialer) Saturated() bool {
+	full := 0
+	for _, p := range d.peers.Range {
+		if p.(*peer).path.full(false) {
+			full++
+		}
+	}
+	return full > 1
+}
