@@ -341,7 +341,7 @@ func (c *conn) enter(n int, gather bool) error {
 	}
 	c.inflight += n
 	c.reader.countShallow(c.inflight)
-	c.gathering = gather
+	c.gathering, c.inLoop = gather, false
 	return nil
 }
 

@@ -189,10 +189,14 @@ func (f *fake) Execute(t block.Transfer) (bool, error) {
 
 func (f *fake) TrySync(g block.Generation) bool { return f.clean && g == 7 }
 
-func (f *fake) Submit(wait bool) {
+func (f *fake) Submit(by block.Submitter) {
 	posted := f.posted
 	f.posted = nil
-	f.rig.note("Submit %t", wait)
+	if by.Round != nil {
+		f.rig.note("Submit in a round")
+	} else {
+		f.rig.note("Submit %t", by.MayWait)
+	}
 	complete := func() {
 		time.Sleep(f.transfer)
 		for _, c := range posted {
@@ -200,7 +204,7 @@ func (f *fake) Submit(wait bool) {
 			c.Settle()
 		}
 	}
-	if wait {
+	if by.MayWait {
 		complete()
 	} else {
 		time.AfterFunc(time.Nanosecond, complete)

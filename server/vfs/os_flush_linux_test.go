@@ -33,7 +33,7 @@ func commitAll(t *testing.T, files []*osFile) outcome {
 		}
 	}
 	for _, f := range files {
-		f.Submit(false)
+		f.Submit(block.Submitter{})
 	}
 	return done
 }

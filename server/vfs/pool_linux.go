@@ -3,6 +3,8 @@ package vfs
 import (
 	"slices"
 	"sync"
+
+	"github.com/gabion-storage/gabion/internal/loop"
 )
 
 // maxPooled is the most data of one file that shares an io_submit with other files, in bytes.
@@ -12,8 +14,9 @@ const maxPooled = 256 << 10
 // delays only the files in it: later ones get another goroutine. The ring's mu guards the pool.
 type pool struct {
 	ring    *ring
-	run     func()   // submit, stored so that starting a goroutine does not allocate
-	waiting []*queue // a goroutine is about to take them
+	run     func()     // submit, stored so that starting a goroutine does not allocate
+	waiting []*queue   // a goroutine or a loop is about to take them
+	results *collector // of those
 }
 
 // pooled is the content of one system call.
@@ -27,11 +30,18 @@ var pooledCalls = sync.Pool{New: func() any { return new(pooled) }}
 func (p *pool) init(r *ring) { p.ring, p.run = r, p.submit }
 
 // join takes over the submission of a queue, unless its operations could delay those of other files.
-func (p *pool) join(q *queue) bool {
+// in is nil outside a loop.
+func (p *pool) join(q *queue, in *loop.Round) bool {
 	if q.bytes > maxPooled || !q.locks.TryLock() {
 		return false
 	}
-	if p.waiting = append(p.waiting, q); len(p.waiting) == 1 {
+	switch p.waiting = append(p.waiting, q); {
+	case len(p.waiting) > 1:
+	case in != nil:
+		p.results = p.ring.collectorIn(in.Loop)
+		in.Call(&p.ring.inLoops, p.run)
+	default:
+		p.results = &p.ring.own
 		go p.run()
 	}
 	return true
@@ -56,12 +66,15 @@ func (p *pool) submit() {
 		call.list = append(call.list, q.posted...)
 		q.posted, q.bytes = q.posted[:0], 0
 	}
+	for _, cb := range call.list {
+		cb.resfd = uint32(p.results.fd)
+	}
 	r.mu.Unlock()
 	r.submit(call.list)
 	r.mu.Lock()
 	for _, q := range call.queues {
 		q.locks.Unlock()
-		if q.submitting = len(q.posted) > 0; q.submitting && !p.join(q) {
+		if q.submitting = len(q.posted) > 0; q.submitting && !p.join(q, nil) {
 			go q.run()
 		}
 	}

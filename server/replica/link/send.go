@@ -41,8 +41,8 @@ func (c *Client) takeRole() bool {
 	return true
 }
 
-// Submit implements round.Queue: it sends the queued requests without blocking.
-func (c *Client) Submit(bool) {
+// Send implements loop.Sender.
+func (c *Client) Send() {
 	c.mu.Lock()
 	c.sendInline()
 }

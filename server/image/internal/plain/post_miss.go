@@ -4,6 +4,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
 )
@@ -41,7 +42,7 @@ func (p *posted) join() {
 	default:
 		i := p.op.image
 		i.waiting.put(p, (*posted).conclude)
-		i.waiting.start(i.Disk, pageWaiters, false)
+		i.waiting.start(i.Disk, pageWaiters, block.Submitter{})
 	}
 }
 
@@ -73,9 +74,9 @@ func (q *stepQueue) put(p *posted, step func(*posted)) {
 	q.tail = p
 }
 
-// start adds a worker if there is work and fewer than limit run. If wait is set, the caller is that
+// start adds a worker if there is work and fewer than limit run. If possible, the caller is that
 // worker.
-func (q *stepQueue) start(d *device.Device, limit int, wait bool) {
+func (q *stepQueue) start(d *device.Device, limit int, by block.Submitter) {
 	q.mu.Lock()
 	if q.head == nil || q.workers == limit {
 		q.mu.Unlock()
@@ -86,9 +87,12 @@ func (q *stepQueue) start(d *device.Device, limit int, wait bool) {
 		q.run = q.work
 	}
 	q.mu.Unlock()
-	if wait {
+	switch {
+	case by.MayWait:
 		q.work()
-	} else {
+	case by.Round != nil:
+		by.Round.Call(&d.InLoops, q.run)
+	default:
 		d.Spawn(q.run)
 	}
 }
