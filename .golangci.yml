@@ -135,7 +135,7 @@ linters:
         block:
           files: ["${base-path}/internal/block/*.go", "${base-path}/internal/buffer/*.go"]
           list-mode: strict
-          allow: [$gostd, github.com/gabion-storage/gabion/internal/loop]
+          allow: [$gostd, github.com/gabion-storage/gabion/internal/round]
         # The data plane does not import the control plane.
         vfs:
           files: ["${base-path}/server/vfs/**", "!$test"]

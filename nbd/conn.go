@@ -16,7 +16,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/buffer"
-	"github.com/gabion-storage/gabion/internal/loop"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
@@ -93,7 +92,6 @@ type conn struct {
 	ended     chan struct{}
 	dead      bool         // no further replies are sent
 	gathering bool         // in Submit, or reader.unsent: the reader will send new replies
-	inLoop    bool         // a loop has submitted the last batch
 	sending   bool         // a goroutine has the sender role
 	inflight  int          // requests not recycled
 	dev       block.Device // nil if none is open
@@ -153,7 +151,7 @@ func (c *conn) serve() {
 		c.over()
 	default:
 		c.relink()
-		c.member.key = loop.KeyOf(c.volume)
+		c.member.hash = hashOf(c.volume)
 		c.plain.Store(c.waitsThroughStalls())
 		c.reader.age.fresh(c.srv.now())
 		c.srv.running.Go(c.write)
@@ -401,8 +399,9 @@ func (c *conn) complete(r *request) {
 	// A longer reply would delay the completing goroutine.
 	short := r.Op != block.OpRead || r.Length <= maxSmall
 	c.queue(r)
-	if short && (c.inflight == 1 || c.inLoop) && !c.gathering {
-		// Few replies could share the write, so sending this one is faster than waking the writer.
+	if short && c.inflight == 1 && !c.gathering {
+		// This is the client's only request, and sending the reply is faster than waking the
+		// writer.
 		c.trySend(c.srv.now())
 	} else {
 		c.wakeWriter()

@@ -6,11 +6,10 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/budget"
-	"github.com/gabion-storage/gabion/internal/loop"
 )
 
 // SetClock replaces the monotonic clock of requests before the server serves.
-func (s *Server) SetClock(now func() time.Duration) { s.now, s.cfg.Loops.Clock = now, now }
+func (s *Server) SetClock(now func() time.Duration) { s.now = now }
 
 // Resting reports whether no connection holds a request.
 func (s *Server) Resting() bool {
@@ -50,21 +49,28 @@ func (s *Server) Waiting() int { return s.cfg.Budget.Usage(budget.Direct, budget
 // Members returns the number of connections that a loop reads.
 func (s *Server) Members() (n int) {
 	for _, c := range s.snapshot() {
-		if c.member.seat.Lent() {
+		c.member.mu.Lock()
+		if c.member.poller != nil {
 			n++
 		}
+		c.member.mu.Unlock()
 	}
 	return n
 }
 
 // SetCores simulates a number of cores while no connection has joined a loop.
-func (s *Server) SetCores(n int) {
-	s.cfg.Loops = loop.NewSet(n)
-	s.SetClock(s.now)
-}
+func (s *Server) SetCores(n int) { s.loops = newLoopSet(n) }
 
-// Loops returns the server's loops.
-func (s *Server) Loops() *loop.Set { return s.cfg.Loops }
+// Loops returns the number of loops in use.
+func (s *Server) Loops() int { return int(s.loops.used.Load()) }
+
+// UseLoops changes the number of loops in use, as the load would.
+func (s *Server) UseLoops(n int) { s.loops.used.Store(int32(n)) }
+
+// LoopOf returns the number of a volume's loop, if n are in use.
+func (s *Server) LoopOf(volume string, n int) int {
+	return s.loops.pick(hashOf(volume), int32(n)).number
+}
 
 // The thresholds of the loops.
 const CrowdSize, CrowdTime, JoinAfter = crowdSize, crowdTime, joinAfter

@@ -6,8 +6,6 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/gabion-storage/gabion/internal/epoll"
 )
 
 // link is a connection's socket in the transmission phase, removed from the runtime's poller.
@@ -36,14 +34,14 @@ func newLink(raw syscall.RawConn) (l *link, err error) {
 }
 
 // SetReadDeadline interrupts waits on the in gate at t. Zero means no deadline.
-func (l *link) SetReadDeadline(t time.Time) error { return l.in.File.SetReadDeadline(t) }
+func (l *link) SetReadDeadline(t time.Time) error { return l.in.file.SetReadDeadline(t) }
 
 // SetWriteDeadline interrupts waits on the out gate at t. Zero means no deadline.
-func (l *link) SetWriteDeadline(t time.Time) error { return l.out.File.SetReadDeadline(t) }
+func (l *link) SetWriteDeadline(t time.Time) error { return l.out.file.SetReadDeadline(t) }
 
 // Close closes the socket, which must not be in use.
 func (l *link) Close() error {
-	err := errors.Join(l.in.Close(), l.out.Close())
+	err := errors.Join(l.in.close(), l.out.close())
 	if l.fd >= 0 {
 		err = errors.Join(err, unix.Close(l.fd))
 	}
@@ -52,7 +50,7 @@ func (l *link) Close() error {
 
 // gate is an epoll instance for one socket, which is in it while the gate is open.
 type gate struct {
-	epoll.Set
+	epoll
 	socket int
 	events uint32
 	isOpen bool
@@ -66,14 +64,14 @@ type gate struct {
 // build makes a gate that waits for events of a socket.
 func (g *gate) build(socket int, events uint32) error {
 	g.socket, g.events, g.attempt = socket, events, g.attempts
-	return g.Open()
+	return g.open()
 }
 
 // pass calls try until it returns true or the deadline expires. Between calls it waits for the
 // socket to be ready; an already ready socket causes no wait.
 func (g *gate) pass(try func(fd uintptr) bool) error {
 	g.try, g.err = try, nil
-	if err := g.Wait(g.attempt); err != nil {
+	if err := g.raw.Read(g.attempt); err != nil {
 		return err
 	}
 	return g.err
@@ -93,6 +91,6 @@ func (g *gate) attempts(uintptr) bool {
 // set opens or closes the gate. It adds and removes the socket because EPOLL_CTL_MOD could leave a
 // stale event in the instance, which would suppress the next notification.
 func (g *gate) set(op int) {
-	g.err = g.Control(op, g.socket, g.events, 0)
+	g.err = g.control(op, g.socket, g.events)
 	g.isOpen = op == unix.EPOLL_CTL_ADD
 }

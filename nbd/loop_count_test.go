@@ -11,19 +11,19 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
-const manyCores, manyLoops = 17, 16
+const manyCores, manyLoops = 64, 16
 
 // manyVolumes is a crowded server with manyCores, on which every name opens the same Memory.
 type manyVolumes struct {
 	*crowd
 	cost   atomic.Int64 // by which each batch in a loop advances the clock
-	loopOf sync.Map     // by volume: the loop that submitted its latest batch
+	loopOf sync.Map     // by volume: the number of the loop that submitted its latest batch
 }
 
 type anyName struct {
@@ -47,7 +47,7 @@ type namedDevice struct {
 
 func (d *namedDevice) ForLoops() block.LoopDevice { return d }
 
-func (d *namedDevice) SubmitIn(in *loop.Round, batch []*block.Request) {
+func (d *namedDevice) SubmitIn(in *round.Round, batch []*block.Request) {
 	d.m.loopOf.Store(d.name, in.Loop)
 	d.m.now.Add(d.m.cost.Load())
 	d.crowdDevice.SubmitIn(in, batch)
@@ -71,9 +71,9 @@ func serveMany(t *testing.T, resends bool) *manyVolumes {
 func volumeID(i int) string { return fmt.Sprintf("00000000-0000-4000-8000-%012d", i) }
 
 // volumeOn returns a volume that belongs to the given loop if n are in use.
-func (m *manyVolumes) volumeOn(number, n int) string {
+func (m *manyVolumes) volumeOn(loop, n int) string {
 	for i := 0; ; i++ {
-		if name := volumeID(i); loop.KeyOf(name).Among(n) == number {
+		if name := volumeID(i); m.LoopOf(name, n) == loop {
 			return name
 		}
 	}
@@ -83,15 +83,15 @@ func (m *manyVolumes) open(t *testing.T, volume string) *peer {
 	return enter(t, "unix", m.unix, volume, false)
 }
 
-// reach sends requests until the volume's loop submits one.
-func (m *manyVolumes) reach(p *peer, volume string) {
+// reach sends requests until the given loop submits one.
+func (m *manyVolumes) reach(p *peer, volume string, loop int) {
 	p.t.Helper()
 	m.loopOf.Delete(volume)
 	for range 10000 {
 		p.flush()
 		if got, ok := m.loopOf.Load(volume); ok {
-			if got != m.Loops().For(loop.KeyOf(volume)) {
-				p.t.Fatalf("another loop submits for %s", volume)
+			if got != loop {
+				p.t.Fatalf("loop %d submits for %s, want loop %d", got, volume, loop)
 			}
 			return
 		}
@@ -101,13 +101,13 @@ func (m *manyVolumes) reach(p *peer, volume string) {
 
 func TestCrowdIsJudgedForTheWholeServer(t *testing.T) {
 	m := serveMany(t, false)
-	m.Loops().Use(manyLoops)
-	for number := range manyLoops {
-		volume := m.volumeOn(number, manyLoops)
+	m.UseLoops(manyLoops)
+	for loop := range manyLoops {
+		volume := m.volumeOn(loop, manyLoops)
 		for range 2 { // the connections of a volume share its loop
 			p := m.open(t, volume)
 			t.Cleanup(p.close)
-			m.reach(p, volume)
+			m.reach(p, volume, loop)
 		}
 	}
 }
@@ -129,8 +129,8 @@ func TestManyCoresShareARound(t *testing.T) {
 		p.expectErrnos(1, 0)
 	}
 	// The pause may precede the request that betweenRounds sends, which then needs a second round.
-	if rounds, requests = m.rounds.Load()-rounds, m.requests.Load()-requests; rounds > 2 || requests < 64 || m.Loops().Used() != 1 {
-		t.Errorf("%d requests took %d rounds of %d loops", requests, rounds, m.Loops().Used())
+	if rounds, requests = m.rounds.Load()-rounds, m.requests.Load()-requests; rounds > 2 || requests < 64 || m.Loops() != 1 {
+		t.Errorf("%d requests took %d rounds of %d loops", requests, rounds, m.Loops())
 	}
 }
 
@@ -139,22 +139,22 @@ func TestLoopsGrowUnderLoadAndShrinkAfterwards(t *testing.T) {
 	volume := m.volumeOn(1, 2)
 	p := m.join(m.open(t, volume))
 	m.cost.Store(int64(10 * time.Millisecond)) // time passes only in rounds
-	testkit.Eventually(t, 20*time.Second, "a second loop", func() bool { p.flush(); return m.Loops().Used() == 2 })
+	testkit.Eventually(t, 20*time.Second, "a second loop", func() bool { p.flush(); return m.Loops() == 2 })
 	m.cost.Store(0)
-	m.reach(p, volume)
+	m.reach(p, volume, 1)
 
 	p.close() // the last member waits for its loop, so the next minute passes outside of a round
 	testkit.Eventually(t, 20*time.Second, "no member", func() bool { return m.Stats().Connections == nbd.CrowdSize })
 	m.now.Add(int64(time.Minute))
 	p = m.join(m.open(t, volume))
-	testkit.Eventually(t, 20*time.Second, "one loop", func() bool { return m.Loops().Used() == 1 })
-	m.reach(p, volume)
+	testkit.Eventually(t, 20*time.Second, "one loop", func() bool { return m.Loops() == 1 })
+	m.reach(p, volume, 0)
 }
 
 func TestOnlyMembersOfAMovedVolumeLeave(t *testing.T) {
 	m := serveMany(t, false)
 	stays, moves := m.join(m.open(t, m.volumeOn(0, 2))), m.join(m.open(t, m.volumeOn(1, 2)))
-	m.Loops().Use(2)
+	m.UseLoops(2)
 	stays.flush()
 	if moves.flush(); m.Members() != 1 {
 		t.Errorf("%d members, want 1", m.Members())
@@ -170,7 +170,7 @@ func TestMovingMembersLoseNoRequest(t *testing.T) {
 		peers[i] = m.join(m.open(t, volumes[i]))
 	}
 	for turn, n := range []int{2, 3, manyLoops, 5, 1} {
-		m.Loops().Use(n)
+		m.UseLoops(n)
 		value := byte(2 + 3*turn)
 		for i, p := range peers {
 			at := uint64(i) * 3 * 4096
@@ -184,7 +184,7 @@ func TestMovingMembersLoseNoRequest(t *testing.T) {
 			if !bytes.Equal(p.replyTo(3*4096).data, slices.Concat(block4k(value), block4k(value+1), block4k(value+2))) {
 				t.Fatalf("with %d loops, a read of %s differs from the writes", n, volumes[i])
 			}
-			m.reach(p, volumes[i])
+			m.reach(p, volumes[i], m.LoopOf(volumes[i], n))
 		}
 	}
 }
@@ -194,7 +194,7 @@ func TestMovingMemberKeepsTheHoldUpRule(t *testing.T) {
 	p := m.join(m.open(t, m.volumeOn(1, 2)))
 	m.betweenRounds(m.member(t), func() {
 		p.write(1, 0, block4k(5))
-		m.Loops().Use(2)
+		m.UseLoops(2)
 		m.now.Add(int64(1100 * time.Millisecond))
 	})
 	if p.closed(); content(m.volume, 0) != 0 {

@@ -3,6 +3,7 @@ package nbd
 import (
 	"errors"
 	"io"
+	"sync"
 	"time"
 
 	"github.com/pojntfx/go-nbd/pkg/protocol"
@@ -11,11 +12,11 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/buffer"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
-// This file is a connection's side of an event loop. See "Event loops" in DESIGN.md.
+// This file is a connection's side of an event loop. See LOOPS.md.
 
 const (
 	// maxShallow is the most requests in flight of a connection that a loop reads. A deeper queue
@@ -34,9 +35,14 @@ const (
 
 // membership lends a connection's reader role to a loop, while the reader goroutine sleeps.
 type membership struct {
-	key    loop.Key // of the volume; set before the transmission phase
-	seat   loop.Seat
-	inPart bool // the seat ends after partTime; owned by the reader role
+	hash uint64 // of the volume; set before the transmission phase
+
+	mu     sync.Mutex  // the poller holds it during the connection's turn
+	poller *poller     // nil unless the role is lent
+	wake   *time.Timer // wakes the reader goroutine
+	among  int32       // the number of loops in use when the poller's loop was last selected
+	inPart bool        // wake is set to partTime
+	leaves bool        // the input of this turn needs the reader goroutine
 }
 
 // countShallow counts a batch that is about to be submitted towards joinAfter.
@@ -70,15 +76,53 @@ func (c *conn) loopDevice() block.LoopDevice {
 // the resources, it returns at once.
 func (c *conn) sleepInLoop() {
 	m := &c.member
-	c.reader.shallow, m.inPart = 0, false
-	m.seat.Lend(c.srv.cfg.Loops.For(m.key), rawSocket(c.link.fd), c, c.ended)
+	c.reader.shallow = 0
+	among := c.srv.loops.used.Load()
+	l := c.srv.loops.pick(m.hash, among)
+	p, err := l.join(c)
+	if err != nil {
+		return
+	}
+	defer l.leave(c)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if p.epoll.control(unix.EPOLL_CTL_ADD, c.link.fd, unix.EPOLLIN) != nil {
+		return
+	}
+	m.poller, m.among, m.inPart, m.wake = p, among, false, time.NewTimer(time.Hour)
+	m.wake.Stop()
+	m.mu.Unlock()
+	select {
+	case <-m.wake.C:
+	case <-c.ended:
+	}
+	m.mu.Lock()
+	c.endMembership()
 }
 
-// readTurn reads the socket once, and parses the requests that need no waiting. The input has arrived
-// after since. readTurn returns false if the input needs the reader goroutine.
-func (c *conn) readTurn(since time.Duration) bool {
-	rd := &c.reader
-	rd.readAt = c.srv.now()
+// endMembership returns the reader role to the reader goroutine. Called with member.mu held.
+func (c *conn) endMembership() {
+	if m := &c.member; m.poller != nil {
+		_ = m.poller.epoll.control(unix.EPOLL_CTL_DEL, c.link.fd, 0) // both descriptors are open
+		m.poller = nil
+		m.wake.Reset(0)
+	}
+}
+
+// beginTurn takes the reader role until endTurn, unless the connection has left.
+func (c *conn) beginTurn(p *poller) bool {
+	c.member.mu.Lock()
+	if c.member.poller != p {
+		c.member.mu.Unlock()
+		return false
+	}
+	return true
+}
+
+// readTurn reads the socket once, and parses the requests that need no waiting. The input has
+// arrived after since.
+func (c *conn) readTurn(since, now time.Duration) {
+	rd, m := &c.reader, &c.member
 	if rd.in == nil {
 		rd.in = c.srv.pools.Get(chunkSize)
 	}
@@ -92,12 +136,12 @@ func (c *conn) readTurn(since time.Duration) bool {
 	default:
 		rd.w += n
 	}
+	rd.readAt = now
 	rd.age.fresh(since)
-	shallow := rd.err == nil && rd.w < maxTurn && !c.tlsEnded() && c.parseShallow()
+	m.leaves = rd.err != nil || rd.w >= maxTurn || c.tlsEnded() || !c.parseShallow()
 	if rd.compact(); rd.w == 0 { // the next connection gets the same buffer, which is in the CPU's cache
 		c.releaseReadBuffer()
 	}
-	return shallow
 }
 
 // parseShallow adds the complete requests in the read buffer to the batch. It returns false if it
@@ -133,11 +177,12 @@ func (c *conn) parseShallow() bool {
 	return true
 }
 
-// Turn implements loop.Member: it submits the new requests, or leaves them to the reader goroutine.
-func (c *conn) Turn(in *loop.Round) bool {
+// endTurn submits what readTurn has parsed, or leaves it to the reader goroutine. stalled says that
+// the process may have been suspended.
+func (c *conn) endTurn(in *round.Round, stalled bool) {
 	rd, m := &c.reader, &c.member
-	shallow := c.readTurn(in.Since)
-	if c.lostToStall() {
+	defer m.mu.Unlock()
+	if stalled && c.lostToStall() {
 		c.abort(errStalled)
 	}
 	late := c.srv.now()-rd.age.since > holdUpLimit
@@ -145,21 +190,32 @@ func (c *conn) Turn(in *loop.Round) bool {
 		c.abort(errHeldUp)
 	}
 	inPart, progress := rd.w > 0 || c.heldByTLS() > 0, len(rd.batch) > 0
-	if late || !shallow || !c.srv.crowd.present(rd.readAt) || c.srv.cfg.Loops.For(m.key) != in.Loop || !c.submitIn(in, inPart) {
-		return false
+	if late || m.leaves || !c.srv.crowd.present(rd.readAt) || c.changesLoop() || !c.submitIn(in, inPart) {
+		c.endMembership()
+		return
 	}
 	switch {
 	case inPart && (progress || !m.inPart):
-		m.seat.EndAfter(partTime)
+		m.wake.Reset(partTime)
 	case !inPart && m.inPart:
-		m.seat.Stay()
+		m.wake.Stop()
 	}
 	m.inPart = inPart
-	return true
+}
+
+// changesLoop reports whether the member's volume now belongs to another loop. Called with
+// member.mu held.
+func (c *conn) changesLoop() bool {
+	m, among := &c.member, c.srv.loops.used.Load()
+	if among == m.among {
+		return false
+	}
+	m.among = among
+	return c.srv.loops.pick(m.hash, among) != m.poller.loop
 }
 
 // submitIn passes the batch to the Device. If it returns false, it has done nothing.
-func (c *conn) submitIn(in *loop.Round, inPart bool) bool {
+func (c *conn) submitIn(in *round.Round, inPart bool) bool {
 	rd := &c.reader
 	c.mu.Lock()
 	dev := c.loopDevice()
@@ -168,7 +224,7 @@ func (c *conn) submitIn(in *loop.Round, inPart bool) bool {
 		c.mu.Unlock()
 		return false
 	}
-	c.idle, c.inLoop = !inPart, true
+	c.idle = !inPart
 	c.inflight += len(rd.batch)
 	device := c.lend(rd.batch)
 	c.mu.Unlock()

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 	"github.com/gabion-storage/gabion/nbd"
@@ -37,7 +37,7 @@ type crowdDevice struct {
 
 func (d *crowdDevice) ForLoops() block.LoopDevice { return d }
 
-func (d *crowdDevice) SubmitIn(in *loop.Round, batch []*block.Request) {
+func (d *crowdDevice) SubmitIn(in *round.Round, batch []*block.Request) {
 	d.c.requests.Add(int64(len(batch)))
 	if !d.c.started.Swap(true) {
 		d.c.rounds.Add(1)
@@ -46,8 +46,8 @@ func (d *crowdDevice) SubmitIn(in *loop.Round, batch []*block.Request) {
 	d.Submit(batch)
 }
 
-// Send implements loop.Sender.
-func (c *crowd) Send() {
+// Submit implements round.Queue.
+func (c *crowd) Submit(bool) {
 	c.started.Store(false)
 	if pause := c.pause.Swap(nil); pause != nil {
 		(*pause)()

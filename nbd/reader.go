@@ -341,7 +341,7 @@ func (c *conn) enter(n int, gather bool) error {
 	}
 	c.inflight += n
 	c.reader.countShallow(c.inflight)
-	c.gathering, c.inLoop = gather, false
+	c.gathering = gather
 	return nil
 }
 

@@ -22,7 +22,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/buffer"
 	"github.com/gabion-storage/gabion/internal/clock"
 	"github.com/gabion-storage/gabion/internal/fault"
-	"github.com/gabion-storage/gabion/internal/loop"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/nbd/internal/relaywire"
@@ -64,8 +63,6 @@ type Config struct {
 	// Budget limits the bytes in flight on all connections. The Server may share it with the rest of
 	// its process. The default is 512 MiB of its own.
 	Budget *budget.Budget
-	// Loops read the connections when many are busy. The Server may share them too.
-	Loops *loop.Set
 
 	// BootTime is a monotonic clock that includes time in suspend. The default is CLOCK_BOOTTIME.
 	BootTime func() time.Duration
@@ -100,7 +97,6 @@ func (c *Config) defaults() error {
 	if c.Budget == nil {
 		c.Budget = budget.New(budget.Default)
 	}
-	c.Loops = cmp.Or(c.Loops, loop.NewSet(runtime.GOMAXPROCS(0)))
 	if min(c.MaxConnections, c.MaxHandshakes, c.MaxRequests) < 1 ||
 		min(c.HandshakeTimeout, c.OpenTimeout, c.MoveTimeout, c.FailoverTimeout, c.StallTimeout) < 0 {
 		return fmt.Errorf("nbd: %w: a limit of Config is negative", block.ErrInvalid)
@@ -119,6 +115,7 @@ type Server struct {
 	quiet    atomic.Int64 // log lines suppressed by noise
 
 	spinners *spinners
+	loops    *loopSet
 	crowd    crowd
 
 	beat  atomic.Int64  // boot time of the last heartbeat, nanoseconds
@@ -143,14 +140,16 @@ func New(c Config) (*Server, error) {
 	if err := c.defaults(); err != nil {
 		return nil, err
 	}
+	start := time.Now()
 	s := &Server{
 		cfg:       c,
-		now:       c.Loops.Clock,
+		now:       func() time.Duration { return time.Since(start) },
 		requests:  sync.Pool{New: func() any { return new(request) }},
 		noise:     rate.NewLimiter(rate.Every(time.Second), 10),
 		listeners: map[net.Listener]struct{}{},
 		conns:     map[*conn]struct{}{},
 		spinners:  newSpinners(),
+		loops:     newLoopSet(runtime.GOMAXPROCS(0)),
 	}
 	return s, nil
 }

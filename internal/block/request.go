@@ -3,7 +3,7 @@ package block
 import (
 	"fmt"
 
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 )
 
 // Op is a request's operation.
@@ -107,7 +107,7 @@ type Device interface {
 // LoopDevice is the part of a Device that an event loop calls.
 type LoopDevice interface {
 	// SubmitIn is a Submit that never blocks, and may leave I/O to the end of the round.
-	SubmitIn(r *loop.Round, batch []*Request)
+	SubmitIn(r *round.Round, batch []*Request)
 }
 
 // IO is an operation that a primary sends to a replica. It carries the generation for

@@ -1,7 +1,5 @@
 package block
 
-import "github.com/gabion-storage/gabion/internal/loop"
-
 // Wait says what the goroutine that executes a transfer may wait for.
 type Wait uint8
 
@@ -29,12 +27,4 @@ type Transfer struct {
 	// Commit says that a sync is going to follow the write. A posted write may then become durable
 	// before it completes, so that the replica's TrySync succeeds.
 	Commit bool
-}
-
-// Submitter describes the goroutine that starts posted transfers. The zero value must not block.
-type Submitter struct {
-	// MayWait lets it block on the disk, which is faster if it has no other work.
-	MayWait bool
-	// Round is set in an event loop, which then submits the transfers and collects their results.
-	Round *loop.Round
 }

@@ -4,7 +4,6 @@ import (
 	"io"
 	"net"
 	"os"
-	"sync"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -17,8 +16,6 @@ type Conn struct {
 	*net.TCPConn
 	raw     syscall.RawConn
 	in, out transfer
-	closing sync.Once
-	closed  chan struct{}
 }
 
 // transfer is one Read or Write.
@@ -41,32 +38,19 @@ func NewConn(tcp *net.TCPConn) (*Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Conn{TCPConn: tcp, raw: raw, closed: make(chan struct{}), in: transfer{call: read, limit: rawLimit}, out: transfer{call: write, limit: rawLimit, all: true}}
+	c := &Conn{TCPConn: tcp, raw: raw, in: transfer{call: read, limit: rawLimit, wait: true}, out: transfer{call: write, limit: rawLimit, all: true}}
 	c.in.step, c.out.step = c.in.try, c.out.try
 	return c, nil
 }
 
-// Raw returns the socket.
-func (c *Conn) Raw() syscall.RawConn { return c.raw }
-
-// Close implements io.Closer.
-func (c *Conn) Close() error {
-	c.closing.Do(func() { close(c.closed) })
-	return c.TCPConn.Close()
-}
-
-// Closed returns a channel that Close closes. It tells a reader that is not waiting in Read.
-func (c *Conn) Closed() <-chan struct{} { return c.closed }
-
 // Read implements io.Reader.
-func (c *Conn) Read(p []byte) (int, error) { return c.read(p, true) }
-
-// TryRead is a Read that returns 0 and nil instead of blocking.
-func (c *Conn) TryRead(p []byte) (int, error) { return c.read(p, false) }
-
-func (c *Conn) read(p []byte, wait bool) (int, error) {
-	c.in.p, c.in.err, c.in.wait = p, nil, wait
-	return c.in.outcome(p, c.raw.Read(c.in.step))
+func (c *Conn) Read(p []byte) (int, error) {
+	c.in.p, c.in.err = p, nil
+	n, err := c.in.outcome(p, c.raw.Read(c.in.step))
+	if n == 0 && err == nil && len(p) > 0 {
+		err = io.EOF
+	}
+	return n, err
 }
 
 // Write implements io.Writer.
@@ -103,9 +87,6 @@ func (t *transfer) try(fd uintptr) bool {
 		case 0:
 			t.p = t.p[n:]
 			if !t.all {
-				if n == 0 {
-					t.err = io.EOF
-				}
 				return true
 			}
 		case unix.EINTR:

@@ -44,7 +44,7 @@ func (l *postLab) post(n int64, letters string) awaited {
 	if testkit.Check(l.t, l.Reserve(w)); !l.Image.post(w, done) {
 		l.t.Fatal("the write was not posted")
 	}
-	l.Submit(block.Submitter{})
+	l.Submit(false)
 	return done
 }
 
@@ -86,7 +86,7 @@ func TestPostedWriteReportsALastingFault(t *testing.T) {
 func TestPostedWritesShareOneSavingTask(t *testing.T) {
 	l := newPostLab(t)
 	snapshot := takeLogged(t, l.Image, volB)
-	if l.Submit(block.Submitter{}); len(l.tasks) > 0 {
+	if l.Submit(false); len(l.tasks) > 0 {
 		t.Fatal("a task was started without a write")
 	}
 	first, second := l.post(0, "b"), l.post(1, "c")

@@ -43,9 +43,9 @@ func (f *watchedFile) WriteAt(p []byte, off int64) (int, error) {
 }
 func (f *watchedFile) TryReadAt([]byte, int64) (int, error) { return 0, vfs.ErrWouldBlock }
 
-func (f *watchedFile) Submit(by block.Submitter) {
+func (f *watchedFile) Submit(wait bool) {
 	if !f.noSubmit {
-		f.File.Submit(by)
+		f.File.Submit(wait)
 	}
 }
 
@@ -157,7 +157,7 @@ func (l *missLab) start(w *block.IO, wait bool) {
 	if !l.post(w, l.done) {
 		l.t.Fatalf("the %s at %d needs the blocking path", w.Op, w.Offset)
 	}
-	l.Submit(block.Submitter{MayWait: wait})
+	l.Submit(wait)
 }
 
 func (l *missLab) await(requests int) {
@@ -224,7 +224,7 @@ func TestPagesAreReadWithoutWaitingForTheData(t *testing.T) {
 			return nil
 		}
 	}
-	defer l.data.File.Submit(block.Submitter{MayWait: true}) // or the disk could not close after a failure
+	defer l.data.File.Submit(true) // or the disk could not close after a failure
 	l.data.noSubmit = true
 	for _, op := range []block.Op{block.OpRead, block.OpWrite} {
 		await := expect(missDepth)
@@ -232,7 +232,7 @@ func TestPagesAreReadWithoutWaitingForTheData(t *testing.T) {
 			l.start(l.request(op, at), false)
 		}
 		await()
-		l.data.File.Submit(block.Submitter{MayWait: true})
+		l.data.File.Submit(true)
 		l.await(missDepth)
 	}
 	l.data.beforeCall = expect(1)

@@ -54,7 +54,7 @@ func TestCutsOnXFS(t *testing.T) {
 					if !done && err == nil {
 						c := make(told, 1)
 						if i.post(w, c) {
-							i.Submit(block.Submitter{MayWait: rng.IntN(2) == 0})
+							i.Submit(rng.IntN(2) == 0)
 							err, done = <-c, true
 						}
 					}

@@ -57,7 +57,7 @@ func (l *commitLab) commitAt(i *Image, off int64, letters string) awaited {
 	if testkit.Check(l.t, i.Reserve(w)); !i.postCommit(w, done) {
 		l.t.Fatal("the write was not posted")
 	}
-	i.Submit(block.Submitter{})
+	i.Submit(false)
 	return done
 }
 
@@ -200,7 +200,7 @@ func TestCommitThatIsDeclinedNeedsASync(t *testing.T) {
 			continue
 		}
 		l.durableWrites = 0
-		i.Submit(block.Submitter{})
+		i.Submit(false)
 		l.complete()
 		if testkit.Check(t, <-done); i.TrySync() != (l.durableWrites == 1) {
 			t.Fatalf("TrySync is %t after %d durable writes", i.TrySync(), l.durableWrites)

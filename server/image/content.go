@@ -29,7 +29,7 @@ type content interface {
 // requests is the I/O of clients. Execute is a complete operation.
 type requests interface {
 	Execute(t block.Transfer) (accepted bool, err error)
-	Submit(by block.Submitter)
+	Submit(wait bool)
 	Sync() error
 }
 

@@ -192,7 +192,7 @@ func (d *driver) event() {
 		for n := 1 + d.random.IntN(3); n > 0 && len(d.startable()) > 0; n-- {
 			d.start(d.startable()[0])
 		}
-		d.image.Submit(block.Submitter{MayWait: !d.interleaved && d.oneIn(3)})
+		d.image.Submit(!d.interleaved && d.oneIn(3))
 	}
 }
 

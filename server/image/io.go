@@ -33,8 +33,9 @@ func (i *Image) TrySync() bool {
 	return !i.handle.WriteCount.Unsynced()
 }
 
-// Submit starts the operations that Execute has posted.
-func (i *Image) Submit(by block.Submitter) { i.content.Submit(by) }
+// Submit starts the operations that Execute has posted. If wait is set it may block on the disk, which is
+// faster when the caller has no other work.
+func (i *Image) Submit(wait bool) { i.content.Submit(wait) }
 
 // Reserve takes space credit for w: its length rounded out to 4 KiB, for a write or a zero with
 // NoHole; other operations need none. ErrNoSpace: not available, and the range is not fully

@@ -317,7 +317,7 @@ func TestSnapshotsUnderWrites(t *testing.T) {
 				if err := source.Reserve(w); err != nil || writer == 0 || !source.post(w, done) {
 					return errors.Join(err, source.Write(w))
 				}
-				source.Submit(block.Submitter{MayWait: writer%2 == 0})
+				source.Submit(writer%2 == 0)
 				return <-done
 			})
 		}

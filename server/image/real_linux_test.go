@@ -156,7 +156,7 @@ func realPosted(t *testing.T, d *Disk) {
 				outcomes[n], posted = c, posted+1
 			}
 		}
-		i.Submit(block.Submitter{})
+		i.Submit(false)
 		for n, w := range all {
 			switch {
 			case outcomes[n] != nil:
@@ -206,7 +206,7 @@ func realHeldUp(t *testing.T, m *mounted, d *Disk) {
 		if !posted {
 			t.Fatalf("a %v was not posted", w.Op)
 		}
-		i.Submit(block.Submitter{})
+		i.Submit(false)
 		return c
 	}
 	const at = 60 * extent

@@ -45,7 +45,7 @@ func newPoster(t *testing.T, i *Image) *poster {
 func (p *poster) post(w *block.IO) error {
 	accompanied := p.i.post(p.company, p.companions)
 	posted := p.i.post(w, p.done)
-	p.i.Submit(block.Submitter{})
+	p.i.Submit(false)
 	if accompanied {
 		testkit.Check(p.t, <-p.companions)
 	}

@@ -96,7 +96,7 @@ func writeFastest(i *Image, w *block.IO) error {
 		return err
 	}
 	if c := make(told, 1); i.post(w, c) {
-		i.Submit(block.Submitter{MayWait: true})
+		i.Submit(true)
 		return <-c
 	}
 	return i.Write(w)

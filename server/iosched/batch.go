@@ -7,7 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/latency"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 )
 
 // A batch executes operations of up to inlineSize itself, and starts none after inlineTime.
@@ -28,7 +28,7 @@ type Caller interface {
 // goroutine and must not be copied. The zero value, like a batch after End, never waits.
 type Batch struct {
 	caller Caller
-	round  *loop.Round
+	round  *round.Round
 	// The caller was asked, and has permitted waits that begin before until.
 	asked, permitted bool
 	until            latency.Instant
@@ -55,7 +55,7 @@ func (b *Batch) Begin(c Caller) {
 }
 
 // BeginIn makes the batch a part of an event loop's round, which submits and sends its operations.
-func (b *Batch) BeginIn(r *loop.Round) { b.round = r }
+func (b *Batch) BeginIn(r *round.Round) { b.round = r }
 
 // End runs the batch, and ends the effect of Begin or BeginIn.
 func (b *Batch) End() {
@@ -64,7 +64,7 @@ func (b *Batch) End() {
 }
 
 // Round returns the argument of BeginIn, or nil. b may be nil.
-func (b *Batch) Round() *loop.Round {
+func (b *Batch) Round() *round.Round {
 	if b == nil {
 		return nil
 	}
@@ -78,7 +78,7 @@ func (b *Batch) hasCaller() bool { return b != nil && b.caller != nil }
 func (b *Batch) add(q *Queue, kind *verdict, bytes int64) {
 	switch {
 	case b == nil:
-		q.replica.Submit(block.Submitter{})
+		q.replica.Submit(false)
 	case len(b.posted) > 0 && b.posted[len(b.posted)-1] == q:
 		b.bytes += bytes
 	default:
@@ -107,7 +107,11 @@ func (t *task) slow() bool {
 // goroutine must call it before it blocks on anything else.
 func (b *Batch) Submit() {
 	for _, q := range b.posted {
-		q.replica.Submit(block.Submitter{Round: b.round})
+		if b.round != nil {
+			b.round.Defer(q.replica)
+		} else {
+			q.replica.Submit(false)
+		}
 	}
 	clear(b.posted)
 	b.posted = b.posted[:0]
@@ -148,11 +152,11 @@ func (b *Batch) submitAndWait() {
 	b.Submit()
 	began, ok := b.mayWait()
 	if !ok {
-		q.replica.Submit(block.Submitter{})
+		q.replica.Submit(false)
 		return
 	}
 	b.awaited.Store(b.kind)
-	q.replica.Submit(block.Submitter{MayWait: true})
+	q.replica.Submit(true)
 	b.waited(b.kind, began, b.bytes)
 }
 

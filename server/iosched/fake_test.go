@@ -189,14 +189,10 @@ func (f *fake) Execute(t block.Transfer) (bool, error) {
 
 func (f *fake) TrySync(g block.Generation) bool { return f.clean && g == 7 }
 
-func (f *fake) Submit(by block.Submitter) {
+func (f *fake) Submit(wait bool) {
 	posted := f.posted
 	f.posted = nil
-	if by.Round != nil {
-		f.rig.note("Submit in a round")
-	} else {
-		f.rig.note("Submit %t", by.MayWait)
-	}
+	f.rig.note("Submit %t", wait)
 	complete := func() {
 		time.Sleep(f.transfer)
 		for _, c := range posted {
@@ -204,7 +200,7 @@ func (f *fake) Submit(by block.Submitter) {
 			c.Settle()
 		}
 	}
-	if by.MayWait {
+	if wait {
 		complete()
 	} else {
 		time.AfterFunc(time.Nanosecond, complete)

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -101,7 +101,7 @@ func TestPostedDurableWriteSyncsAfterItsWrite(t *testing.T) {
 // The commits of a round need no worker, and both results of each are settled together.
 func TestCommitsOfARoundAreSingleOperations(t *testing.T) {
 	run(t, func(r *rig) {
-		var in loop.Round
+		var in round.Round
 		var b Batch
 		b.BeginIn(&in)
 		r.replica(&fake{direct: true, clean: true}).queue.Start(r.durable(), &b)
@@ -110,7 +110,7 @@ func TestCommitsOfARoundAreSingleOperations(t *testing.T) {
 		in.End()
 		time.Sleep(2 * time.Second)
 		const results = "write done, sync done, settle write, settle sync"
-		r.expect("Commit, Commit, Submit in a round, Submit in a round, " + results + ", " + results)
+		r.expect("Commit, Commit, Submit false, Submit false, " + results + ", " + results)
 	})
 }
 
@@ -156,7 +156,7 @@ func TestBatchWaitsOnlyForItsLastReplica(t *testing.T) {
 
 func TestRoundSubmitsAndNeverWaits(t *testing.T) {
 	run(t, func(r *rig) {
-		var in loop.Round
+		var in round.Round
 		var b Batch
 		b.BeginIn(&in)
 		if b.Round() != &in || (*Batch)(nil).Round() != nil {
@@ -164,10 +164,11 @@ func TestRoundSubmitsAndNeverWaits(t *testing.T) {
 		}
 		r.replica(&fake{direct: true}).queue.Start(r.request(block.OpWrite), &b)
 		b.End()
-		r.expect("Post, Submit in a round")
+		r.expect("Post")
+		in.End()
 		b.End()
 		time.Sleep(time.Second)
-		r.expect("write done, settle write")
+		r.expect("Submit false, write done, settle write")
 	})
 }
 
@@ -388,7 +389,7 @@ func (i *instant) Execute(t block.Transfer) (bool, error) {
 	return i.direct || t.Wait != block.WaitForNothing, nil
 }
 
-func (i *instant) Submit(block.Submitter) {
+func (i *instant) Submit(bool) {
 	i.posted.Complete(nil)
 	i.posted.Settle()
 }

@@ -28,7 +28,7 @@ type Replica interface {
 	Release(io *block.IO)
 
 	Execute(t block.Transfer) (accepted bool, err error)
-	Submit(by block.Submitter)
+	Submit(wait bool)
 
 	// TrySync reports, without waiting, whether Sync would succeed with nothing to do.
 	TrySync(g block.Generation) bool

@@ -7,7 +7,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/clock"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/server/primary/core"
 )
 
@@ -59,7 +59,7 @@ func (d *device) ForLoops() block.LoopDevice { return d }
 
 // SubmitIn is Submit in a round of an event loop, unless in is nil. It then never waits for a disk,
 // and the round starts the IOs together with those of other volumes.
-func (d *device) SubmitIn(in *loop.Round, batch []*block.Request) {
+func (d *device) SubmitIn(in *round.Round, batch []*block.Request) {
 	d.pending.Add(int64(len(batch)))
 	v := d.v
 	s := v.scratchPool.Get().(*scratch)

@@ -308,18 +308,7 @@ func (m *memReplica) Execute(t block.Transfer) (bool, error) {
 
 func (*memReplica) TrySync(block.Generation) bool { return false }
 
-func (m *memReplica) Submit(by block.Submitter) {
-	submit := func() { m.set(func() { m.submitted = true }) }
-	if by.Round == nil {
-		submit()
-	} else {
-		by.Round.Defer(sender(submit))
-	}
-}
-
-type sender func()
-
-func (s sender) Send() { s() }
+func (m *memReplica) Submit(bool) { m.set(func() { m.submitted = true }) }
 
 func (m *memReplica) Write(io *block.IO) error {
 	m.wait("Write")

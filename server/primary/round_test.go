@@ -4,10 +4,10 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 )
 
-func (c *client) writeIn(in *loop.Round, value byte) {
+func (c *client) writeIn(in *round.Round, value byte) {
 	c.d.(*device).SubmitIn(in, []*block.Request{{Op: block.OpWrite, Length: 4096, Data: block4k(value), Stream: c.s}})
 }
 
@@ -16,7 +16,7 @@ func TestRoundSubmitsAtItsEnd(t *testing.T) {
 	c := r.open("")
 	c.must(c.write(0, block4k(1)))
 	r.disk.set(func() { r.disk.posts, r.disk.slow = true, true })
-	var in loop.Round
+	var in round.Round
 	var before, after bool
 	c.writeIn(&in, 2)
 	r.disk.set(func() { before = r.disk.submitted })
@@ -34,7 +34,7 @@ func TestRoundNeverWaitsForADisk(t *testing.T) {
 		c.must(c.write(0, block4k(1)))
 		gate := make(chan struct{})
 		r.disk.set(func() { r.disk.gate, r.disk.frozen, r.disk.gated = gate, gate, call })
-		var in loop.Round
+		var in round.Round
 		c.writeIn(&in, 2)
 		in.End()
 		close(gate)

@@ -85,7 +85,7 @@ func (rep *Replica) Write(io *block.IO) error {
 }
 
 // Submit starts the operations that Execute has posted; see image.Image.Submit.
-func (rep *Replica) Submit(by block.Submitter) { rep.ticket.Load().img.Submit(by) }
+func (rep *Replica) Submit(wait bool) { rep.ticket.Load().img.Submit(wait) }
 
 // post reports whether the image has accepted the transfer.
 func (rep *Replica) post(t block.Transfer) bool {

@@ -3,13 +3,11 @@ package storagenode
 import (
 	"context"
 	"io"
-	"runtime"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/fault"
-	"github.com/gabion-storage/gabion/internal/loop"
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/nbd"
 	"github.com/gabion-storage/gabion/nbd/relay"
@@ -58,7 +56,6 @@ type Server struct {
 	stopping <-chan struct{} // closed when the server is told to stop
 
 	budget        *budget.Budget // the memory of requests on links and NBD connections
-	loops         *loop.Set      // that run their small requests
 	replicaServer *link.Server   // serves local replicas to remote primaries
 	dialer        link.Dialer    // connects to remote replicas
 	order         *copyorder.Order
@@ -161,7 +158,6 @@ func New(c Config, logTo io.Writer) (*Server, error) {
 			process: block.NewUUID(), boot: boot, fs: vfs.OS{}, machine: service.NewMachine(),
 		},
 		locating: make(chan struct{}, maxLocating), started: make(chan struct{}), budget: newBudget(),
-		loops: loop.NewSet(runtime.GOMAXPROCS(0)),
 	}
 	s.identity.environment = &s.environment
 	s.control = controlPlane{environment: &s.environment, identity: &s.identity}

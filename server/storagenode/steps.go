@@ -101,7 +101,7 @@ func (s *Server) startReplicaServer(context.Context) error {
 	s.dialer.TLS = s.identity.trust.Policy(trust.Replica)
 	s.replicaServer = link.New(link.Config{
 		Cluster: s.identity.cluster.InEpoch(s.identity.epoch), Guard: s.identity.guards[trust.Replica],
-		Open: localReplicaOpener(s.disks.store), Log: s.log, Fault: s.Faults, Budget: s.budget, Loops: s.loops,
+		Open: localReplicaOpener(s.disks.store), Log: s.log, Fault: s.Faults, Budget: s.budget,
 	})
 	s.serve(func() error { return s.replicaServer.Serve(context.Background(), s.listeners.replica) })
 	return nil
@@ -163,7 +163,7 @@ func (s *Server) startNBD(context.Context) (err error) {
 	exports = watchedExports{s.relay, &s.stalls, s.relaysUnlimited}
 	exports = watchedExports{exports, &s.paths.stalls, s.relays}
 	config := nbd.Config{
-		Exports: exports, Authorize: s.ownerGuard().check, Observe: s.observe, Log: s.log, Fault: s.Faults, Budget: s.budget, Loops: s.loops,
+		Exports: exports, Authorize: s.ownerGuard().check, Observe: s.observe, Log: s.log, Fault: s.Faults, Budget: s.budget,
 		Guard: s.identity.guards[trust.NBD], RelayGuard: s.identity.guards[trust.Relay],
 	}
 	if s.nbd, err = nbd.New(config); err != nil {

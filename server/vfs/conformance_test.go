@@ -363,7 +363,7 @@ func testPost(t *testing.T, d vfs.Dir) {
 			outcomes[i] = nil
 		}
 	}
-	f.Submit(block.Submitter{})
+	f.Submit(false)
 	for i, c := range outcomes {
 		err := vfs.ErrWouldBlock
 		if c != nil {
@@ -381,7 +381,7 @@ func testPost(t *testing.T, d vfs.Dir) {
 	for i := range blocks {
 		p, c := vfs.AlignedBuffer(vfs.DirectAlign), make(told, 1)
 		posted := f.PostRead(p, int64(i)*vfs.DirectAlign, c)
-		f.Submit(block.Submitter{})
+		f.Submit(false)
 		if !posted || <-c != nil {
 			_, err := f.ReadAt(p, int64(i)*vfs.DirectAlign)
 			testkit.Check(t, err)
@@ -395,7 +395,7 @@ func testPost(t *testing.T, d vfs.Dir) {
 	}
 	p, c := vfs.AlignedBuffer(vfs.DirectAlign), make(told, 1)
 	if f.PostRead(p, blocks*vfs.DirectAlign, c) {
-		f.Submit(block.Submitter{})
+		f.Submit(false)
 		want(t, <-c, vfs.ErrWouldBlock)
 	}
 }

@@ -87,10 +87,10 @@ func (f *osFile) PostWrite(p []byte, off int64, c block.Completion) bool {
 	return f.direct && f.writes.post(operation{opcode: iocbWrite, fd: f.fd, data: p, off: off, done: c})
 }
 
-func (f *osFile) Submit(by block.Submitter) {
+func (f *osFile) Submit(wait bool) {
 	if f.direct {
-		f.reads.begin(by)
-		f.writes.begin(by)
+		f.reads.begin(wait)
+		f.writes.begin(wait)
 	}
 }
 

@@ -24,7 +24,7 @@ func TestDurableWritesUseTheirOwnDescription(t *testing.T) {
 	if testkit.Check(t, f.Datasync()); !f.PostDurable(data, 0, done) {
 		t.Fatal("the write was declined")
 	}
-	f.Submit(block.Submitter{MayWait: true})
+	f.Submit(true)
 	testkit.Check(t, <-done)
 	got := AlignedBuffer(DirectAlign)
 	_ = testkit.Must(f.ReadAt(got, 0))
@@ -35,7 +35,7 @@ func TestDurableWritesUseTheirOwnDescription(t *testing.T) {
 	if !f.PostDurable(data, 1, done) { // the kernel fails an unaligned write
 		t.Fatal("the write was declined")
 	}
-	if f.Submit(block.Submitter{MayWait: true}); !errors.Is(<-done, block.ErrInvalid) {
+	if f.Submit(true); !errors.Is(<-done, block.ErrInvalid) {
 		t.Error("a failed durable write may be repeated")
 	}
 	testkit.Check(t, f.Close())

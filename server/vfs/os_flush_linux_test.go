@@ -33,7 +33,7 @@ func commitAll(t *testing.T, files []*osFile) outcome {
 		}
 	}
 	for _, f := range files {
-		f.Submit(block.Submitter{})
+		f.Submit(false)
 	}
 	return done
 }

@@ -199,7 +199,7 @@ func commit(t *testing.T, f *osFile, lone, serial bool) (posted int) {
 	for off := int64(0); off < targetSize; off += 2 * DirectAlign {
 		if f.PostDurable(p, off, done) {
 			if posted++; lone {
-				f.Submit(block.Submitter{MayWait: true})
+				f.Submit(true)
 			}
 			continue
 		}
@@ -211,7 +211,7 @@ func commit(t *testing.T, f *osFile, lone, serial bool) (posted int) {
 			blocking.Wait()
 		}
 	}
-	f.Submit(block.Submitter{})
+	f.Submit(false)
 	blocking.Wait()
 	var err error
 	for range commits {

@@ -3,8 +3,6 @@ package vfs
 import (
 	"slices"
 	"sync"
-
-	"github.com/gabion-storage/gabion/internal/loop"
 )
 
 // maxPooled is the most data of one file that shares an io_submit with other files, in bytes.
@@ -14,9 +12,8 @@ const maxPooled = 256 << 10
 // delays only the files in it: later ones get another goroutine. The ring's mu guards the pool.
 type pool struct {
 	ring    *ring
-	run     func()     // submit, stored so that starting a goroutine does not allocate
-	waiting []*queue   // a goroutine or a loop is about to take them
-	results *collector // of those
+	run     func()   // submit, stored so that starting a goroutine does not allocate
+	waiting []*queue // a goroutine is about to take them
 }
 
 // pooled is the content of one system call.
@@ -30,18 +27,11 @@ var pooledCalls = sync.Pool{New: func() any { return new(pooled) }}
 func (p *pool) init(r *ring) { p.ring, p.run = r, p.submit }
 
 // join takes over the submission of a queue, unless its operations could delay those of other files.
-// in is nil outside a loop.
-func (p *pool) join(q *queue, in *loop.Round) bool {
+func (p *pool) join(q *queue) bool {
 	if q.bytes > maxPooled || !q.locks.TryLock() {
 		return false
 	}
-	switch p.waiting = append(p.waiting, q); {
-	case len(p.waiting) > 1:
-	case in != nil:
-		p.results = p.ring.collectorIn(in.Loop)
-		in.Call(&p.ring.inLoops, p.run)
-	default:
-		p.results = &p.ring.own
+	if p.waiting = append(p.waiting, q); len(p.waiting) == 1 {
 		go p.run()
 	}
 	return true
@@ -66,15 +56,12 @@ func (p *pool) submit() {
 		call.list = append(call.list, q.posted...)
 		q.posted, q.bytes = q.posted[:0], 0
 	}
-	for _, cb := range call.list {
-		cb.resfd = uint32(p.results.fd)
-	}
 	r.mu.Unlock()
 	r.submit(call.list)
 	r.mu.Lock()
 	for _, q := range call.queues {
 		q.locks.Unlock()
-		if q.submitting = len(q.posted) > 0; q.submitting && !p.join(q, nil) {
+		if q.submitting = len(q.posted) > 0; q.submitting && !p.join(q) {
 			go q.run()
 		}
 	}

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
@@ -39,7 +37,7 @@ func startWrite(t *testing.T, f *osFile, size int) outcome {
 	if copy(data, f.name); !f.PostWrite(data, 0, done) {
 		testkit.Unavailable(t, "asynchronous I/O")
 	}
-	f.Submit(block.Submitter{})
+	f.Submit(false)
 	return done
 }
 
@@ -98,27 +96,5 @@ func TestFileThatGrowsBusyLeavesThePool(t *testing.T) {
 	}
 	if len(alone) == 0 {
 		t.Error("the large write has shared the call")
-	}
-}
-
-// A loop submits without a goroutine, and goes on collecting results after that round.
-func TestLoopSubmitsAndCollects(t *testing.T) {
-	dir := testkit.Must(OS{}.OpenDir(t.TempDir()))
-	files, p, _ := heldPool(t, dir, 5)
-	p.run = p.submit
-	in := loop.Round{Loop: loop.NewSet(1).For(0)}
-	done := make(outcome, len(files))
-	for _, f := range files {
-		if !f.PostWrite(AlignedBuffer(DirectAlign), 0, done) {
-			testkit.Unavailable(t, "asynchronous I/O")
-		}
-		f.Submit(block.Submitter{Round: &in})
-	}
-	if len(p.waiting) != len(files) || !p.results.seat.Lent() {
-		t.Fatalf("%d of %d files wait for the end of the round, or the loop does not collect", len(p.waiting), len(files))
-	}
-	in.End()
-	for range files {
-		testkit.Check(t, <-done)
 	}
 }

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/server/vfs"
 	"github.com/gabion-storage/gabion/server/vfs/vfstest"
@@ -32,7 +31,7 @@ func newQueuedWrite(t *testing.T, seed uint64) *queuedWrite {
 	if !w.file.PostWrite(p, 0, w.done) || len(w.queue.InFlight()) > 0 {
 		t.Fatal("the write was declined, or started before Submit")
 	}
-	w.file.Submit(block.Submitter{})
+	w.file.Submit(false)
 	return w
 }
 

@@ -2,29 +2,31 @@ package vfs
 
 import (
 	"errors"
+	"os"
 	"sync"
+	"time"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
 )
 
 // ring executes asynchronous direct I/O with io_submit(2). Blocking a thread for each operation
 // would cost several times as much as the operation. All files below a directory share one ring.
 type ring struct {
 	start sync.Once
-	ctx   uintptr   // the kernel's aio_context_t; 0 if AIO is unavailable
-	own   collector // of the operations that no loop has submitted
+	ctx   uintptr  // the kernel's aio_context_t; 0 if AIO is unavailable
+	wake  *os.File // an eventfd that the kernel increments for each completion
 	slots []slot
 
-	inLoops loop.Disk
+	// Owned by the reap goroutine.
+	events [64]ioEvent
+	told   [64]block.Completion
 
-	mu         sync.Mutex
-	free       *slot
-	busy       int                       // slots that are not free
-	collectors map[*loop.Loop]*collector // of the loops that have submitted operations
+	mu   sync.Mutex
+	free *slot
+	busy int // slots that are not free
 
 	reads, writes pool
 	inodes        inodeTable
@@ -80,9 +82,6 @@ type slot struct {
 	operation
 	cb   iocb
 	next *slot
-
-	outcome int64  // for deliver
-	deliver func() // finishes and settles it; stored so that starting a goroutine does not allocate
 }
 
 // iocb and ioEvent mirror the kernel's structs for little-endian machines (linux/aio_abi.h).
@@ -109,17 +108,25 @@ const (
 )
 
 func (r *ring) open() {
-	if r.own.open(r, unix.EFD_NONBLOCK) != nil {
+	fd, err := unix.Eventfd(0, unix.EFD_CLOEXEC|unix.EFD_NONBLOCK)
+	if err != nil {
 		return
 	}
-	if _, _, errno := unix.Syscall(unix.SYS_IO_SETUP, ringSize, uintptr(unsafe.Pointer(&r.ctx)), 0); errno != 0 {
-		_ = r.own.wake.Close()
+	r.wake, r.slots = os.NewFile(uintptr(fd), "eventfd"), make([]slot, ringSize)
+	// This fails if the runtime cannot poll the eventfd, which would lose completions.
+	err = r.wake.SetReadDeadline(time.Time{})
+	if err == nil {
+		if _, _, errno := unix.Syscall(unix.SYS_IO_SETUP, ringSize, uintptr(unsafe.Pointer(&r.ctx)), 0); errno != 0 {
+			err = errno
+		}
+	}
+	if err != nil {
+		_ = r.wake.Close()
 		return
 	}
-	r.slots, r.collectors = make([]slot, ringSize), map[*loop.Loop]*collector{}
 	for i := range r.slots {
 		s := &r.slots[i]
-		s.cb, s.deliver = iocb{data: uint64(i), flags: iocbResfd}, func() { r.finish(s, s.outcome).Settle() }
+		s.cb = iocb{data: uint64(i), flags: iocbResfd, resfd: uint32(fd)}
 		s.next, r.free = r.free, s
 	}
 	r.reads.init(r)
@@ -131,7 +138,7 @@ func (r *ring) open() {
 func (r *ring) close() {
 	r.start.Do(func() {}) // prevents a later open
 	if r.ctx != 0 {
-		_ = r.own.wake.Close()
+		_ = r.wake.Close()
 	}
 }
 
@@ -151,24 +158,24 @@ func (q *queue) post(o operation) bool {
 	r.busy++
 	r.free, s.next = s.next, nil
 	s.operation = o
-	s.cb.opcode, s.cb.fd, s.cb.offset, s.cb.resfd = o.opcode, uint32(o.fd), o.off, uint32(r.own.fd)
+	s.cb.opcode, s.cb.fd, s.cb.offset = o.opcode, uint32(o.fd), o.off
 	s.cb.buf, s.cb.length = uint64(uintptr(unsafe.Pointer(&p[0]))), uint64(len(p))
 	q.posted = append(q.posted, &s.cb)
 	q.bytes += len(p)
 	return true
 }
 
-// begin submits the queued operations, on the caller's goroutine if that may wait.
-func (q *queue) begin(by block.Submitter) {
+// begin submits the queued operations, on the caller's goroutine if wait is set.
+func (q *queue) begin(wait bool) {
 	r := q.ring
 	r.mu.Lock()
 	idle := len(q.posted) > 0 && !q.submitting // an active submitter picks up new operations
 	q.submitting = q.submitting || idle
-	pooled := idle && !by.MayWait && q.pool.join(q, by.Round)
+	pooled := idle && !wait && q.pool.join(q)
 	r.mu.Unlock()
 	switch {
 	case !idle, pooled:
-	case by.MayWait:
+	case wait:
 		q.submit()
 	default:
 		go q.run()
@@ -234,4 +241,33 @@ func (r *ring) finish(s *slot, n int64) block.Completion {
 	r.mu.Unlock()
 	o.done.Complete(o.result(n))
 	return o.done
+}
+
+// reap delivers completions until the ring is closed.
+func (r *ring) reap() {
+	raw, err := r.wake.SyscallConn()
+	if err == nil {
+		// The eventfd is never read: the runtime's poller reports each increment.
+		_ = raw.Read(func(uintptr) bool { r.tell(); return false })
+	}
+	_, _, _ = unix.Syscall(unix.SYS_IO_DESTROY, r.ctx, 0, 0)
+}
+
+// tell delivers the available completions without blocking.
+func (r *ring) tell() {
+	var now unix.Timespec
+	for n := len(r.events); n == len(r.events); {
+		got, _, errno := unix.RawSyscall6(unix.SYS_IO_GETEVENTS, r.ctx, 0, uintptr(len(r.events)), uintptr(unsafe.Pointer(&r.events)), uintptr(unsafe.Pointer(&now)), 0)
+		if n = int(got); errno != 0 {
+			n = 0
+		}
+		told := r.told[:0]
+		for _, e := range r.events[:n] {
+			told = append(told, r.finish(&r.slots[e.data], e.result))
+		}
+		for _, c := range told {
+			c.Settle()
+		}
+		clear(told)
+	}
 }

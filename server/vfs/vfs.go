@@ -95,9 +95,9 @@ type File interface {
 	// other writes. A result other than ErrWouldBlock counts as a failed Datasync. It may decline
 	// where PostWrite would not.
 	PostDurable(p []byte, off int64, c block.Completion) bool
-	// Submit starts the posted operations; call it after the last Post of a batch. Only with MayWait
-	// may it block on the device, which it does for a lone operation.
-	Submit(by block.Submitter)
+	// Submit starts the posted operations; call it after the last Post of a batch. Only if wait is
+	// set may it block on the device, which it does for a lone operation.
+	Submit(wait bool)
 	// StartRead asks the kernel to read a range into the page cache, so that a later read waits less.
 	// It does not wait for the transfer, but a full device queue blocks it.
 	StartRead(off, length int64)

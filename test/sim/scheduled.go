@@ -60,9 +60,9 @@ func (s *scheduled) Execute(t block.Transfer) (bool, error) {
 }
 
 // Submit implements iosched.Replica. It sometimes waits, as the readers of connections do.
-func (s *scheduled) Submit(block.Submitter) {
+func (s *scheduled) Submit(bool) {
 	d := s.handle.disk
-	s.Replica.Submit(block.Submitter{MayWait: d.posted.chance(20)})
+	s.Replica.Submit(d.posted.chance(20))
 	d.reopenIfEnded()
 }
 

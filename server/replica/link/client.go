@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
 	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
@@ -33,9 +32,6 @@ type Client struct {
 	answered []*op              // completed, not released
 	last     block.Completion   // the batch's last completion, to be settled; nil if none
 	foreign  []block.Completion // the batch's completions of other links, which are all settled
-	lender   lender
-	loop     *loop.Loop // whose requests a trunk carries, or nil
-	failure  error      // of a turn in that loop
 
 	isTrunk     atomic.Bool
 	congested   atomic.Bool // the last reply had flagCongested

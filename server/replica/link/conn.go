@@ -12,7 +12,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
-	"github.com/gabion-storage/gabion/internal/loop"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/stall"
 	"github.com/gabion-storage/gabion/server/iosched"
@@ -42,12 +41,8 @@ type conn struct {
 	sealed    bool
 	receiving bool             // in a long payload
 	channels  map[uint16]*conn // the links that use this connection as their trunk
-	lender    lender
-	key       loop.Key // of a trunk
-	failure   error    // of a turn in a loop
-	relief    stall.Relief
-	waits     atomic.Bool // the reader is waiting for memory
-	watched   atomic.Bool // the timer that checks waits is set
+	waits     atomic.Bool      // the reader is waiting for memory
+	watched   atomic.Bool      // the timer that checks waits is set
 
 	sending sync.Mutex // held for each write of the socket
 	stream  net.Conn   // nc, or TLS over it; guarded by sending
@@ -63,6 +58,7 @@ type conn struct {
 	requests  int       // admitted and unanswered; limited by the client's window
 	bytes     int64
 	landings  *landing // the free ones
+	relief    relief
 }
 
 func newConn(s *Server, nc net.Conn) (*conn, error) {
@@ -75,7 +71,7 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 	c.in = input{pools: &s.pools, count: &s.received, wait: c.beforeRead}
 	c.out = output{pools: &s.pools, count: &s.sent}
 	c.late = output{pools: &s.pools, count: &s.sent}
-	c.turn, c.calls = newTurn(c), make(chan struct{}, maxCalls)
+	c.turn, c.calls = &turn{c: c}, make(chan struct{}, maxCalls)
 	c.answerLate, c.ended.L = c.runAnswer, &c.mu
 	return c, nil
 }
@@ -165,14 +161,7 @@ func (c *conn) open(h Hello) error {
 // request reads one request and executes or starts it. An error ends the connection, except for
 // errRelieved, after which another reader repeats the call.
 func (c *conn) request() error {
-	if c.in.rest(); c.lender.due(&c.in) {
-		if err := c.endBatch(); err != nil {
-			return err
-		}
-		if c.lender.lend(c.srv.cfg.Loops.For(c.key), c.nc, c); c.failure != nil {
-			return c.failure
-		}
-	}
+	c.in.rest()
 	p, err := c.in.peek(requestSize)
 	if err != nil {
 		return err
@@ -181,11 +170,6 @@ func (c *conn) request() error {
 	if err != nil {
 		return err
 	}
-	return c.handle(r, sum)
-}
-
-// handle is request for a decoded header. If all of a channel's request has arrived, it does not block.
-func (c *conn) handle(r request, sum uint32) error {
 	if r.op != opPing && !c.fitsChain(&r) {
 		return errChain
 	}
@@ -201,8 +185,7 @@ func (c *conn) handle(r request, sum uint32) error {
 	if r.payload > smallSize {
 		return c.large(r, sum)
 	}
-	p, err := c.in.peek(requestSize + r.payload)
-	if err != nil {
+	if p, err = c.in.peek(requestSize + r.payload); err != nil {
 		return err
 	}
 	c.srv.requests.Add(1)
@@ -218,7 +201,6 @@ func (c *conn) small(r request, payload []byte) error {
 	link := c
 	switch {
 	case r.channel != 0:
-		c.lender.frames++
 		if link = c.channels[r.channel]; link == nil {
 			return fmt.Errorf("%w: channel %d is not bound", block.ErrInvalid, r.channel)
 		}
@@ -229,8 +211,9 @@ func (c *conn) small(r request, payload []byte) error {
 	case r.op == opBind:
 		c.reply(r.cookie, c.bind(uint16(r.number), linkName(payload)))
 		return nil
-	case r.needsNoDisk() && !c.faultArmed() && c.ctx.Err() == nil: // it must not wait for calls or memory
-		_, err := c.control(&job{request: r, io: block.IO{Data: payload}})
+	}
+	if r.needsNoDisk() && !link.faultArmed() && link.ctx.Err() == nil { // it must not queue behind calls
+		_, err := link.control(&job{request: r, io: block.IO{Data: payload}})
 		c.reply(r.cookie, err)
 		return nil
 	}

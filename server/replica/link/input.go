@@ -79,34 +79,15 @@ func (in *input) peek(n int) ([]byte, error) {
 // skip consumes n bytes that were peeked at.
 func (in *input) skip(n int) { in.r += n }
 
-// unread returns the received bytes that are not consumed.
-func (in *input) unread() []byte { return in.data[in.r:in.w] }
-
-// poll reads what has arrived, without blocking. The buffer has room for all that TLS takes from the socket
-// at once. If poll returns false, the next read reports the end of the connection.
-func (in *input) poll() bool {
-	in.compact(true)
-	n, err := in.conn.(interface{ TryRead([]byte) (int, error) }).TryRead(in.data[in.w:])
-	in.w += n
-	in.received(n)
-	return err == nil
-}
-
-// compact moves the unread bytes to the start of the buffer, which is a large one if large is set.
-func (in *input) compact(large bool) {
-	rest := in.unread()
-	if in.buf == nil && large {
+// fill reads towards need buffered bytes. It reads ahead only on a plain socket: a TLSConn batches
+// the system calls itself, so reading ahead would only add a copy.
+func (in *input) fill(need int) error {
+	rest, ahead := in.data[in.r:in.w], in.secured == nil
+	if in.buf == nil && (need >= firstSize || ahead && len(rest) > 0) {
 		in.buf = in.pools.Get(chunkSize)
 		in.data = in.buf.Data
 	}
 	in.r, in.w = 0, copy(in.data, rest)
-}
-
-// fill reads towards need buffered bytes. It reads ahead only on a plain socket: a TLSConn batches
-// the system calls itself, so reading ahead would only add a copy.
-func (in *input) fill(need int) error {
-	ahead := in.secured == nil
-	in.compact(need >= firstSize || ahead && in.r < in.w)
 	space := in.data[in.w:]
 	if !ahead {
 		space = in.data[in.w:need]
@@ -160,23 +141,16 @@ func (in *input) read(p []byte) (n int, err error) {
 		}
 		n, err = in.conn.Read(p)
 	}
-	if in.received(n); n > 0 {
+	if n > 0 {
+		in.heard.Store(true)
+		if in.peer != nil {
+			in.peer.Add(1)
+		}
+		in.count.Add(uint64(n))
 		return n, nil
 	}
 	if err == nil {
 		err = io.ErrNoProgress
 	}
 	return 0, err
-}
-
-// received counts the bytes of a read.
-func (in *input) received(n int) {
-	if n == 0 {
-		return
-	}
-	in.heard.Store(true)
-	if in.peer != nil {
-		in.peer.Add(1)
-	}
-	in.count.Add(uint64(n))
 }

@@ -277,7 +277,7 @@ func (m *memReplica) TryPost(io *block.IO, c block.Completion) bool {
 	return true
 }
 
-func (m *memReplica) Submit(block.Submitter) {
+func (m *memReplica) Submit(bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, f := range m.begun {

@@ -18,7 +18,7 @@ var errClosing = fmt.Errorf("%w: the connection is closing", block.ErrUnavailabl
 func (c *conn) joinBudget() {
 	o := budget.Options{Source: budget.Link, Volume: c.volume, Disk: c.disk, Done: c.ctx.Done(), Evict: c.evict}
 	if tcp, ok := c.nc.(*socket.Conn); ok {
-		o.Socket = tcp.Raw()
+		o.Socket, _ = tcp.SyscallConn() // fails only if the connection has ended
 	}
 	c.memory = c.srv.cfg.Budget.Join(o)
 }

@@ -30,12 +30,7 @@ func (c *Client) read() {
 
 // reply reads one reply. An error ends the connection.
 func (c *Client) reply() error {
-	if c.in.rest(); c.lender.due(&c.in) {
-		c.endBatch()
-		if c.lender.lend(c.loop, c.conn, c); c.failure != nil {
-			return c.failure
-		}
-	}
+	c.in.rest()
 	p, err := c.in.peek(replySize)
 	if err != nil {
 		return err
@@ -44,11 +39,6 @@ func (c *Client) reply() error {
 	if err != nil {
 		return err
 	}
-	return c.handle(r, sum)
-}
-
-// handle is reply for a decoded header. If all of a short reply has arrived, it blocks only for opStartTLS.
-func (c *Client) handle(r reply, sum uint32) error {
 	c.in.skip(replySize)
 	if congested := r.flags&flagCongested != 0; congested != c.congested.Load() {
 		c.congested.Store(congested)
@@ -84,9 +74,6 @@ func (c *Client) handle(r reply, sum uint32) error {
 		if o.via != nil {
 			o.via.link.shared.Store(c.shared.Load())
 			c.foreign = append(c.foreign, done)
-			if c.loop = o.via.trunk.key.loop; c.loop != nil {
-				c.lender.frames++
-			}
 		} else if _, call := done.(*waiter); !call { // a waiter's Settle would not process the batch
 			c.last = done
 		}

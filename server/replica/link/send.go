@@ -41,8 +41,8 @@ func (c *Client) takeRole() bool {
 	return true
 }
 
-// Send implements loop.Sender.
-func (c *Client) Send() {
+// Submit implements round.Queue: it sends the queued requests without blocking.
+func (c *Client) Submit(bool) {
 	c.mu.Lock()
 	c.sendInline()
 }

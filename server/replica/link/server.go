@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"runtime"
 	"sync"
 	"time"
 
@@ -14,7 +13,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/buffer"
 	"github.com/gabion-storage/gabion/internal/fault"
-	"github.com/gabion-storage/gabion/internal/loop"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/replica/replicaio"
@@ -36,8 +34,6 @@ type Config struct {
 	// Budget is the memory that the Server shares with the rest of its process; nil gives it 512 MiB
 	// of its own.
 	Budget *budget.Budget
-	// Loops read the busy trunks. The Server may share them too.
-	Loops *loop.Set
 }
 
 const (
@@ -63,7 +59,6 @@ type Server struct {
 // New returns a Server. Call Serve to accept connections.
 func New(cfg Config) *Server {
 	cfg.MaxConnections = cmp.Or(cfg.MaxConnections, defaultConnections)
-	cfg.Loops = cmp.Or(cfg.Loops, loop.NewSet(runtime.GOMAXPROCS(0)))
 	if cfg.Budget == nil {
 		cfg.Budget = budget.New(budget.Default)
 	}

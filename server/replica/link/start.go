@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/server/iosched"
 )
 
@@ -22,7 +22,7 @@ func (c *Client) Start(r iosched.Request, in *iosched.Batch) {
 }
 
 // startTransfer chains a sync to the transfer, unless synced is nil.
-func (c *Client) startTransfer(in *loop.Round, io *block.IO, done, synced block.Completion) {
+func (c *Client) startTransfer(in *round.Round, io *block.IO, done, synced block.Completion) {
 	r, data := requestFor(io)
 	if synced == nil {
 		c.enqueueIn(in, r.checkWith(data), submission{r, data, done})

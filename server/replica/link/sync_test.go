@@ -110,7 +110,7 @@ func TestBlockedReaderIsReplaced(t *testing.T) {
 			_, err = a.Write(part)
 			testkit.Check(t, err)
 		}
-		if got, took := replies(1), time.Since(began); got[0] != 4 || took == 0 || took > 20*time.Millisecond {
+		if got, took := replies(1), time.Since(began); got[0] != 4 || took == 0 || took > 2*reliefTime {
 			t.Errorf("request %d was answered after %v", got[0], took)
 		}
 		close(m.gate)

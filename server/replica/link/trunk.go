@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/server/iosched"
 )
 
@@ -25,7 +25,7 @@ const (
 // trunkKey selects a trunk of a peer.
 type trunkKey struct {
 	disk block.DiskID
-	loop *loop.Loop // nil: the trunk serves links with a backlog
+	loop int
 }
 
 // trunk is a Client that is never sealed, and the channels that use it. Its peer's mu guards
@@ -114,7 +114,7 @@ func (s *trunks) close(ch *channel) {
 
 // offer queues small requests on the trunk, to be sent at the end of the round, or at once if in is
 // nil. If it returns false, it had no effect.
-func (ch *channel) offer(in *loop.Round, list []submission) bool {
+func (ch *channel) offer(in *round.Round, list []submission) bool {
 	t, weight := ch.trunk.client, list[0].weight() // a chained sync has none
 	t.mu.Lock()
 	defer t.mu.Unlock()

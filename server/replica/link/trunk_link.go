@@ -5,7 +5,7 @@ import (
 	"crypto/rand"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/internal/wait"
 )
 
@@ -15,7 +15,7 @@ import (
 const rebindTime = time.Second
 
 // enqueueIn is enqueue that prefers the trunk in a round, and while the link has a backlog.
-func (c *Client) enqueueIn(in *loop.Round, err error, list ...submission) {
+func (c *Client) enqueueIn(in *round.Round, err error, list ...submission) {
 	if (in != nil || c.backlogged.Load()) && err == nil && list[0].suitsTrunk() {
 		switch ch := c.channel.Load(); {
 		case ch != nil && in != nil && in.Loop != ch.trunk.key.loop:
@@ -25,7 +25,7 @@ func (c *Client) enqueueIn(in *loop.Round, err error, list ...submission) {
 		case ch == nil && in != nil:
 			c.seekTrunk(in.Loop)
 		case ch == nil:
-			c.seekTrunk(nil)
+			c.seekTrunk(0)
 		}
 	}
 	c.enqueue(err, list...)
@@ -37,7 +37,7 @@ func (r *request) suitsTrunk() bool {
 }
 
 // seekTrunk starts to get a channel in the background, unless that is under way or impossible.
-func (c *Client) seekTrunk(l *loop.Loop) {
+func (c *Client) seekTrunk(loop int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.seeking || c.broken != nil || c.peer.addr == "" {
@@ -47,7 +47,7 @@ func (c *Client) seekTrunk(l *loop.Loop) {
 	c.running++
 	go func() {
 		defer c.leave()
-		c.useTrunk(l)
+		c.useTrunk(loop)
 		wait.Sleep(c.ctx, rebindTime)
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -56,8 +56,8 @@ func (c *Client) seekTrunk(l *loop.Loop) {
 }
 
 // useTrunk holds a channel until it has retired, or the link or the trunk ends.
-func (c *Client) useTrunk(l *loop.Loop) {
-	ch := c.peer.trunks.open(c, trunkKey{c.hello.Disk, l})
+func (c *Client) useTrunk(loop int) {
+	ch := c.peer.trunks.open(c, trunkKey{c.hello.Disk, loop})
 	defer c.peer.trunks.close(ch)
 	if ch.bind(c.ctx) != nil {
 		return // the link's own connection serves as well

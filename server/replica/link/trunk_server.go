@@ -4,7 +4,6 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/loop"
 )
 
 // This file is the server's side of a trunk. See TRUNKS.md.
@@ -27,11 +26,11 @@ func (c *conn) bind(channel uint16, name linkName) error {
 	c.srv.mu.Lock()
 	link := c.srv.named[name]
 	c.srv.mu.Unlock()
-	if link == nil || link == c || link.disk != c.disk {
+	if link == nil || link.disk != c.disk {
 		return errLinkGone
 	}
 	if c.channels == nil {
-		c.channels, c.key = map[uint16]*conn{}, loop.KeyOf(c.nc.RemoteAddr().String())
+		c.channels = map[uint16]*conn{}
 	}
 	c.channels[channel] = link
 	return nil

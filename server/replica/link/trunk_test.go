@@ -14,15 +14,12 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
-	"github.com/gabion-storage/gabion/internal/loop"
+	"github.com/gabion-storage/gabion/internal/round"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/tlstest"
 	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
-
-// The loops of the dialer's process. They read the trunks, but the tests make the rounds.
-var firstLoop, otherLoop = loop.NewSet(1).For(0), loop.NewSet(1).For(0)
 
 // bundle is a server with many replicas, and a dialer.
 type bundle struct {
@@ -31,7 +28,6 @@ type bundle struct {
 	policy *tlstest.Policy
 	addr   string
 	budget *budget.Budget
-	server *Server
 
 	mu       sync.Mutex
 	replicas map[block.VolumeID]*memReplica
@@ -47,7 +43,7 @@ func newBundle(t *testing.T) *bundle {
 		defer b.mu.Unlock()
 		return b.replicas[h.Volume].open(), nil
 	}
-	b.addr, b.TLS, b.budget, b.server = listen(t, s), b.policy, s.cfg.Budget, s
+	b.addr, b.TLS, b.budget = listen(t, s), b.policy, s.cfg.Budget
 	return b
 }
 
@@ -80,15 +76,15 @@ func (b *bundle) dialDisk(m *memReplica, disk block.DiskID) *Client {
 // link returns a link that has a channel.
 func (b *bundle) link(m *memReplica) *Client {
 	c := b.dialDisk(m, hello.Disk)
-	b.trunkOf(c, firstLoop)
+	b.trunkOf(c, 0)
 	return c
 }
 
 // trunkOf waits until the link has a channel on a working trunk.
-func (b *bundle) trunkOf(c *Client, l *loop.Loop) *Client {
+func (b *bundle) trunkOf(c *Client, loop int) *Client {
 	var ch *channel
 	testkit.Eventually(b.t, 20*time.Second, "a channel", func() bool {
-		c.seekTrunk(l)
+		c.seekTrunk(loop)
 		ch = c.channel.Load()
 		return ch != nil && ch.trunk.client.Err() == nil
 	})
@@ -101,7 +97,7 @@ func filled(op block.Op, n int, value byte) *block.IO {
 
 // inRound posts a request in a round of its own.
 func inRound(c *Client, io *block.IO) *posted {
-	in := loop.Round{Loop: firstLoop}
+	var in round.Round
 	defer in.End()
 	p := newPosted()
 	c.startTransfer(&in, io, p, nil)
@@ -130,9 +126,9 @@ func TestRoundSendsOnOneConnection(t *testing.T) {
 			replicas[i] = smallReplica(i%2 == 0)
 			links[i] = b.link(replicas[i])
 		}
-		trunk := b.trunkOf(links[0], firstLoop)
+		trunk := b.trunkOf(links[0], 0)
 		testkit.Eventually(t, 20*time.Second, "an idle trunk", func() bool { return outstanding(trunk) == 0 })
-		in := loop.Round{Loop: firstLoop}
+		var in round.Round
 		var results []*posted
 		for i, c := range links {
 			results = append(results, newPosted(), newPosted())
@@ -157,8 +153,8 @@ func TestRoundSendsOnOneConnection(t *testing.T) {
 
 func TestEachDiskAndLoopHasItsTrunk(t *testing.T) {
 	b := newBundle(t)
-	first := b.trunkOf(b.link(smallReplica(false)), firstLoop)
-	if first == b.trunkOf(b.dialDisk(smallReplica(false), hello.Disk), otherLoop) || first == b.trunkOf(b.dialDisk(smallReplica(false), block.DiskID{UUID: id(9)}), firstLoop) {
+	first := b.trunkOf(b.link(smallReplica(false)), 0)
+	if first == b.trunkOf(b.dialDisk(smallReplica(false), hello.Disk), 1) || first == b.trunkOf(b.dialDisk(smallReplica(false), block.DiskID{UUID: id(9)}), 0) {
 		t.Error("they share a trunk")
 	}
 }
@@ -167,7 +163,7 @@ func TestChainedSyncOnATrunkWaitsForItsWrite(t *testing.T) {
 	b := newBundle(t)
 	m, release := hungReplica(t, true)
 	c, other, synced := b.link(m), b.link(smallReplica(true)), newPosted()
-	in := loop.Round{Loop: firstLoop}
+	var in round.Round
 	c.startTransfer(&in, filled(block.OpWrite, 4096, 1), newPosted(), synced)
 	in.End()
 	exchange(t, other, 1)
@@ -197,7 +193,7 @@ func TestHungReplicasStallNoOther(t *testing.T) {
 		}
 		exchange(t, healthy, 7)
 		testkit.Eventually(t, 20*time.Second, "only the hung requests", func() bool {
-			return outstanding(b.trunkOf(healthy, firstLoop)) == min(n*channelRequests, maxRequests)
+			return outstanding(b.trunkOf(healthy, 0)) == min(n*channelRequests, maxRequests)
 		})
 	}
 }
@@ -281,11 +277,11 @@ func TestClosedLinkLeavesItsTrunk(t *testing.T) {
 	b := newBundle(t)
 	m, release := hungReplica(t, false)
 	other, c := b.link(smallReplica(false)), b.link(m)
-	trunk, number := b.trunkOf(c, firstLoop), c.channel.Load().number
+	trunk, number := b.trunkOf(c, 0), c.channel.Load().number
 	read, write, written := filled(block.OpRead, 4096, 9), filled(block.OpWrite, 4096, 1), newPosted()
 	sent := inRound(c, read)
 	exchange(t, other, 1)
-	in := loop.Round{Loop: firstLoop}
+	var in round.Round
 	c.startTransfer(&in, write, written, nil)
 	c.Close()
 	write.Data[0] = 2
@@ -311,12 +307,12 @@ func TestBrokenTrunkEndsOnlyLinksWithRequests(t *testing.T) {
 	m, _ := hungReplica(t, false)
 	idle, busy := b.link(smallReplica(false)), b.link(m)
 	p := inRound(busy, filled(block.OpWrite, 4096, 1))
-	_ = b.trunkOf(busy, firstLoop).conn.Close()
+	_ = b.trunkOf(busy, 0).conn.Close()
 	if err := <-p.wake; !errors.Is(err, block.ErrUnavailable) || busy.Err() == nil {
 		t.Errorf("request: %v; link: %v", err, busy.Err())
 	}
 	exchange(t, idle, 1)
-	b.trunkOf(idle, firstLoop)
+	b.trunkOf(idle, 0)
 	exchange(t, idle, 2)
 }
 
@@ -343,7 +339,7 @@ func TestTrunkUnderChange(t *testing.T) {
 	defer stop()
 	for i := range 4 {
 		c := b.link(smallReplica(i%2 == 0))
-		trunk = b.trunkOf(c, firstLoop)
+		trunk = b.trunkOf(c, 0)
 		load.Go(func() {
 			for n := byte(0); ctx.Err() == nil && !t.Failed(); n++ {
 				exchange(t, c, n)
@@ -371,7 +367,7 @@ func TestTrunkAllocatesNothing(t *testing.T) {
 		t.Skip("the race detector empties pools")
 	}
 	c, io, p := newBundle(t).link(smallReplica(false)), filled(block.OpWrite, 4096, 1), newPosted()
-	in := loop.Round{Loop: firstLoop}
+	var in round.Round
 	if n := testkit.SteadyAllocs(100, func() {
 		c.startTransfer(&in, io, p, nil)
 		in.End()
@@ -387,7 +383,7 @@ func TestChannelFollowsItsLoop(t *testing.T) {
 	m, release := hungReplica(t, false)
 	c := b.link(m)
 	old := c.channel.Load()
-	before, after, in := inRound(c, filled(block.OpWrite, 4096, 1)), newPosted(), loop.Round{Loop: otherLoop}
+	before, after, in := inRound(c, filled(block.OpWrite, 4096, 1)), newPosted(), round.Round{Loop: 1}
 	c.startTransfer(&in, filled(block.OpWrite, 4096, 2), after, nil)
 	in.End()
 	if outstanding(old.trunk.client) != 1 || len(old.drained) > 0 {

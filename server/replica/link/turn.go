@@ -2,6 +2,7 @@ package link
 
 import (
 	"errors"
+	"time"
 
 	"github.com/gabion-storage/gabion/server/iosched"
 )
@@ -11,17 +12,22 @@ import (
 type turn struct {
 	c     *conn
 	batch iosched.Batch // the requests of the connection's own replica
-	wait  uint64        // for the connection's relief, once the batch has called Blocking; otherwise 0
+	asked bool          // the batch has called Blocking
+}
 
+// relief watches the reader's waits. The connection's mu guards it.
+type relief struct {
+	timer   *time.Timer
+	set     bool   // the timer is running
+	count   uint64 // waits that have begun
+	busy    uint64 // the number of the one that occupies the reader, or 0
+	seen    uint64 // busy when the timer was set
 	handOff func() // of that wait
-	replace func() // relieve, stored so that passing it does not allocate
 }
 
-func newTurn(c *conn) *turn {
-	t := &turn{c: c}
-	t.replace = t.relieve
-	return t
-}
+// reliefTime is the interval at which a busy reader is checked. A timer per wait would cost as much
+// as a worker.
+const reliefTime = 10 * time.Millisecond
 
 var errRelieved = errors.New("another goroutine has become the reader")
 
@@ -60,28 +66,60 @@ func (c *conn) endBatch() error {
 		t.batch.Submit() // as in flush
 	}
 	c.sendReplies()
-	t.batch.End()
-	wait := t.wait
-	if t.wait = 0; wait != 0 && c.relief.End(wait) {
+	if t.batch.End(); !t.asked {
+		return nil
+	}
+	t.asked = false
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.turn != t {
 		return errRelieved
 	}
+	c.relief.busy = 0
 	return nil
 }
 
 // Blocking implements iosched.Caller. The goroutine must not use the reader's state until it has
 // checked that it is still the reader.
 func (t *turn) Blocking(handOff func()) bool {
-	t.handOff = handOff
-	t.wait = t.c.relief.Begin(t.replace)
+	c, r := t.c, &t.c.relief
+	t.asked = true
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	r.count++
+	r.busy, r.handOff = r.count, handOff
+	if !r.set {
+		c.watchWait()
+	}
 	return true
 }
 
-// relieve starts another reader.
-func (t *turn) relieve() {
-	c := t.c
-	c.turn = newTurn(c)
-	c.srv.running.Go(func() {
-		t.handOff()
-		c.readOn(nil)
-	})
+// watchWait sets the timer. Called with mu held.
+func (c *conn) watchWait() {
+	r := &c.relief
+	r.set, r.seen = true, r.busy
+	if r.timer == nil {
+		r.timer = time.AfterFunc(reliefTime, c.relieve)
+	} else {
+		r.timer.Reset(reliefTime)
+	}
+}
+
+// relieve starts another reader if one wait has occupied the reader since the timer was set.
+func (c *conn) relieve() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch r := &c.relief; r.busy {
+	case 0:
+		r.set = false
+	case r.seen:
+		handOff := r.handOff
+		r.set, r.busy, c.turn = false, 0, &turn{c: c}
+		c.srv.running.Go(func() {
+			handOff()
+			c.readOn(nil)
+		})
+	default:
+		c.watchWait()
+	}
 }

@@ -112,13 +112,6 @@ func (c *conn) dispatch(j *job) {
 	if j.link.ctx.Err() != nil {
 		j.err = errLinkGone
 	}
-	if j.needsNoDisk() && j.err == nil && !j.link.faultArmed() { // a channel's lease must not queue behind calls
-		done := j.landing
-		_, err := j.link.control(j)
-		done.Complete(err)
-		done.Settle()
-		return
-	}
 	if j.io.Op == 0 || j.err != nil || j.link.faultArmed() || !j.getData((*budget.Share).Try) {
 		go c.call(j)
 		return

@@ -187,7 +187,7 @@ func (f *hookFile) PostDurable(p []byte, off int64, c block.Completion) bool {
 	return f.posts.write(p, off, c, true)
 }
 
-func (f *hookFile) Submit(by block.Submitter) { f.posts.submit(by.MayWait) }
+func (f *hookFile) Submit(wait bool) { f.posts.submit(wait) }
 
 func (f *hookFile) WriteAt(p []byte, off int64) (int, error) {
 	err := f.at("write", off, int64(len(p)))

@@ -140,7 +140,7 @@ func (f *memFile) PostDurable(p []byte, off int64, c block.Completion) bool {
 	return f.posts.write(p, off, c, true)
 }
 
-func (f *memFile) Submit(by block.Submitter) { f.posts.submit(by.MayWait) }
+func (f *memFile) Submit(wait bool) { f.posts.submit(wait) }
 
 func (f *memFile) Datasync() error {
 	if err := f.enter("datasync"); err != nil {

@@ -13,7 +13,7 @@ import (
 // Queue simulates a device's queue of asynchronous reads and writes. It starts no goroutine, so a
 // seed and the order of the calls determine a run. Set its fields while no file is in use.
 //
-// Submit(block.Submitter{}) leaves transfers in flight until the owner completes them. Submit(block.Submitter{MayWait: true}) completes
+// Submit(false) leaves transfers in flight until the owner completes them. Submit(true) completes
 // the transfers that it starts, in random order, because its caller may be about to wait for them.
 // A transfer takes effect when it completes, or partly at an Advance. A sync therefore cannot be
 // relied on to cover a write in flight.
@@ -21,7 +21,7 @@ type Queue struct {
 	// One in DeclineOneIn posts is declined, as by a full ring. One in FailOneIn transfers fails
 	// after moving a random part of its data. Zero means never.
 	DeclineOneIn, FailOneIn int
-	// Keep, if set, selects the transfers that Submit(block.Submitter{MayWait: true}) leaves in flight too.
+	// Keep, if set, selects the transfers that Submit(true) leaves in flight too.
 	Keep func(Op) bool
 	// Started, if set, is called in Submit for each transfer that it leaves in flight.
 	Started func(*Transfer)

@@ -87,10 +87,10 @@ func serverTiers(seed uint64) table {
 				"server/storagenode/copyorder server/rawdisk cmd/internal/cli/cluster"},
 		{name: "faults", stage: alone, cost: 330, base: 30, each: 30, narrow: byTest, tests: "test/cluster/faults_*",
 			paths: "server/replica server/primary raft/consensus raft/internal/liveness raft/internal/leader " +
-				"server/iosched internal/loop server/storagenode internal/testkit/loopdisk test/internal/crowd"},
+				"server/iosched server/storagenode internal/testkit/loopdisk test/internal/crowd"},
 		{name: "saturation", stage: idle, cost: 280, base: 50, each: 15, narrow: byTest, tests: "test/cluster/saturation_*",
 			paths: "server/primary server/replica/link server/replica/internal/progress nbd/relay " +
-				"server/iosched internal/loop server/storagenode/resign.go internal/testkit/loopdisk"},
+				"server/iosched server/storagenode/resign.go internal/testkit/loopdisk"},
 		{name: "scale", stage: idle, cost: 520, base: 100, each: 60, narrow: byTest, tests: "test/cluster/scale_*",
 			paths: "server/image server/primary"},
 		{name: "security", stage: longPairs, cost: 110, tests: "test/cluster/tls_*",

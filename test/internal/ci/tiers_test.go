@@ -82,7 +82,7 @@ func TestChangesSelect(t *testing.T) {
 	for file, want := range map[string]string{
 		"server/replica/link/conn.go":         "race:server/replica/link faults",
 		"server/image/internal/chain/save.go": "race:server/image+server/image/internal/chain power",
-		"internal/loop/round.go":              "race:nbd+server/replica/link",
+		"internal/round/round.go":             "race:nbd+server/replica/link",
 		"raft/internal/liveness/nodes.go":     "race:raft/service",
 		"raft/metadata/view.go":               "race:raft/service",
 		"raft/internal/diagnosis/stop.go":     "space",

@@ -1,5 +1,5 @@
 // Package crowd is the load that engages a server's event loops and trunks: many volumes with one
-// primary, each with a shallow queue of small requests. See internal/loop/DESIGN.md.
+// primary, each with a shallow queue of small requests. See nbd/LOOPS.md.
 package crowd
 
 import (
@@ -22,7 +22,7 @@ const (
 
 // WithLoops returns the Overrides of three servers that use up to n event loops on any machine.
 func WithLoops(n int) []cluster.Options {
-	return slices.Repeat([]cluster.Options{{Env: []string{fmt.Sprint("GOMAXPROCS=", n+1)}}}, 3)
+	return slices.Repeat([]cluster.Options{{Env: []string{fmt.Sprint("GOMAXPROCS=", 4*n)}}}, 3)
 }
 
 // Volume is one volume of a Crowd.

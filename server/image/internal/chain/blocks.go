@@ -128,7 +128,7 @@ func inParallel(f vfs.File, post func(vfs.File, []byte, int64, block.Completion)
 			running.Done()
 		}
 	}
-	f.Submit(block.Submitter{MayWait: true})
+	f.Submit(true)
 	running.Wait()
 	return list, posted
 }

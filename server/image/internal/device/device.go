@@ -9,7 +9,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/fault"
-	"github.com/gabion-storage/gabion/internal/loop"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
@@ -22,7 +21,6 @@ type Device struct {
 	Log      *slog.Logger
 	Fault    *fault.Set
 	Spawn    func(task func()) // starts a step that may block, on another goroutine
-	InLoops  loop.Disk         // for the steps that an event loop runs
 
 	Dir, Volumes, Quarantine vfs.Dir
 

@@ -33,13 +33,13 @@ type posted struct {
 
 var postings = sync.Pool{New: func() any { return new(posted) }}
 
-// Submit starts the posted operations.
-func (i *Image) Submit(by block.Submitter) {
+// Submit starts the posted operations. It may block on the disk if wait is set.
+func (i *Image) Submit(wait bool) {
 	if i.snapshots.IsBase() {
 		i.saves.start(i)
 	}
-	i.lookups.start(i.Disk, 1, by) // first, because a lone transfer is synchronous
-	i.Data.Raw.Submit(by)
+	i.lookups.start(i.Disk, 1, wait) // first, because a lone transfer is synchronous
+	i.Data.Raw.Submit(wait)
 }
 
 // post queues an asynchronous read or write. If it returns false, it had no effect.

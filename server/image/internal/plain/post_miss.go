@@ -4,7 +4,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
 )
@@ -42,7 +41,7 @@ func (p *posted) join() {
 	default:
 		i := p.op.image
 		i.waiting.put(p, (*posted).conclude)
-		i.waiting.start(i.Disk, pageWaiters, block.Submitter{})
+		i.waiting.start(i.Disk, pageWaiters, false)
 	}
 }
 
@@ -74,9 +73,9 @@ func (q *stepQueue) put(p *posted, step func(*posted)) {
 	q.tail = p
 }
 
-// start adds a worker if there is work and fewer than limit run. If possible, the caller is that
+// start adds a worker if there is work and fewer than limit run. If wait is set, the caller is that
 // worker.
-func (q *stepQueue) start(d *device.Device, limit int, by block.Submitter) {
+func (q *stepQueue) start(d *device.Device, limit int, wait bool) {
 	q.mu.Lock()
 	if q.head == nil || q.workers == limit {
 		q.mu.Unlock()
@@ -87,12 +86,9 @@ func (q *stepQueue) start(d *device.Device, limit int, by block.Submitter) {
 		q.run = q.work
 	}
 	q.mu.Unlock()
-	switch {
-	case by.MayWait:
+	if wait {
 		q.work()
-	case by.Round != nil:
-		by.Round.Call(&d.InLoops, q.run)
-	default:
+	} else {
 		d.Spawn(q.run)
 	}
 }

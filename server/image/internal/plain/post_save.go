@@ -3,7 +3,6 @@ package plain
 import (
 	"sync"
 
-	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 )
 
@@ -66,7 +65,7 @@ func (i *Image) collectSaves() {
 	for len(batch) > 0 {
 		i.saveAndPost(batch)
 		batch = i.saves.take()
-		i.Submit(block.Submitter{MayWait: len(batch) == 0}) // no save may wait for these transfers
+		i.Submit(len(batch) == 0) // no save may wait for these transfers
 	}
 }
 

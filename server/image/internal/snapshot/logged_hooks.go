@@ -54,7 +54,7 @@ func (l *Logged) NoteReserved(*block.IO) {}
 func (l *Logged) OverwritesInPlace(*block.IO) bool { return false }
 
 // Submit has nothing to start.
-func (l *Logged) Submit(block.Submitter) {}
+func (l *Logged) Submit(bool) {}
 
 // Checkpoint has nothing to do, because a layer has no stale bits.
 func (l *Logged) Checkpoint(index.Selection) error { return nil }
