@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
@@ -13,7 +14,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/bench/internal/delayenv"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/test/netns"
 )
 
 func needDevice(t *testing.T) {
@@ -29,14 +32,17 @@ func needDevice(t *testing.T) {
 	}
 }
 
-func TestLoopbackIsDelayedAndIntact(t *testing.T) {
+func TestPacketsBetweenHostsAreDelayedAndIntact(t *testing.T) {
 	needDevice(t)
 	const roundTrip = 40 * time.Millisecond
 	sent := make([]byte, 1<<20)
 	_, _ = rand.NewChaCha8([32]byte{1}).Read(sent)
-	testkit.Check(t, inNamespace(roundTrip, func() error {
-		listener, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
+	testkit.Check(t, onHosts(roundTrip, func(pids []int) error {
+		var listener net.Listener
+		if err := netns.Do(fmt.Sprintf("/proc/%d/ns/net", pids[2]), func() (err error) {
+			listener, err = net.Listen("tcp", delayenv.Address(2).String()+":0")
+			return err
+		}); err != nil {
 			return err
 		}
 		defer listener.Close()
@@ -66,20 +72,12 @@ func TestLoopbackIsDelayedAndIntact(t *testing.T) {
 	}))
 }
 
-func TestCommandRunsInTheNamespace(t *testing.T) {
+func TestCommandRunsOnTheFirstHost(t *testing.T) {
 	needDevice(t)
-	const delayed = "ip route get 127.0.0.1 | grep -q " + device
-	code, err := run([]string{"200us", "sh", "-c", delayed + ` && [ "$BENCH_DELAY" = 200µs ] && exit 7`})
-	if err != nil || code != 7 {
+	const script = `set -e $BENCH_HOSTS; [ "$(uname -n) $(nsenter -t $3 -u uname -n) $BENCH_DELAY" = "h1 h3 200µs" ]
+		ip route get 10.77.6.1 | grep -q 'dev lo'; nsenter -t $2 -n ip route get 10.77.6.3 | grep -q ` + device + `; exit 7`
+	if code, err := run([]string{"200us", "sh", "-c", script}); err != nil || code != 7 {
 		t.Errorf("got %d, %v; want the command's exit code 7", code, err)
-	}
-}
-
-func TestNoRouteBypassesTheDelay(t *testing.T) {
-	needDevice(t)
-	const script = "ip -6 address show lo | grep ::1 && exit 2; ip link set " + device + " down; ip route get 127.0.0.1 && exit 3; exit 0"
-	if code, err := run([]string{"200us", "sh", "-c", script}); err != nil || code != 0 {
-		t.Errorf("got %d, %v; 2 means that ::1 works, and 3 that 127.0.0.1 works without the device", code, err)
 	}
 }
 
@@ -87,7 +85,7 @@ func TestNoRouteBypassesTheDelay(t *testing.T) {
 func TestSignalReachesChildrenAndWaitsForThem(t *testing.T) {
 	needDevice(t)
 	route := filepath.Join(t.TempDir(), "route")
-	const child = `trap 'ip route get 127.0.0.1 >"$1"; exit' TERM; kill $2; for i in $(seq 600); do sleep 0.1; done`
+	const child = `trap 'ip route get 10.77.6.2 >"$1"; exit' TERM; kill $2; for i in $(seq 600); do sleep 0.1; done`
 	code, err := run([]string{"200us", "sh", "-c", `sh -c "$1" child "$2" $PPID; exit 9`, "parent", child, route})
 	if err != nil || code != 128+15 {
 		t.Errorf("got %d, %v; want the exit code of SIGTERM", code, err)

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/bench/internal/delayenv"
 )
 
 const (
@@ -20,27 +22,41 @@ const (
 
 type packet struct {
 	due    time.Time
+	to     int // the device
 	length int
 	data   [maxPacket]byte
 }
 
-// line returns the packets of a TUN device to it after a delay, in their order.
+// line passes the packets between the hosts' TUN devices after a delay, in their order.
 type line struct {
-	tun   int
+	tuns  []int // by host; -1 if it is not open
 	delay time.Duration
 	stop  atomic.Bool
 
+	arrivals     []unix.PollFd
 	flying, free []*packet
 }
 
-// whileDelaying runs a line until f returns. It closes the device when the line ends, so that f's
-// connections fail if the line does.
-func whileDelaying(tun int, delay time.Duration, f func() error) error {
-	l, ended := &line{tun: tun, delay: delay}, make(chan error)
-	go func() { ended <- errors.Join(l.run(), unix.Close(tun)) }()
+// during runs the line until f returns. It closes the devices when the line ends, so that f's connections
+// fail if the line does.
+func (l *line) during(f func() error) error {
+	for _, tun := range l.tuns {
+		l.arrivals = append(l.arrivals, unix.PollFd{Fd: int32(tun), Events: unix.POLLIN})
+	}
+	ended := make(chan error)
+	go func() { ended <- errors.Join(l.run(), l.close()) }()
 	err := f()
 	l.stop.Store(true)
 	return errors.Join(err, <-ended)
+}
+
+func (l *line) close() (err error) {
+	for _, tun := range l.tuns {
+		if tun >= 0 {
+			err = errors.Join(err, unix.Close(tun))
+		}
+	}
+	return err
 }
 
 func (l *line) run() error {
@@ -57,29 +73,44 @@ func (l *line) run() error {
 	return nil
 }
 
+// receive reads the devices that the last wait has found ready.
 func (l *line) receive() error {
-	for len(l.flying) < maxPackets {
-		if len(l.free) == 0 {
-			l.free = append(l.free, new(packet))
+	for _, from := range l.arrivals {
+		for from.Revents != 0 && len(l.flying) < maxPackets {
+			if len(l.free) == 0 {
+				l.free = append(l.free, new(packet))
+			}
+			p := l.free[len(l.free)-1]
+			n, err := unix.Read(int(from.Fd), p.data[:])
+			if errors.Is(err, unix.EAGAIN) {
+				break
+			}
+			if err != nil {
+				return err
+			}
+			if host, ok := destination(p.data[:n]); ok {
+				p.due, p.to, p.length = time.Now().Add(l.delay), l.tuns[host], n
+				l.flying, l.free = append(l.flying, p), l.free[:len(l.free)-1]
+			}
 		}
-		p := l.free[len(l.free)-1]
-		n, err := unix.Read(l.tun, p.data[:])
-		if errors.Is(err, unix.EAGAIN) {
-			break
-		}
-		if err != nil {
-			return err
-		}
-		p.due, p.length = time.Now().Add(l.delay), n
-		l.flying, l.free = append(l.flying, p), l.free[:len(l.free)-1]
 	}
 	return nil
+}
+
+// destination returns the host to which an IPv4 packet is addressed.
+func destination(packet []byte) (host int, ok bool) {
+	for host := 0; host < hostCount && len(packet) >= 20 && packet[0]>>4 == 4; host++ {
+		if [4]byte(packet[16:]) == delayenv.Address(host).As4() {
+			return host, true
+		}
+	}
+	return 0, false
 }
 
 func (l *line) deliver() error {
 	for len(l.flying) > 0 && time.Until(l.flying[0].due) <= 0 {
 		p := l.flying[0]
-		if _, err := unix.Write(l.tun, p.data[:p.length]); err != nil {
+		if _, err := unix.Write(p.to, p.data[:p.length]); err != nil {
 			return err
 		}
 		l.flying, l.free = l.flying[1:], append(l.free, p)
@@ -89,7 +120,7 @@ func (l *line) deliver() error {
 
 // wait returns when a packet is due, or one can be received.
 func (l *line) wait() error {
-	limit, arrivals := idlePoll, []unix.PollFd{{Fd: int32(l.tun), Events: unix.POLLIN}}
+	limit, arrivals := idlePoll, l.arrivals
 	if len(l.flying) > 0 {
 		limit = max(0, time.Until(l.flying[0].due))
 	}

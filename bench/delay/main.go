@@ -1,11 +1,12 @@
-// Command delay runs a command in a network namespace whose loopback traffic has a given round-trip
-// time. It needs root, ip and /dev/net/tun, but not the kernel's netem. See bench/README.md.
+// Command delay runs a command on the first of three hosts, which are network namespaces with a given
+// round-trip time between them. It needs root, ip and /dev/net/tun, but not the kernel's netem. See bench/README.md.
 package main
 
 import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/bench/internal/delayenv"
@@ -30,8 +31,9 @@ func run(args []string) (code int, err error) {
 	if err != nil || roundTrip < 0 || roundTrip > time.Second {
 		return 0, fmt.Errorf("the round trip must be a duration of at most 1s, such as 200us, not %q", args[0])
 	}
-	err = inNamespace(roundTrip, func() (err error) {
-		code, err = procgroup.Run(args[1:], append(os.Environ(), delayenv.RoundTrip+"="+roundTrip.String()))
+	err = onHosts(roundTrip, func(pids []int) (err error) {
+		hosts := strings.Trim(fmt.Sprint(pids), "[]")
+		code, err = procgroup.Run(args[1:], append(os.Environ(), delayenv.RoundTrip+"="+roundTrip.String(), delayenv.Hosts+"="+hosts))
 		return err
 	})
 	return code, err

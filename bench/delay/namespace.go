@@ -3,58 +3,68 @@ package main
 import (
 	"errors"
 	"fmt"
-	"os"
 	"os/exec"
 	"runtime"
+	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/bench/internal/delayenv"
 )
 
-const device = "delay0"
+const (
+	hostCount  = 3
+	device     = "delay0"
+	namespaces = unix.CLONE_NEWNET | unix.CLONE_NEWUTS
+)
 
-// routes send packets for 127.0.0.0/8 out through the device, and deliver them locally only when
-// they come back in. Without the device they are refused, so that nothing runs without the delay.
-const routes = `link set lo up
-link set ` + device + ` mtu 65520 txqueuelen 10000 up
-route add 127.0.0.0/8 dev ` + device + ` src 127.0.0.1 table 100
-route add unreachable 127.0.0.0/8 table 100 metric 1000
-rule add pref 2 lookup local
-rule add pref 1 iif lo lookup 100
-rule del pref 0
-`
-
-// inNamespace calls f on a thread in a new network namespace, which its sockets and child processes
-// inherit. Each IPv4 loopback packet there takes half the round trip.
-func inNamespace(roundTrip time.Duration, f func() error) error {
+// onHosts calls f with a process of each of three new hosts. f runs on a thread of the first host, which
+// its sockets and child processes inherit. Each packet between two hosts takes half the round trip.
+func onHosts(roundTrip time.Duration, f func(pids []int) error) error {
 	result := make(chan error)
 	go func() {
 		runtime.LockOSThread() // never unlocked, so that the thread ends with the goroutine
-		tun, err := enterNamespace()
-		if err == nil {
-			err = whileDelaying(tun, roundTrip/2, f)
-		}
-		result <- err
+		result <- makeHosts(roundTrip, f)
 	}()
 	return <-result
 }
 
-// enterNamespace moves the calling thread, and returns the descriptor of the namespace's device.
-func enterNamespace() (tun int, err error) {
-	if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
-		return 0, fmt.Errorf("creating a network namespace, which needs root: %w", err)
+func makeHosts(roundTrip time.Duration, f func(pids []int) error) error {
+	pids, l := make([]int, hostCount), &line{tuns: slices.Repeat([]int{-1}, hostCount), delay: roundTrip / 2}
+	for host := range slices.Backward(pids) {
+		holder, err := enterHost(host)
+		if err != nil {
+			return errors.Join(err, l.close())
+		}
+		defer func() { _, _ = holder.Process.Kill(), holder.Wait() }() // it ends only by this signal
+		pids[host] = holder.Process.Pid
+		if l.tuns[host], err = unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0); err == nil {
+			err = configure(l.tuns[host], host)
+		}
+		if err != nil {
+			return errors.Join(fmt.Errorf("making the device %s with /dev/net/tun: %w", device, err), l.close())
+		}
 	}
-	if tun, err = unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0); err != nil {
-		return 0, fmt.Errorf("opening /dev/net/tun: %w", err)
-	}
-	if err := configure(tun); err != nil {
-		return 0, errors.Join(fmt.Errorf("configuring the device %s: %w", device, err), unix.Close(tun))
-	}
-	return tun, nil
+	return l.during(func() error { return f(pids) })
 }
 
-func configure(tun int) error {
+// enterHost moves the calling thread to a new host, and starts a process that keeps that host alive.
+func enterHost(host int) (*exec.Cmd, error) {
+	if err := unix.Unshare(namespaces); err != nil {
+		return nil, fmt.Errorf("creating a network namespace, which needs root: %w", err)
+	}
+	if err := unix.Sethostname(fmt.Append(nil, "h", host+1)); err != nil {
+		return nil, fmt.Errorf("naming a host: %w", err)
+	}
+	holder := exec.Command("sleep", "infinity")
+	holder.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true} // a terminal's interrupt must not end it
+	return holder, holder.Start()
+}
+
+func configure(tun, host int) error {
 	request, err := unix.NewIfreq(device)
 	if err != nil {
 		return err
@@ -63,19 +73,9 @@ func configure(tun int) error {
 	if err := unix.IoctlIfreq(tun, unix.TUNSETIFF, request); err != nil {
 		return err
 	}
-	for name, value := range map[string]string{
-		device + "/route_localnet": "1", device + "/accept_local": "1", device + "/rp_filter": "0", "all/rp_filter": "0",
-	} {
-		if err := os.WriteFile("/proc/sys/net/ipv4/conf/"+name, []byte(value), 0); err != nil {
-			return err
-		}
-	}
-	// Traffic to ::1 would bypass the device.
-	if err := os.WriteFile("/proc/sys/net/ipv6/conf/lo/disable_ipv6", []byte("1"), 0); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return err
-	}
 	ip := exec.Command("ip", "-batch", "-")
-	ip.Stdin = strings.NewReader(routes)
+	ip.Stdin = strings.NewReader(fmt.Sprintf("link set lo up\nlink set %[1]s mtu 65520 txqueuelen 10000 up\naddress add %s/24 dev %[1]s\n",
+		device, delayenv.Address(host)))
 	if out, err := ip.CombinedOutput(); err != nil {
 		return fmt.Errorf("ip: %w: %s", err, out)
 	}

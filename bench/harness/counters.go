@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -12,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/gabion-storage/gabion/bench/internal/delayenv"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -22,7 +24,7 @@ type counters struct {
 	// The kernel tells user from system time only by sampling, so these two serve to divide cpu.
 	sampledCPU, sampledUser time.Duration
 	switches                map[string]int64 // by thread id
-	segments                int64            // sent in this network namespace
+	segments                int64            // sent by all hosts
 	devices                 deviceIO
 	fioCPU                  time.Duration
 }
@@ -43,11 +45,22 @@ func (l load) readCounters(fio int) (c counters, err error) {
 			return c, fmt.Errorf("the counters of process %d: %w", pid, err)
 		}
 	}
-	snmp, err := os.ReadFile("/proc/net/snmp")
-	if err == nil {
-		c.segments, err = parseSegments(string(snmp))
-	}
+	c.segments, err = sentSegments()
 	return c, err
+}
+
+// sentSegments counts the TCP segments of all hosts.
+func sentSegments() (sum int64, err error) {
+	hosts, err := delayenv.Processes()
+	if len(hosts) == 0 {
+		hosts = []int{os.Getpid()}
+	}
+	for _, pid := range hosts {
+		snmp, unread := os.ReadFile(fmt.Sprintf("/proc/%d/net/snmp", pid))
+		n, invalid := parseSegments(string(snmp))
+		sum, err = sum+n, cmp.Or(err, unread, invalid)
+	}
+	return sum, err
 }
 
 func readClocks(pids []int) (system systemClock, servers time.Duration, err error) {

@@ -14,7 +14,7 @@ const (
 	mixedCase    = "mixed"
 	mixedVolumes = 64
 	mixedSize    = 8 * mib // of each volume
-	mixedDelay   = "200µs" // at which its target applies, without TLS
+	mixedDelay   = "200µs" // at which its targets apply
 )
 
 func (c config) selectsMixed() bool { return slices.Contains(splitNames(c.cases), mixedCase) }

@@ -27,14 +27,14 @@ func TestMixedTreatsEveryBuildAlike(t *testing.T) {
 		}
 		for _, p := range peers[:2] {
 			g := p.Peer.(*peer.Gabion)
-			if g.TLS != tls || !g.Checksums || !g.Spread || !slices.Equal(g.ServerFlags, []string{"--checksum-cache", "262144"}) {
-				t.Errorf("got %+v, want TLS %v, checksums, spread primaries and the smallest cache", g, tls)
+			if g.TLS != tls || !g.Checksums || !slices.Equal(g.ServerFlags, []string{"--checksum-cache", "262144"}) {
+				t.Errorf("got %+v, want TLS %v, checksums and the smallest cache", g, tls)
 			}
 		}
 	}
 }
 
-func TestMixedSpreadsPrimariesAndDepths(t *testing.T) {
+func TestMixedSpreadsDepths(t *testing.T) {
 	testkit.Need(t, "fio")
 	r := newRunner(t, "-cases", mixedCase, "-tls", "-size", "0", "-copies", "2", "-binary", testkit.Must(cluster.Binary(t.TempDir())))
 	c, b := testkit.Must(newContenders(r.config, r.result.Setup))[0], testkit.Must(selectCases(r.config, r.result.Setup))[0]
@@ -48,7 +48,7 @@ func TestMixedSpreadsPrimariesAndDepths(t *testing.T) {
 	servers := c.Peer.(*peer.Gabion).Servers
 	for i, depth := range []string{"1", "2", "3", "4", "1"} {
 		j := parseJob(strings.Split(s.script(r.jobs[readsAndCommits]), "[job]")[i+1])
-		if uri := fmt.Sprintf("nbds://127.0.0.1:%d/", servers[i%2].Ports.NBD); j.value("iodepth") != depth || !strings.HasPrefix(j.value("uri"), uri) {
+		if uri := fmt.Sprintf("nbds://127.0.0.1:%d/", servers[0].Ports.NBD); j.value("iodepth") != depth || !strings.HasPrefix(j.value("uri"), uri) {
 			t.Errorf("volume %d: got %v, want depth %s at %s", i, j, depth, uri)
 		}
 	}
@@ -95,7 +95,7 @@ func TestCommitsReachAVolumeThatIsAFile(t *testing.T) {
 }
 
 func TestMixedIsJudgedOnlyOnEqualTerms(t *testing.T) {
-	const verdict, unequal = "IOPS ÷ vitastor 2.00 ≥ 1.2 met", "needs both systems with checksums on and TLS off"
+	const verdict, unequal = "IOPS ÷ vitastor 2.00 ≥ 1.5 met", "needs a rival with checksums on and TLS off"
 	for _, c := range []struct {
 		delay     string
 		tls       bool
@@ -104,7 +104,7 @@ func TestMixedIsJudgedOnlyOnEqualTerms(t *testing.T) {
 	}{
 		{mixedDelay, false, peer.On, verdict},
 		{"", false, peer.On, "ran with no network delay"},
-		{mixedDelay, true, peer.On, unequal},
+		{mixedDelay, true, peer.On, "IOPS ÷ vitastor 2.00 ≥ 1.2 met"},
 		{mixedDelay, true, peer.Off, "vitastor runs without TLS and checksums"},
 		{mixedDelay, false, peer.Off, unequal},
 		{mixedDelay, false, "", unequal},

@@ -21,7 +21,7 @@ func knownPeers(c config, s Setup) (map[string]peer.Peer, error) {
 	gabion := func(binary string) *peer.Gabion {
 		g := &peer.Gabion{Binary: binary, IOMode: s.IOMode, Checksums: s.Checksums, TCP: s.TLS || s.Replicas > 1, TLS: s.TLS}
 		if c.selectsMixed() {
-			g.TCP, g.Spread, g.ServerFlags = true, true, c.mixedServerFlags()
+			g.TCP, g.ServerFlags = true, c.mixedServerFlags()
 		}
 		return g
 	}
@@ -63,7 +63,7 @@ func defaultPeers(c config, s Setup) []string {
 		return append(names, "unchecked")
 	default:
 		names = append(names, "floor", "nbdkit", "qemu-nbd")
-		if s.Replicas > 1 {
+		if s.Replicas > 1 && s.Delay == "" {
 			names = append(names, "ceph")
 		}
 	}
@@ -94,6 +94,8 @@ func newContenders(c config, s Setup) (contenders []*contender, err error) {
 			return nil, fmt.Errorf("no peer %q; the peers are %s", name, strings.Join(slices.Sorted(maps.Keys(known)), ", "))
 		case slices.Contains(names[:i], name):
 			return nil, fmt.Errorf("-peers names %s twice", name)
+		case name == "ceph" && s.Delay != "":
+			return nil, errors.New("the peer ceph runs on one host, so bench/delay would not delay its packets")
 		case c.tls && isRival(p) && !c.selectsMixed():
 			return nil, fmt.Errorf("the peer %s does not support -tls", name)
 		}

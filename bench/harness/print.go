@@ -149,8 +149,8 @@ func (r *Result) printMixedCaveats(w io.Writer) {
 	if r.Setup.Delay != mixedDelay {
 		fmt.Fprintf(w, "the case mixed ran with %s network delay; its target needs bench/delay %s\n", cmp.Or(r.Setup.Delay, "no"), mixedDelay)
 	}
-	if r.Setup.TLS || slices.ContainsFunc(r.Peers, func(p PeerInfo) bool { return p.Rival && p.Skipped == "" && !p.onEqualTerms() }) {
-		fmt.Fprintln(w, "the target of the case mixed needs both systems with checksums on and TLS off")
+	if slices.ContainsFunc(r.Peers, func(p PeerInfo) bool { return p.Rival && p.Skipped == "" && !p.onEqualTerms() }) {
+		fmt.Fprintln(w, "the target of the case mixed needs a rival with checksums on and TLS off")
 	}
 }
 

@@ -27,10 +27,10 @@ var (
 		{"new", writeDepth32, iops, "floor", 0.85},
 		{"idle", "", slowdown, "", 1.2},
 		{"snapshot-start", "", retained, "", 0.5},
-		{"many", writeDepth1, iops, "vitastor", 1.3},
+		{"many", writeDepth1, iops, "vitastor", 1.5},
 		{"many", writeDepth1, tcpSegments, "", 3.5},
 		{"many", writeDepth1, contextSwitches, "", 1.5},
-		{"many", writeFlush, iops, "vitastor", 1.3},
+		{"many", writeFlush, iops, "vitastor", 1.4},
 		{"many", writeFlush, contextSwitches, "", 2.5},
 		{"many", readDepth1, iops, "vitastor", 1},
 		{"many", readDepth32, iops, "vitastor", 1},
@@ -47,9 +47,10 @@ var (
 		{metric: metric{name: listedScan.name + agedRatio}, bound: 0.9},
 		{metric: metric{name: queuedWrites.name + agedRatio}, bound: 0.5},
 	}
-	mixedTargets  = []target{{mixedCase, "", iops, "vitastor", 1.2}}
-	cachedTargets = []target{{"", "", iops, "nbdkit", 1.1}}
-	tlsTargets    = []target{
+	mixedTargets    = []target{{mixedCase, "", iops, "vitastor", 1.5}}
+	mixedTLSTargets = []target{{mixedCase, "", iops, "vitastor", 1.2}}
+	cachedTargets   = []target{{"", "", iops, "nbdkit", 1.1}}
+	tlsTargets      = []target{
 		{"hot", readDepth32, iops, "plain", 0.8},
 		{"hot", writeDepth32, iops, "plain", 0.8},
 		{"hot", readBulk, iops, "plain", 0.7},
@@ -67,6 +68,8 @@ func (s Setup) targets() []target {
 		return slowFlushTargets
 	case s.FlushTime != "":
 		return nil
+	case s.TLS && s.Cache != "" && s.Delay == mixedDelay:
+		return slices.Concat(tlsTargets, mixedTLSTargets)
 	case s.TLS:
 		return tlsTargets
 	case s.Cache != "" && s.Delay == mixedDelay:

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"os"
 	"os/exec"
 	"strconv"
 	"strings"
@@ -24,8 +25,11 @@ type Switch struct {
 type Rack struct {
 	Address string // of the rack's end
 	port    string // the switch's end
-	holder  *exec.Cmd
+	holder  *os.Process
 }
+
+// RackOf describes a namespace that a process holds, and that is not connected to a Switch.
+func RackOf(holder *os.Process, address string) *Rack { return &Rack{Address: address, holder: holder} }
 
 const (
 	bridge = "switch"
@@ -47,11 +51,12 @@ func address(n int) string { return netip.AddrFrom4([4]byte{10, 77, 0, byte(1 + 
 // Rack makes a namespace that is connected to the switch. Close ends it.
 func (s *Switch) Rack() (*Rack, error) {
 	s.racks++
-	r := &Rack{Address: address(s.racks), port: fmt.Sprint("port", s.racks), holder: exec.Command("sleep", "infinity")}
-	r.holder.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET, Pdeathsig: syscall.SIGKILL}
-	if err := r.holder.Start(); err != nil {
+	holder := exec.Command("sleep", "infinity")
+	holder.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET, Pdeathsig: syscall.SIGKILL}
+	if err := holder.Start(); err != nil {
 		return nil, err
 	}
+	r := &Rack{Address: address(s.racks), port: fmt.Sprint("port", s.racks), holder: holder.Process}
 	err := ip(0, fmt.Sprintf("link add %s type veth peer name uplink netns %d", r.port, r.Namespace()), "link set "+r.port+" up master "+bridge)
 	if err == nil {
 		err = ip(r.Namespace(), "link set lo up", "link set uplink up", "addr add "+r.Address+"/24 dev uplink",
@@ -69,7 +74,7 @@ func (s *Switch) Rack() (*Rack, error) {
 }
 
 // Namespace is a process that is in the rack's network namespace.
-func (r *Rack) Namespace() int { return r.holder.Process.Pid }
+func (r *Rack) Namespace() int { return r.holder.Pid }
 
 // Cut silently drops all packets to and from the rack. The link stays up.
 func (r *Rack) Cut() error { return ip(0, "link set "+r.port+" master "+nobody) }
@@ -133,8 +138,8 @@ func (r *Rack) rules(do string, ports []int) error {
 
 // Close ends the namespace, once no server is left in it.
 func (r *Rack) Close() {
-	_ = r.holder.Process.Kill()
-	_ = r.holder.Wait()
+	_ = r.holder.Kill()
+	_, _ = r.holder.Wait()
 }
 
 func ip(namespace int, commands ...string) error { return batch("ip", namespace, commands...) }

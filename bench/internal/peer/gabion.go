@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/gabion-storage/gabion/bench/internal/delayenv"
 	"github.com/gabion-storage/gabion/test/cluster"
 )
 
@@ -24,10 +25,9 @@ type Gabion struct {
 	TCP         bool   // the usual transport is TCP, not the UNIX socket
 	TLS         bool   // every connection uses TLS; implies TCP
 	Moves       bool   // the cluster may move data, and spread the primaries
-	Spread      bool   // the servers take turns as the primary of a new volume; needs TCP
 	ServerFlags []string
 
-	// Servers are the running servers. Without Spread, the first is the primary of every volume.
+	// Servers are the running servers. The first is on the client's host, and is the primary of every volume.
 	Servers []*cluster.Server
 
 	setup       Setup
@@ -84,6 +84,9 @@ func (g *Gabion) AddServer(ctx context.Context, rack string) (*cluster.Server, e
 		Disks: []string{filepath.Join(disk, "gabion")},
 		Flags: append([]string{"--io-mode", g.IOMode}, g.ServerFlags...),
 	}
+	if o.In, err = hostOf(len(g.Servers)); err != nil {
+		return nil, err
+	}
 	if len(g.Servers) > 0 {
 		o.Join = g.Servers[0].MetadataAddress()
 	}
@@ -99,6 +102,17 @@ func (g *Gabion) AddServer(ctx context.Context, rack string) (*cluster.Server, e
 	return s, err
 }
 
+// hostOf returns the host of the server with an index, or nil outside bench/delay.
+func hostOf(server int) (*cluster.Rack, error) {
+	pids, err := delayenv.Processes()
+	if len(pids) == 0 {
+		return nil, err
+	}
+	host := server % len(pids)
+	holder, err := os.FindProcess(pids[host])
+	return cluster.RackOf(holder, delayenv.Address(host).String()), err
+}
+
 // Stop implements Peer.
 func (g *Gabion) Stop() (err error) {
 	for _, s := range slices.Backward(g.Servers) {
@@ -110,22 +124,18 @@ func (g *Gabion) Stop() (err error) {
 
 // Create implements Peer.
 func (g *Gabion) Create(ctx context.Context, name string, size int64) (Volume, error) {
-	var primary int
-	if g.Spread {
-		primary = int(g.volumes.Load()) % len(g.Servers)
-	}
-	uris, err := g.create(ctx, name, size, g.Durability, primary)
+	uris, err := g.create(ctx, name, size, g.Durability)
 	if err != nil {
 		return nil, err
 	}
 	g.volumes.Add(1)
-	return &gabionVolume{cluster: g, name: name, size: size, uris: uris, primary: primary}, nil
+	return &gabionVolume{cluster: g, name: name, size: size, uris: uris}, nil
 }
 
-// create creates a volume and attaches it. Its first replica is on the server with that index.
-func (g *Gabion) create(ctx context.Context, name string, size int64, durability string, primary int) (cluster.URIs, error) {
+// create creates a volume and attaches it.
+func (g *Gabion) create(ctx context.Context, name string, size int64, durability string) (cluster.URIs, error) {
 	first := g.Servers[0]
-	policy := append([]string{"--durability", durability, "--rack", fmt.Sprint("r", primary+1)}, g.volumeFlags...)
+	policy := append([]string{"--durability", durability, "--rack", first.Rack}, g.volumeFlags...)
 	if err := first.CreateVolume(ctx, name, fmt.Sprint(size), policy...); err != nil {
 		return cluster.URIs{}, err
 	}
@@ -139,17 +149,14 @@ func (g *Gabion) create(ctx context.Context, name string, size int64, durability
 	if err == nil && g.TLS && !strings.HasPrefix(uris.TCP, "nbds://") {
 		err = Unsupported("it does not offer NBD over TLS")
 	}
-	if g.Spread { // the server that the first client connects to becomes the primary
-		uris.TCP = through(g.Servers[primary], uris.TCP)
-	}
 	return uris, err
 }
 
-var uriPort = regexp.MustCompile(`:\d+/`)
+var uriServer = regexp.MustCompile(`//[^/]+/`)
 
 // through returns a volume's TCP URI for a given server.
 func through(s *cluster.Server, uri string) string {
-	return uriPort.ReplaceAllString(uri, fmt.Sprintf(":%d/", s.Ports.NBD))
+	return uriServer.ReplaceAllString(uri, fmt.Sprintf("//%s:%d/", s.Host(), s.Ports.NBD))
 }
 
 func (g *Gabion) clientHome() string { return filepath.Join(g.setup.Dir, "client") }

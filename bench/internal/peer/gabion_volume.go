@@ -17,7 +17,6 @@ type gabionVolume struct {
 	name      string
 	size      int64
 	uris      cluster.URIs
-	primary   int // an index of the cluster's Servers
 	snapshots []string
 }
 
@@ -48,7 +47,7 @@ func (v *gabionVolume) Route(_ context.Context, t Transport) (Target, error) {
 	case len(servers) == 1:
 		return Target{}, Unsupported("one server cannot relay")
 	}
-	relay := servers[(v.primary+1)%len(servers)]
+	relay := servers[1]
 	if v.cluster.TCP || v.cluster.TLS {
 		return v.cluster.target(through(relay, v.uris.TCP)), nil
 	}
@@ -59,7 +58,7 @@ func (v *gabionVolume) Route(_ context.Context, t Transport) (Target, error) {
 func (v *gabionVolume) WriteThrough(ctx context.Context) error {
 	err := errors.Join(v.cli(ctx, "detach", v.name), v.remove(ctx))
 	if err == nil {
-		v.uris, err = v.cluster.create(ctx, v.name, v.size, "write-through", v.primary)
+		v.uris, err = v.cluster.create(ctx, v.name, v.size, "write-through")
 	}
 	return err
 }
@@ -86,7 +85,7 @@ func (v *gabionVolume) Images() ([]string, error) {
 
 // Check fails unless the primary is still the same, and all replicas are in sync.
 func (v *gabionVolume) Check(ctx context.Context) error {
-	_, metrics, err := v.cluster.Servers[v.primary].Get(ctx, "/metrics")
+	_, metrics, err := v.cluster.Servers[0].Get(ctx, "/metrics")
 	if err != nil {
 		return err
 	}
@@ -102,7 +101,7 @@ func (v *gabionVolume) Check(ctx context.Context) error {
 		}
 		return nil
 	}
-	return fmt.Errorf("volume %s is no longer open on server n%d", v.name, v.primary+1)
+	return fmt.Errorf("volume %s is no longer open on the first server", v.name)
 }
 
 // Delete waits for the disks only if the volume is the cluster's last.
