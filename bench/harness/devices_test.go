@@ -77,7 +77,7 @@ func TestSlowFlushesHaveTheirOwnTargets(t *testing.T) {
 		"gabion": {Rounds: []Sample{{IOPS: 140, Switches: 3, DeviceFlushes: 0.1}}}, "vitastor": withIOPS(100),
 	}}
 	for flushTime, want := range map[string][]string{
-		"0":   {"IOPS ÷ vitastor 1.40 ≥ 1.3 met", "switches/req 3.00 ≤ 2.5 MISSED"},
+		"0":   {"IOPS ÷ vitastor 1.40 ≥ 1.4 met", "switches/req 3.00 ≤ 2.5 MISSED"},
 		"4ms": {"flushes/req 0.10 ≤ 0.2 met"},
 		"1ms": nil,
 	} {

@@ -90,7 +90,7 @@ type route struct {
 	outdated  bool   // that service has named another since
 	opening   bool   // this process has opened the session, and awaits that service's first answer
 	inquiring bool
-	unheard time.Time // since when that service has failed to answer; zero after an answer
+	unheard   time.Time // since when that service has failed to answer; zero after an answer
 }
 
 // follows reports whether r has the newest session that was seen, and starts observing a new one

@@ -47,13 +47,16 @@ func TestShortageNeedsALastingCause(t *testing.T) {
 
 func TestReturningShortageIsRememberedLonger(t *testing.T) {
 	m := &shortageMeter{until: time.Now()}
-	for _, c := range []struct{ after, hours time.Duration }{
+	for _, c := range []struct {
+		after time.Duration
+		hours float64
+	}{
 		{2 * time.Hour, 1}, {-time.Minute, 1}, {shortagePeriod, 2}, {shortagePeriod, 4}, {shortagePeriod, 8}, {shortagePeriod, 16},
 		{shortagePeriod, 24}, {2 * time.Hour, 1},
 	} {
 		now := m.until.Add(c.after)
-		if m.note(now); m.until.Sub(now) != c.hours*time.Hour {
-			t.Errorf("%v after the last one, it lasts %v, want %d hours", c.after, m.until.Sub(now), c.hours)
+		if m.note(now); m.until.Sub(now).Hours() != c.hours {
+			t.Errorf("%v after the last one, it lasts %v, want %v hours", c.after, m.until.Sub(now), c.hours)
 		}
 	}
 }
