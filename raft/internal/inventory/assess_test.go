@@ -104,6 +104,7 @@ func TestInterruptedRevertIgnoresOldImagesAndRepeats(t *testing.T) {
 	}}})
 	c.recover()
 	inv := inventoryOf([]*Image{bare(1, 1, 0), bare(2, 1, 0), bare(3, 1, 0)})
+	inv[disk(3)][volumeID].Sealed = 5 // a disk without reflink keeps its old content through a seal
 	for n := 1; n <= 3; n++ {
 		inv[disk(n)][snapshot] = bare(n, 1, 0)
 	}
