@@ -37,6 +37,20 @@ func (r *rig) pace(index, requests int, latency time.Duration) (stop func()) {
 	}
 }
 
+// hold starts requests that the server holds. finish releases them, and expects them to succeed.
+func (r *rig) hold(index, n int) (finish func()) {
+	var requests []func() error
+	for range n {
+		request, release := r.f.StartParked(index)
+		requests = append(requests, func() error { release(); return <-request })
+	}
+	return func() {
+		for _, request := range requests {
+			testkit.Check(r.t, request())
+		}
+	}
+}
+
 func TestOnlyManyLateRequestsLengthenTheTimer(t *testing.T) {
 	for name, c := range map[string]struct {
 		requests int
@@ -104,11 +118,7 @@ func TestOutageRecallsSentRequests(t *testing.T) {
 				m, stop := r.run()
 				defer stop()
 				d := r.attach(m, r.volume())
-				var requests []func() error
-				for range 64 {
-					request, release := r.f.StartParked(d.Index)
-					requests = append(requests, func() error { release(); return <-request })
-				}
+				finish := r.hold(d.Index, 64)
 				time.Sleep(time.Second)
 				outage(r)
 				time.Sleep(20 * time.Second)
@@ -119,9 +129,7 @@ func TestOutageRecallsSentRequests(t *testing.T) {
 				}
 				r.one.Slow(0)
 				r.one.Serve()
-				for _, request := range requests {
-					testkit.Check(t, request())
-				}
+				finish()
 				r.isPatient(d.Index, 24*time.Hour)
 			})
 		})
@@ -142,11 +150,7 @@ func TestOnlyALostQuorumRecallsHeldRequests(t *testing.T) {
 				m, stop := r.run()
 				defer stop()
 				d := r.attach(m, r.volume())
-				var requests []func() error
-				for range c.requests {
-					request, release := r.f.StartParked(d.Index)
-					requests = append(requests, func() error { release(); return <-request })
-				}
+				finish := r.hold(d.Index, c.requests)
 				r.one.Slow(2 * time.Minute)
 				r.md.Away(false, c.lost)
 				time.Sleep(time.Minute)
@@ -157,9 +161,7 @@ func TestOnlyALostQuorumRecallsHeldRequests(t *testing.T) {
 				}
 				r.one.Slow(0)
 				r.md.Away(false, false)
-				for _, request := range requests {
-					testkit.Check(t, request())
-				}
+				finish()
 			})
 		})
 	}
