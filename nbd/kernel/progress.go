@@ -83,6 +83,14 @@ func (a *activity) update(sockets []SocketInfo, now time.Time) (received bool, e
 	return received, err
 }
 
+// served returns when the server last replied or took part of a backlog.
+func (a *activity) served() time.Time {
+	if a.drained.After(a.replied) {
+		return a.drained
+	}
+	return a.replied
+}
+
 // route is what a device knows of the primary behind its session.
 type route struct {
 	session   block.SessionNumber
@@ -120,11 +128,7 @@ func (m *Manager) observe(r *record) (reason error) {
 		default:
 			k.down, k.recalled = time.Time{}, false // another process may have reconnected it
 			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets, inFlight)
-			if a := k.activity; a.drained.After(a.replied) {
-				k.served = a.drained
-			} else {
-				k.served = a.replied
-			}
+			k.served = k.activity.served()
 			k.silent = k.silent || errors.Is(reason, alive.ErrSilent)
 		}
 	})
@@ -163,7 +167,7 @@ func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, inFlight
 		return false, nil
 	case k.route.outdated:
 		return false, alive.ErrReplaced
-	case inFlight > maxLate && !k.route.unheard.IsZero() && min(unanswered, now.Sub(a.drained), now.Sub(k.route.unheard)) >= holdLimit:
+	case inFlight > maxLate && !k.route.unheard.IsZero() && min(now.Sub(a.served()), now.Sub(k.route.unheard)) >= holdLimit:
 		return false, errHeld
 	case k.route.inquiring || now.Before(a.inquire):
 		return false, nil
