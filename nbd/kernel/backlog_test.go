@@ -136,32 +136,42 @@ func TestOutageRecallsSentRequests(t *testing.T) {
 	}
 }
 
-func TestOnlyALostQuorumRecallsHeldRequests(t *testing.T) {
+// The driver would log each held write every second, until the cluster has room or a quorum again.
+func TestBlockedWritesKeepTheLogQuiet(t *testing.T) {
 	for name, c := range map[string]struct {
-		requests       int
-		lost, recalled bool
+		writes            int
+		full, lost, quiet bool
 	}{
-		"many requests":     {64, true, true},
-		"few requests":      {8, true, false},
-		"there is a quorum": {64, false, false},
+		"a full disk":             {writes: 16, full: true, quiet: true},
+		"no quorum":               {writes: 16, lost: true, quiet: true},
+		"few writes, a full disk": {writes: 8, full: true},
+		"few writes, no quorum":   {writes: 8, lost: true},
+		"a slow server":           {writes: 16},
 	} {
 		t.Run(name, func(t *testing.T) {
 			patientBubble(t, func(t *testing.T, r *rig) {
 				m, stop := r.run()
 				defer stop()
-				d := r.attach(m, r.volume())
-				finish := r.hold(d.Index, c.requests)
-				r.one.Slow(2 * time.Minute)
+				v := r.volume()
+				d := r.attach(m, v)
+				sessions, finish, reads := r.one.Sessions(), r.hold(d.Index, c.writes), r.slowLoad(d.Index, 250*time.Millisecond)
+				a := testkit.Must(r.md.Attachment(t.Context(), v.Volume))
+				a.Full = c.full
+				r.md.Set(v.Volume, a)
 				r.md.Away(false, c.lost)
+				time.Sleep(45 * time.Second)
+				logged, read := r.f.Expiries(), testkit.Must(r.f.Node(d.Index)).Completed
 				time.Sleep(time.Minute)
-				before := r.f.Expiries()
-				time.Sleep(20 * time.Second)
-				if logged := r.f.Expiries() - before; (logged == 0) != c.recalled {
-					t.Errorf("the kernel has logged %d lines", logged)
+				logged, read = r.f.Expiries()-logged, testkit.Must(r.f.Node(d.Index)).Completed-read
+				if resent := r.one.Sessions() > sessions; (logged == 0) != c.quiet || resent != c.quiet || read < 60 {
+					t.Errorf("%d log lines and %d reads; the writes were resent: %v", logged, read, resent)
 				}
-				r.one.Slow(0)
+				r.attachment(v, oneHost)
 				r.md.Away(false, false)
 				finish()
+				reads.end(t, 5*time.Second)
+				time.Sleep(2 * time.Minute)
+				r.isPatient(d.Index, 24*time.Hour)
 			})
 		})
 	}

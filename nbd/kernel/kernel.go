@@ -114,9 +114,15 @@ type Node struct {
 	BlockSize    int64 // 0 while the queue is being changed
 	ReadOnly     bool
 	Major, Minor uint32
-	InFlight     int    // requests that are not answered
-	Completed    uint64 // requests that have ended
-	Queues       int    // the number of sockets or of CPUs, whichever is lower
+	Traffic              // reads, writes and discards
+	Writes       Traffic // writes and discards
+	Queues       int     // the number of sockets or of CPUs, whichever is lower
+}
+
+// Traffic counts a device's requests.
+type Traffic struct {
+	InFlight  int    // not answered
+	Completed uint64 // since the device was created
 }
 
 // Users lists the users of a device.

@@ -97,7 +97,7 @@ func TestPlaces(t *testing.T) {
 		t.Errorf("Places: %+v, %v", got, err)
 	}
 	for index, want := range map[int]Node{
-		2:  {Place: used, Size: 1 << 20, BlockSize: 4096, ReadOnly: true, Major: 43, Minor: 64, InFlight: 5, Completed: 7, Queues: 2},
+		2:  {Place: used, Size: 1 << 20, BlockSize: 4096, ReadOnly: true, Major: 43, Minor: 64, Traffic: Traffic{5, 7}, Writes: Traffic{2, 6}, Queues: 2},
 		10: {Place: Place{Index: 10}, Major: 43, Minor: 320},
 	} {
 		if got, err := l.Node(index); err != nil || got != want {

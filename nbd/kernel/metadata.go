@@ -26,6 +26,7 @@ type Attachment struct {
 	Size      int64 // bytes that are served
 	BlockSize int64 // bytes, of the kernel's device: 4096 or 512
 	ReadOnly  bool
+	Full      bool     // the primary holds writes until a disk has room
 	Addresses []string // host:port of servers, the primary's first
 }
 

@@ -28,13 +28,7 @@ const (
 	// before the last reply or just after. So a device's server is watched for this long after any
 	// traffic.
 	flushWatch = 15 * time.Second
-
-	// A server without a quorum holds requests for hours, and the driver logs each of them every
-	// second. After this long, the device waits for a new session instead, which is silent.
-	holdLimit = 30 * time.Second
 )
-
-var errHeld = fmt.Errorf("%w: neither the server nor the metadata service has answered for %v", block.ErrUnavailable, holdLimit)
 
 var errUndelivered = fmt.Errorf("%w: the server has acknowledged no byte for %v: check the network and its MTU", block.ErrUnavailable, alive.BrokenAfter)
 
@@ -98,7 +92,6 @@ type route struct {
 	outdated  bool   // that service has named another since
 	opening   bool   // this process has opened the session, and awaits that service's first answer
 	inquiring bool
-	unheard   time.Time // since when that service has failed to answer; zero after an answer
 }
 
 // follows reports whether r has the newest session that was seen, and starts observing a new one
@@ -157,7 +150,7 @@ func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, inFlight
 			return false, nil
 		}
 	}
-	unanswered := now.Sub(a.replied)
+	unanswered := max(now.Sub(a.replied), k.backlog.held(now))
 	switch {
 	case err != nil:
 		return false, err
@@ -167,8 +160,6 @@ func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, inFlight
 		return false, nil
 	case k.route.outdated:
 		return false, alive.ErrReplaced
-	case inFlight > maxLate && !k.route.unheard.IsZero() && min(now.Sub(a.served()), now.Sub(k.route.unheard)) >= holdLimit:
-		return false, errHeld
 	case k.route.inquiring || now.Before(a.inquire):
 		return false, nil
 	}
@@ -193,16 +184,12 @@ func (m *Manager) inquire(r *record) {
 // told records a metadata answer about a device's primary, before the record learns of it.
 func (c *conditions) told(r *record, a Attachment, err error) {
 	c.with(r.Backend(), func(k *memory) {
+		k.backlog.explain(a, err, time.Now())
 		if !k.follows(r) {
 			return
 		}
 		opening := k.route.opening
 		k.route.inquiring, k.route.opening = false, false
-		if err == nil {
-			k.route.unheard = time.Time{}
-		} else if k.route.unheard.IsZero() {
-			k.route.unheard = time.Now()
-		}
 		switch {
 		case r.verdict(a, err) != "": // the reconnect finds out the rest
 			k.route.outdated = true
@@ -222,7 +209,7 @@ func (m *Manager) opened(r *record) {
 		k.silent, k.down = false, time.Time{}
 		k.route.opening = k.follows(r) && r.Indirect
 	})
-	if r.Indirect {
+	if r.Indirect || m.conditions.blocked(r) {
 		m.inquire(r)
 	}
 	m.deadSockets.touch(r.Index)

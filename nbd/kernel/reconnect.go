@@ -35,7 +35,8 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	if lost { // the old sockets are unknown, but their server closes them for a newer session
 		m.deadSockets.wait(ctx, r.Index, r.Connections)
 	}
-	if err = m.handOver(ctx, r, s); errors.Is(err, block.ErrUnknown) {
+	timeouts := m.timeouts(r)
+	if err = m.handOver(ctx, r, s, timeouts); errors.Is(err, block.ErrUnknown) {
 		return err // the sockets are closed when the kernel has answered
 	}
 	s.close()
@@ -53,7 +54,7 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 		return errors.Join(errNotAccepted, err)
 	}
 	m.setTimerBriefly(ctx, r)
-	r.Phase, r.ShortTimeout = phaseConnected, false
+	r.Phase, r.ShortTimeout = phaseConnected, timeouts.Timeout > 0
 	m.write(r)
 	m.opened(r)
 	if device := *r; device.Guarded { // it may not have been before
@@ -70,9 +71,9 @@ var errEnded = fmt.Errorf("%w: %s", block.ErrPrecondition, endedReason)
 
 const endedReason = "it was disconnected by another program"
 
-// handOver passes a session's sockets to the driver. The old sockets must already be dead.
-func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
-	r.Phase = phaseMoving
+// handOver passes a session's sockets to the driver, with the timeouts in change. The old sockets must already be dead.
+func (m *Manager) handOver(ctx context.Context, r *record, s *session, change Change) error {
+	r.Phase, r.ShortTimeout = phaseMoving, r.ShortTimeout || change.Timeout > 0
 	m.assign(r, s)
 	if r.Flags == 0 {
 		r.Flags = s.export.Flags & knownFlags
@@ -83,7 +84,6 @@ func (m *Manager) handOver(ctx context.Context, r *record, s *session) error {
 	}
 	m.deadSockets.reset(r.Index)
 	m.conditions.with(r.Backend(), func(k *memory) { k.recalled = false })
-	change := m.timeouts(r)
 	change.Sockets = s.sockets
 	err := m.calls.do(ctx, call{
 		name:   "moving " + r.path(),

@@ -65,8 +65,11 @@ func (l *Linux) Node(index int) (Node, error) {
 	n := Node{
 		Place: d.place(index),
 		Size:  d.number("size") * sectorSize, BlockSize: d.blockSize(), ReadOnly: d.number("ro") == 1,
-		Queues: len(d.list("mq")), InFlight: d.inFlight(), Completed: d.completed(),
+		Queues: len(d.list("mq")),
 	}
+	reads, writes := d.inFlight()
+	read, written := d.completed()
+	n.Traffic, n.Writes = Traffic{InFlight: reads + writes, Completed: read + written}, Traffic{InFlight: writes, Completed: written}
 	if d.err != nil {
 		return Node{}, d.unreadable(index)
 	}
@@ -85,26 +88,27 @@ func (l *Linux) device(index int) *sysDir {
 
 // InFlight implements Kernel.
 func (l *Linux) InFlight(index int) int {
-	return l.device(index).inFlight()
+	reads, writes := l.device(index).inFlight()
+	return reads + writes
 }
 
-func (d *sysDir) inFlight() int {
-	sum := 0
-	for f := range strings.FieldsSeq(d.text("inflight")) { // reads and writes
-		n, _ := strconv.Atoi(f)
-		sum += n
-	}
-	return sum
+// inFlight counts discards as writes.
+func (d *sysDir) inFlight() (reads, writes int) {
+	_, _ = fmt.Sscan(d.text("inflight"), &reads, &writes) // a missing device has none
+	return reads, writes
 }
 
-// completed returns the number of reads, writes and discards that have ended.
-func (d *sysDir) completed() (sum uint64) {
+// completed returns the numbers of requests that have ended. It counts discards as writes.
+func (d *sysDir) completed() (reads, writes uint64) {
 	for i, f := range strings.Fields(d.text("stat")) {
-		if n, _ := strconv.ParseUint(f, 10, 64); i == 0 || i == 4 || i == 11 {
-			sum += n
+		switch n, _ := strconv.ParseUint(f, 10, 64); i {
+		case 0:
+			reads = n
+		case 4, 11:
+			writes += n
 		}
 	}
-	return sum
+	return reads, writes
 }
 
 // Tune implements Kernel. Linux 6.1 limits requests of nbd to 128 KiB, where later kernels take 1280.

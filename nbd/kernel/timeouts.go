@@ -28,10 +28,13 @@ func (m *Manager) lacksTimer(r *record) bool {
 	return r.patient() && !m.conditions.slow(r) && m.cfg.Kernel.LacksTimer(r.Index)
 }
 
-// timeouts returns the change that gives a device its usual timeouts. setTimer must follow it.
+// timeouts returns the change that gives a connected device its timeouts. setTimer must follow it.
 func (m *Manager) timeouts(r *record) Change {
 	c := Change{DeadTimeout: r.DeadTimeout}
-	if r.patient() && r.ShortTimeout || m.lacksTimer(r) {
+	switch {
+	case m.conditions.blocked(r):
+		c.Timeout = giveUpTimeout
+	case r.patient() && r.ShortTimeout || m.lacksTimer(r):
 		c.Timeout = NoTimeout // this resets the timer
 	}
 	return c
@@ -75,13 +78,14 @@ func (m *Manager) shortenTimeouts(ctx context.Context, r *record, c Change) erro
 	return m.change(ctx, r, c)
 }
 
-// restoreTimeout restores a device's usual timeouts.
+// restoreTimeout gives a connected device its timeouts.
 func (m *Manager) restoreTimeout(ctx context.Context, r *record) error {
-	if err := m.change(ctx, r, m.timeouts(r)); err != nil {
+	c := m.timeouts(r)
+	if err := m.change(ctx, r, c); err != nil {
 		return err
 	}
 	m.setTimerBriefly(ctx, r)
-	r.ShortTimeout, r.Phase = false, phaseConnected
+	r.ShortTimeout, r.Phase = c.Timeout > 0, phaseConnected
 	return m.state.save(r)
 }
 

@@ -209,7 +209,7 @@ func (w *watch) needed(p Place, r *record) (yes bool) {
 	if w.policy.switches(r) || r.keysAging(sockets) || w.m.unguarded(r) {
 		w.m.conditions.checkWithin(r, checkSoon)
 	}
-	return r.ShortTimeout || r.Phase != phaseConnected || !established(sockets) || r.keysExhausted(sockets)
+	return r.ShortTimeout != w.m.conditions.blocked(r) || r.Phase != phaseConnected || !established(sockets) || r.keysExhausted(sockets)
 }
 
 // startSupervisor starts a supervisor, unless the volume has one.

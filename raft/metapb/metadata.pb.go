@@ -1476,6 +1476,7 @@ type AttachResponse struct {
 	Attachment    *Attachment            `protobuf:"bytes,2,opt,name=attachment,proto3" json:"attachment,omitempty"` // with its token
 	Endpoints     []*Endpoint            `protobuf:"bytes,3,rep,name=endpoints,proto3" json:"endpoints,omitempty"`   // where to connect; the intended primary comes first
 	ClusterId     string                 `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	WaitsForSpace bool                   `protobuf:"varint,5,opt,name=waits_for_space,json=waitsForSpace,proto3" json:"waits_for_space,omitempty"` // the primary holds writes until a disk has room; only from GetAttachment
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1536,6 +1537,13 @@ func (x *AttachResponse) GetClusterId() string {
 		return x.ClusterId
 	}
 	return ""
+}
+
+func (x *AttachResponse) GetWaitsForSpace() bool {
+	if x != nil {
+		return x.WaitsForSpace
+	}
+	return false
 }
 
 type Endpoint struct {
@@ -5226,7 +5234,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x10knows_encryption\x18\a \x01(\bR\x0fknowsEncryption\x12\x16\n" +
 	"\x06shared\x18\b \x01(\bR\x06shared\x12\x1f\n" +
 	"\vsole_writer\x18\t \x01(\bR\n" +
-	"soleWriter\"\xc4\x01\n" +
+	"soleWriter\"\xec\x01\n" +
 	"\x0eAttachResponse\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x125\n" +
 	"\n" +
@@ -5234,7 +5242,8 @@ const file_metadata_proto_rawDesc = "" +
 	"attachment\x121\n" +
 	"\tendpoints\x18\x03 \x03(\v2\x13.gabion.v1.EndpointR\tendpoints\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x04 \x01(\tR\tclusterId\"\x80\x01\n" +
+	"cluster_id\x18\x04 \x01(\tR\tclusterId\x12&\n" +
+	"\x0fwaits_for_space\x18\x05 \x01(\bR\rwaitsForSpace\"\x80\x01\n" +
 	"\bEndpoint\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1f\n" +
 	"\vnbd_address\x18\x02 \x01(\tR\n" +

@@ -23,6 +23,7 @@ type attachmentAPI struct {
 	confirmer *confirmer
 	selector  *leader.Selector
 	exporters *leader.Exporters
+	mover     *leader.Mover
 	lifetime  context.Context
 }
 
@@ -104,7 +105,11 @@ func (s *attachmentAPI) GetAttachment(ctx context.Context, in *metapb.GetAttachm
 	if err := checkKnowsEncryption(vol, in.GetKnowsEncryption()); err != nil {
 		return nil, err
 	}
-	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.selector.Endpoints(ctx, v, id, ""), ClusterId: cluster}, nil
+	return &metapb.AttachResponse{
+		Volume: vol, Attachment: a, Endpoints: s.selector.Endpoints(ctx, v, id, ""), ClusterId: cluster,
+		// Other writes fail after a minute's wait, which a resend would restart.
+		WaitsForSpace: vol.GetPolicy().GetOnFull() == metapb.Policy_WAIT && s.mover.WritesWait(id),
+	}, nil
 }
 
 // checkKnowsEncryption keeps the token of an encrypted volume from a client that would ignore the

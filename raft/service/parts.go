@@ -89,7 +89,7 @@ func (s *Service) connectVolumes(gate *access.Gate) {
 		keepTime: l.KeepTime, deleteRetention: c.DeleteRetention, clock: c.Clock, faults: c.Faults,
 	}
 	s.attachmentAPI = attachmentAPI{
-		store: s.store, confirmer: confirmer, selector: l.Selector, exporters: l.Exporters, lifetime: s.lifetime,
+		store: s.store, confirmer: confirmer, selector: l.Selector, exporters: l.Exporters, mover: l.Mover, lifetime: s.lifetime,
 	}
 	s.snapshotAPI = snapshotAPI{
 		store: s.store, peers: s.peers, observer: s.observer, confirmer: confirmer, nodes: l.Nodes, space: l.Space,

@@ -144,6 +144,22 @@ func TestNewLeaderPlansAfterHeartbeats(t *testing.T) {
 	}
 }
 
+// A kernel device asks, because its driver logs every write that waits.
+func TestAttachmentShowsAWaitForSpace(t *testing.T) {
+	t.Parallel()
+	w, d, p := placedVolume(t, 3)
+	w.consumer("c1", "r1", 0)
+	w.attach("v", "c1")
+	waits := func() bool {
+		return testkit.Must(w.GetAttachment(t.Context(), &metapb.GetAttachmentRequest{Volume: byName("v"), Node: "c1"})).GetWaitsForSpace()
+	}
+	before := waits()
+	testkit.Must(w.ReportFull(t.Context(), &metapb.ReportFullRequest{VolumeId: p.fence.VolumeId, Generation: p.fence.Generation, DiskId: d[0].Id}))
+	if after := waits(); before || !after {
+		t.Errorf("waits before the report: %v; after it: %v", before, after)
+	}
+}
+
 func TestFullDiskRemedies(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {

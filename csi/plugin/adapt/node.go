@@ -96,7 +96,7 @@ func (n Node) Attachment(ctx context.Context, id block.VolumeID) (kernel.Attachm
 	aid, err := attachmentID(a)
 	out := kernel.Attachment{
 		Cluster: clusterID(r.GetClusterId()), ID: aid, Token: kernel.Token(base64.RawURLEncoding.EncodeToString(a.GetToken())), Epoch: block.CacheEpoch(v.GetCacheEpoch()),
-		Size: v.GetSize(), BlockSize: int64(v.GetPolicy().GetBlockSize()), ReadOnly: a.GetReadOnly(),
+		Size: v.GetSize(), BlockSize: int64(v.GetPolicy().GetBlockSize()), ReadOnly: a.GetReadOnly(), Full: r.GetWaitsForSpace(),
 	}
 	for _, e := range r.GetEndpoints() {
 		out.Addresses = append(out.Addresses, e.GetNbdAddress())

@@ -94,8 +94,7 @@ type device struct {
 	foreign      bool
 	blank        bool // made and not connected
 	frozen       int  // changes that wait for its requests
-	inflight     int
-	completed    uint64
+	all, writes  kernel.Traffic
 	timer        time.Duration // of later requests
 	served       int
 	mounts       []string
@@ -280,7 +279,7 @@ func (f *Fake) resize(d *device, size int64) {
 // freeze holds new requests back until none is left. f.mu is held, and released while waiting.
 func (f *Fake) freeze(d *device) {
 	d.frozen++
-	for !f.NoFreeze && d.inflight > 0 && !f.closed {
+	for !f.NoFreeze && d.all.InFlight > 0 && !f.closed {
 		f.await(nil)
 	}
 	d.frozen--
@@ -456,7 +455,7 @@ func (f *Fake) InFlight(index int) int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if d := f.devices[index]; d != nil {
-		return d.inflight
+		return d.all.InFlight
 	}
 	return 0
 }
@@ -466,7 +465,7 @@ func (d *device) node() kernel.Node {
 		Place: kernel.Place{Index: d.Index, Backend: d.Backend, Configured: !d.blank},
 		Size:  d.Size, BlockSize: d.BlockSize,
 		ReadOnly: d.Flags&wire.TransReadOnly != 0, Major: nbdMajor, Minor: uint32(d.Index),
-		InFlight: d.inflight, Completed: d.completed, Queues: len(d.slots),
+		Traffic: d.all, Writes: d.writes, Queues: len(d.slots),
 	}
 }
 
@@ -497,7 +496,7 @@ func (f *Fake) Claim(ctx context.Context, index int) (release func(), err error)
 	if len(d.mounts)+d.hidden > 0 {
 		return nil, fmt.Errorf("%w: nbd%d", block.ErrInUse, index)
 	}
-	for d.inflight > 0 { // pages that are being written
+	for d.all.InFlight > 0 { // pages that are being written
 		if ctx.Err() != nil {
 			return nil, fmt.Errorf("%w: writing what is cached of nbd%d: %w", block.ErrUnavailable, index, ctx.Err())
 		}

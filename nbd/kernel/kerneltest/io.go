@@ -6,13 +6,14 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/nbd/kernel"
 )
 
 // Start sends a request to a device. The channel yields nil, or block.ErrIO for EIO. A request
 // cannot be cancelled.
 func (f *Fake) Start(index int) <-chan error { return f.start(index, func() bool { return false }) }
 
-// StartParked is Start for a request that servers leave unanswered until release is called. They
+// StartParked is Start for a write that servers leave unanswered until release is called. They
 // answer other requests meanwhile.
 func (f *Fake) StartParked(index int) (done <-chan error, release func()) {
 	parked := true
@@ -80,13 +81,10 @@ func (f *Fake) request(d *device, parked func() bool) error {
 	for d.frozen > 0 && !f.closed {
 		f.await(nil)
 	}
-	d.inflight++
-	f.change()
-	defer func() {
-		d.inflight--
-		d.completed++
-		f.change()
-	}()
+	defer f.count(&d.all)()
+	if parked() {
+		defer f.count(&d.writes)()
+	}
 	for !d.disconnected && !f.closed {
 		p := d.live()
 		if p == nil {
@@ -100,6 +98,17 @@ func (f *Fake) request(d *device, parked func() bool) error {
 		}
 	}
 	return fmt.Errorf("%w: nbd%d", block.ErrIO, d.Index)
+}
+
+// count adds a request to t, until end is called.
+func (f *Fake) count(t *kernel.Traffic) (end func()) {
+	t.InFlight++
+	f.change()
+	return func() {
+		t.InFlight--
+		t.Completed++
+		f.change()
+	}
 }
 
 // live returns the next slot, round robin, that the driver considers alive, or nil.

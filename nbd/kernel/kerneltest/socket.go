@@ -57,7 +57,7 @@ func (s *socket) unsent() uint32 {
 
 // awaitsAck reports whether requests are being lost. f.mu is held.
 func (s *socket) awaitsAck() bool {
-	return (s.lossy || s.server.state == dropping) && s.device != nil && s.device.inflight > 0
+	return (s.lossy || s.server.state == dropping) && s.device != nil && s.device.all.InFlight > 0
 }
 
 // unref gives a reference up; the last one ends the connection. f.mu is held.

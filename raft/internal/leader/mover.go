@@ -87,8 +87,20 @@ func (m *Mover) BeginTerm(term uint64) {
 // Wake asks for a round of planning soon.
 func (m *Mover) Wake() { offer(m.wakeups, struct{}{}) }
 
-// writesWait records a primary's report of a full disk, and returns the time of the first.
-func (m *Mover) writesWait(w planner.Waiting) (since time.Time) {
+// WritesWait reports whether a volume's primary has just reported a full disk.
+func (m *Mover) WritesWait(volume block.VolumeID) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for id, w := range m.waiting {
+		if id.Volume == volume && m.Clock().Sub(w.last) <= WaitingFor {
+			return true
+		}
+	}
+	return false
+}
+
+// noteWaiting records a primary's report of a full disk, and returns the time of the first.
+func (m *Mover) noteWaiting(w planner.Waiting) (since time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	id := query.Replica{Volume: w.Volume, Disk: w.Disk}
@@ -314,7 +326,7 @@ func (m *Mover) CurrentPlan(v *metadata.View) (p *Plan, ok bool) {
 
 // ReportFull records that writes wait for a disk, and returns their remedy.
 func (m *Mover) ReportFull(v *metadata.View, w planner.Waiting) metapb.ReportFullResponse_Remedy {
-	fresh := m.peersHeardSince(v, w, m.writesWait(w))
+	fresh := m.peersHeardSince(v, w, m.noteWaiting(w))
 	remedy := m.remedy(v, w)
 	if remedy == metapb.ReportFullResponse_MARK_OUT && !fresh {
 		// Equal disks fill up together, so the writes wait for the others' next heartbeats.

@@ -22,21 +22,21 @@ func filesystemPressure() []lab.Scenario {
 	}
 }
 
-// full is a server whose disk is nearly filled by a removable ballast file.
-func full(t *lab.T) (*lab.Server, *lab.Plugin, func()) {
+// full is a server whose disk is filled by a removable ballast file, except for so many MiB.
+func full(t *lab.T, free int) (*lab.Server, *lab.Plugin, func()) {
 	t.LoadDriver()
 	t.Sh("modprobe", "loop")
 	s := t.NewServer(lab.Everywhere()...)
 	disk := t.DiskOf(s, 320)
 	s.Start()
-	disk.Fill(80)
+	disk.Fill(free)
 	return s, t.Plugin(), disk.Free
 }
 
 // fullDiskWaits: on a full disk, writes wait and no file system sees an error. Existing data can be
 // read and overwritten, and the writes resume once there is space (H68, on-full wait).
 func fullDiskWaits(t *lab.T) {
-	s, p, throwOff := full(t)
+	s, p, throwOff := full(t, 80)
 	var replicas []<-chan error
 	var volumes []*lab.Volume
 	for _, fs := range []string{"ext4", "xfs"} {
@@ -78,7 +78,7 @@ func fullDiskWaits(t *lab.T) {
 // fullDiskFails: a volume that asked for it gets errors on a full disk, and loses nothing that was
 // synced; once there is room again it is unstaged, staged and written to (H68, on-full error).
 func fullDiskFails(t *lab.T, fs string) {
-	s, p, throwOff := full(t)
+	s, p, throwOff := full(t, 80)
 	v := t.Volume(p, p, lab.VolumeSpec{Name: fs, FS: fs, Size: 512 * mib, Parameters: map[string]string{"on-full": "error"}})
 	pod := v.Up("a")
 	t.Write(filepath.Join(pod, "before"), "before")

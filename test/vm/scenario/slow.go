@@ -17,6 +17,7 @@ func slowOrDead() []lab.Scenario {
 		{Name: "slow/outage-limit", Run: sentRequestMeetsTheLimit},
 		{Name: "slow/kernel-log", Run: quietKernelLog, Timeout: 5 * time.Minute},
 		{Name: "slow/no-quorum", Run: quietWithoutAQuorum, Timeout: 5 * time.Minute},
+		{Name: "slow/full-disk", Run: quietOnAFullDisk, Timeout: 5 * time.Minute},
 		{Name: "mtu/control-ports", Run: smallControlSegments},
 		{Name: "upgrade/devices", Run: devicesThroughAnUpgrade, Released: true, CPUs: 2, Timeout: 5 * time.Minute},
 		{Name: "sockets/one-or-two", Run: oneSocketOrTwo, Released: true, CPUs: 2, Long: true, Timeout: 10 * time.Minute},
@@ -125,6 +126,26 @@ func quietWithoutAQuorum(t *lab.T) {
 	servers[2].Start()
 	t.Eventually(time.Minute, "the requests continue", func() bool { return done.Load() > before+256 })
 	stop()
+	t.NoIOErrors()
+}
+
+// quietOnAFullDisk: half of the queue waits for space, while the device goes on reading.
+func quietOnAFullDisk(t *lab.T) {
+	s, p, makeRoom := full(t, 8)
+	d := newThrottled(t, s, p, "v")
+	done, stop := d.flood(128, 256<<10)
+	awaitTimer(t, d.volume, "2000")
+	t.Pause(3 * time.Second) // for the timers of the sent requests
+	before := done.Load()
+	expectQuietKernel(t, "a full disk", 30*time.Second)
+	if t.Figure("%d requests ended meanwhile, with %d reconnects", done.Load()-before, p.Reconnects(d.volume)); done.Load()-before < 128 {
+		t.Errorf("the reads have stopped")
+	}
+	makeRoom()
+	began := time.Now()
+	stop()
+	t.Figure("the writes ended %.1f s after space was free", time.Since(began).Seconds())
+	t.Eventually(2*time.Minute, "the short timer returns", func() bool { return d.volume.Queue("queue/io_timeout") == "1000" })
 	t.NoIOErrors()
 }
 
