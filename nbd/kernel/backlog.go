@@ -1,6 +1,10 @@
 package kernel
 
-import "time"
+import (
+	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
 
 // The driver logs every expiry of a request's timer, without a rate limit. This file finds the devices
 // that need a longer timer or a request timeout; see "The kernel log" in DESIGN.md.
@@ -61,8 +65,8 @@ func (b backlog) blocked(now time.Time) bool { return now.Sub(b.blockedAt) < blo
 // explain takes the outcome of a metadata query. A blocked device also counts as slow: the short timer
 // must not return, and freeze the queue, while the server may hold writes again.
 func (b *backlog) explain(a Attachment, err error, now time.Time) {
-	full := err == nil && a.Full && (b.blocked(now) || b.current(now) && b.writes.InFlight > maxLate)
-	if full || err != nil && (b.blocked(now) || b.held(now) >= holdLimit) {
+	full, lost := err == nil && a.Full && b.writes.InFlight > maxLate, err != nil && (b.blocked(now) || b.held(now) >= holdLimit)
+	if (full || lost) && now.Sub(b.sampled) < blockedMemory {
 		b.blockedAt, b.slowAt = now, now
 	}
 }
@@ -83,12 +87,7 @@ func (m *Manager) followBacklog(r *record, inFlight int) {
 	default:
 		return
 	}
-	m.conditions.with(r.Backend(), func(k *memory) {
-		wasSlow := k.backlog.slow()
-		if change(&k.backlog); k.backlog.slow() != wasSlow {
-			k.upToDate = false // its supervisor changes the timer
-		}
-	})
+	m.conditions.with(r.Backend(), func(k *memory) { change(&k.backlog) })
 }
 
 func (c *conditions) backlog(r *record) (b backlog) {
@@ -96,7 +95,24 @@ func (c *conditions) backlog(r *record) (b backlog) {
 	return b
 }
 
-func (c *conditions) slow(r *record) bool { return c.backlog(r).slow() }
+// slow is true for a slow device of an earlier process too, because its server may hold writes.
+func (c *conditions) slow(r *record) (yes bool) {
+	c.with(r.Backend(), func(k *memory) {
+		if r.Slow && !k.inherited {
+			k.backlog.slowAt = time.Now()
+		}
+		k.inherited, yes = true, r.patient() && k.backlog.slow()
+	})
+	return yes
+}
 
 // blocked is false for an older device, whose request timeout keeps the log quiet anyway.
-func (c *conditions) blocked(r *record) bool { return r.patient() && c.backlog(r).blocked(time.Now()) }
+func (c *conditions) blocked(r *record) bool {
+	return r.patient() && !c.stopping.Load() && c.backlog(r).blocked(time.Now())
+}
+
+// unblock ends the rule for blocked devices, and returns their volumes.
+func (c *conditions) unblock() []block.VolumeID {
+	c.stopping.Store(true)
+	return c.volumes(func(k *memory) bool { return time.Since(k.backlog.blockedAt) < 2*blockedMemory })
+}

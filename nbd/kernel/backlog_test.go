@@ -8,6 +8,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
+	"github.com/gabion-storage/gabion/nbd/kernel"
+	"github.com/gabion-storage/gabion/nbd/kernel/kerneltest"
 )
 
 // pace keeps requests in flight that each take so long, until stop is called.
@@ -136,6 +138,12 @@ func TestOutageRecallsSentRequests(t *testing.T) {
 	}
 }
 
+func (r *rig) setFull(v *kerneltest.Volume, full bool) {
+	a := testkit.Must(r.md.Attachment(r.t.Context(), v.Volume))
+	a.Full = full
+	r.md.Set(v.Volume, a)
+}
+
 // The driver would log each held write every second, until the cluster has room or a quorum again.
 func TestBlockedWritesKeepTheLogQuiet(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -155,9 +163,7 @@ func TestBlockedWritesKeepTheLogQuiet(t *testing.T) {
 				v := r.volume()
 				d := r.attach(m, v)
 				sessions, finish, reads := r.one.Sessions(), r.hold(d.Index, c.writes), r.slowLoad(d.Index, 250*time.Millisecond)
-				a := testkit.Must(r.md.Attachment(t.Context(), v.Volume))
-				a.Full = c.full
-				r.md.Set(v.Volume, a)
+				r.setFull(v, c.full)
 				r.md.Away(false, c.lost)
 				time.Sleep(45 * time.Second)
 				logged, read := r.f.Expiries(), testkit.Must(r.f.Node(d.Index)).Completed
@@ -166,12 +172,55 @@ func TestBlockedWritesKeepTheLogQuiet(t *testing.T) {
 				if resent := r.one.Sessions() > sessions; (logged == 0) != c.quiet || resent != c.quiet || read < 60 {
 					t.Errorf("%d log lines and %d reads; the writes were resent: %v", logged, read, resent)
 				}
-				r.attachment(v, oneHost)
 				r.md.Away(false, false)
+				r.setFull(v, false)
 				finish()
 				reads.end(t, 5*time.Second)
 				time.Sleep(2 * time.Minute)
 				r.isPatient(d.Index, 24*time.Hour)
+			})
+		})
+	}
+}
+
+func TestBlockedDevice(t *testing.T) {
+	for name, check := range map[string]func(r *rig, m *kernel.Manager, stop func(), index int, finishMost func()){
+		"counts as stalled": func(r *rig, m *kernel.Manager, _ func(), _ int, _ func()) {
+			if len(m.Stalled(15*time.Second)) != 1 {
+				r.t.Error("a shutdown of the host would wait for the device")
+			}
+		},
+		"reads without a manager, and with the next": func(r *rig, _ *kernel.Manager, stop func(), index int, _ func()) {
+			stop()
+			reads := r.slowLoad(index, 250*time.Millisecond)
+			time.Sleep(20 * time.Second)
+			_, stop = r.run()
+			defer stop()
+			time.Sleep(2 * time.Minute)
+			reads.end(r.t, 5*time.Second)
+		},
+		"stops resending a few writes": func(r *rig, _ *kernel.Manager, _ func(), _ int, finishMost func()) {
+			r.md.Away(true, false)
+			finishMost()
+			time.Sleep(30 * time.Second)
+			sessions := r.one.Sessions()
+			if time.Sleep(30 * time.Second); r.one.Sessions() > sessions {
+				r.t.Error("a write that takes long would never end")
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			patientBubble(t, func(t *testing.T, r *rig) {
+				m, stop := r.run()
+				defer stop()
+				v := r.volume()
+				d := r.attach(m, v)
+				finishMost, finish := sync.OnceFunc(r.hold(d.Index, 16)), r.hold(d.Index, 1)
+				r.setFull(v, true)
+				time.Sleep(30 * time.Second)
+				check(r, m, stop, d.Index, finishMost)
+				finishMost()
+				finish()
 			})
 		})
 	}

@@ -2,6 +2,7 @@ package kernel
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -11,6 +12,8 @@ import (
 type conditions struct {
 	mu sync.Mutex
 	of map[string]*memory // by backend
+
+	stopping atomic.Bool // Run is ending, so no device counts as blocked
 }
 
 // memory holds the observations of one device.
@@ -22,13 +25,14 @@ type memory struct {
 	upToDate  bool      // no work is needed until the next check
 	phase     phase     // the record's phase at the last scan
 
-	route    route
-	activity activity
-	backlog  backlog
-	silent   bool      // its server was found dead since the supervisor last asked
-	down     time.Time // when it first needed a reconnect; zero after one has succeeded
-	recalled bool      // the driver has taken its sent requests back since it last got a socket
-	served   time.Time // it last made progress, or was connected and idle
+	route     route
+	activity  activity
+	backlog   backlog
+	inherited bool      // the backlog has taken over the record's Slow
+	silent    bool      // its server was found dead since the supervisor last asked
+	down      time.Time // when it first needed a reconnect; zero after one has succeeded
+	recalled  bool      // the driver has taken its sent requests back since it last got a socket
+	served    time.Time // it last made progress, or was connected and idle
 }
 
 // with lets f update a device's observations. f must not block.
@@ -54,6 +58,18 @@ func (c *conditions) checkNow(id block.VolumeID) (found bool) {
 		}
 	}
 	return found
+}
+
+// volumes returns the volumes of the devices that match.
+func (c *conditions) volumes(match func(*memory) bool) (ids []block.VolumeID) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for backend, k := range c.of {
+		if i, ours := ParseBackend(backend); ours && match(k) {
+			ids = append(ids, i.Volume)
+		}
+	}
+	return ids
 }
 
 // checkWithin makes a device's metadata check due after at most delay.

@@ -241,7 +241,7 @@ func (m *Manager) repair(ctx context.Context, r *record, ask bool) error {
 		err = m.restoreTimeout(ctx, r)
 	}
 	switch {
-	case err != nil || !ask && !moves:
+	case err != nil || !ask && (!moves || r.ShortTimeout): // a blocked device may have no request that can end
 		return err
 	case ask:
 		return m.answers(ctx, r)

@@ -121,7 +121,9 @@ func (m *Manager) observe(r *record) (reason error) {
 		default:
 			k.down, k.recalled = time.Time{}, false // another process may have reconnected it
 			inquire, reason = m.judge(k, r.Sockets[0].Remote.String(), sockets, inFlight)
-			k.served = k.activity.served()
+			if !k.backlog.blocked(time.Now()) { // its new sessions and resent payloads are no progress
+				k.served = k.activity.served()
+			}
 			k.silent = k.silent || errors.Is(reason, alive.ErrSilent)
 		}
 	})
@@ -140,6 +142,7 @@ func (m *Manager) judge(k *memory, server string, sockets []SocketInfo, inFlight
 	a, now := &k.activity, time.Now()
 	received, err := a.update(sockets, now)
 	if received {
+		k.served = now
 		m.servers.Heard(server)
 	} else if a.drained.Equal(now) {
 		m.servers.Drained(server)

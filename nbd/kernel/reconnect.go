@@ -60,7 +60,11 @@ func (m *Manager) move(ctx context.Context, r *record) error {
 	if device := *r; device.Guarded { // it may not have been before
 		m.running.Go(func() { m.sizeRequests(device) })
 	}
-	m.cfg.Log.Info("device reconnected", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "session", r.Session, "tls", r.TLS)
+	if !r.ShortTimeout {
+		m.cfg.Log.Info("device reconnected", "volume_id", r.Volume, "device", r.path(), "server", r.Server, "session", r.Session, "tls", r.TLS)
+	} else if m.conditions.mayWarn(r) {
+		m.cfg.Log.Warn("a device resends its writes until the cluster has space and a quorum", "volume_id", r.Volume, "device", r.path())
+	}
 	return nil
 }
 

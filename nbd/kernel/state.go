@@ -41,6 +41,7 @@ type record struct {
 	Refused string `json:"refused,omitempty"` // why it failed permanently
 	// Other timeouts than the usual ones may still be in effect; see shortenTimeouts.
 	ShortTimeout bool `json:"hasty,omitempty"`
+	Slow         bool `json:"slow,omitempty"` // the device lacks the short timer on purpose
 
 	Cluster   block.ClusterID `json:"cluster,omitzero"` // zero until the metadata service has answered
 	Token     Token           `json:"token"`

@@ -118,10 +118,8 @@ func (k *supervisor) supervise(ctx context.Context, d found) error {
 	switch {
 	case !m.alive(r):
 		return k.reconnect(ctx, d)
-	case r.ShortTimeout != m.conditions.blocked(r) || r.Phase == phaseMoving || m.lacksTimer(r):
+	case m.needsOtherTimeouts(r) || r.Phase == phaseMoving || m.lacksTimer(r):
 		return m.restoreTimeout(ctx, r)
-	case r.patient() && m.conditions.slow(r) && !m.cfg.Kernel.LacksTimer(r.Index):
-		return m.change(ctx, r, Change{Timeout: NoTimeout}) // unlike a write to sysfs, this freezes no queue
 	}
 	return nil
 }

@@ -28,14 +28,20 @@ func (m *Manager) lacksTimer(r *record) bool {
 	return r.patient() && !m.conditions.slow(r) && m.cfg.Kernel.LacksTimer(r.Index)
 }
 
-// timeouts returns the change that gives a connected device its timeouts. setTimer must follow it.
+// needsOtherTimeouts reports whether the record's timeouts no longer suit its device.
+func (m *Manager) needsOtherTimeouts(r *record) bool {
+	return r.ShortTimeout != m.conditions.blocked(r) || r.Slow != m.conditions.slow(r)
+}
+
+// timeouts returns the change that gives a connected device its timeouts, and updates r.Slow. setTimer
+// must follow the change.
 func (m *Manager) timeouts(r *record) Change {
 	c := Change{DeadTimeout: r.DeadTimeout}
-	switch {
+	switch r.Slow = m.conditions.slow(r); {
 	case m.conditions.blocked(r):
 		c.Timeout = giveUpTimeout
-	case r.patient() && r.ShortTimeout || m.lacksTimer(r):
-		c.Timeout = NoTimeout // this resets the timer
+	case r.Slow || r.patient() && r.ShortTimeout || m.lacksTimer(r):
+		c.Timeout = NoTimeout // this sets the long timer, and freezes no queue
 	}
 	return c
 }

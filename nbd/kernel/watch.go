@@ -50,6 +50,7 @@ func (m *Manager) Run(ctx context.Context) {
 		}
 	}
 	w.running.Wait()
+	w.unblock(ctx)
 }
 
 // Moved reports that a volume's primary may have changed. Its device, if any, is
@@ -62,15 +63,21 @@ func (m *Manager) Moved(id block.VolumeID) {
 
 // Stalled returns the volumes whose devices have had no connection, or have waited for a reply, for
 // longer than limit. It knows only what Run has observed.
-func (m *Manager) Stalled(limit time.Duration) (ids []block.VolumeID) {
-	m.conditions.mu.Lock()
-	defer m.conditions.mu.Unlock()
-	for backend, k := range m.conditions.of {
-		if i, _ := ParseBackend(backend); (k.phase == phaseConnected || k.phase == phaseMoving) && time.Since(k.served) > limit {
-			ids = append(ids, i.Volume)
-		}
+func (m *Manager) Stalled(limit time.Duration) []block.VolumeID {
+	return m.conditions.volumes(func(k *memory) bool {
+		return (k.phase == phaseConnected || k.phase == phaseMoving) && time.Since(k.served) > limit
+	})
+}
+
+// unblock removes the request timeouts of blocked devices. Without a manager, the driver would close
+// their sockets, and nothing would replace those.
+func (w *watch) unblock(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endTimeout)
+	defer cancel()
+	for _, id := range w.m.conditions.unblock() {
+		w.startSupervisor(ctx, id)
 	}
-	return ids
+	w.running.Wait()
 }
 
 // observe samples the connected devices until ctx ends.
@@ -209,7 +216,7 @@ func (w *watch) needed(p Place, r *record) (yes bool) {
 	if w.policy.switches(r) || r.keysAging(sockets) || w.m.unguarded(r) {
 		w.m.conditions.checkWithin(r, checkSoon)
 	}
-	return r.ShortTimeout != w.m.conditions.blocked(r) || r.Phase != phaseConnected || !established(sockets) || r.keysExhausted(sockets)
+	return w.m.needsOtherTimeouts(r) || r.Phase != phaseConnected || !established(sockets) || r.keysExhausted(sockets)
 }
 
 // startSupervisor starts a supervisor, unless the volume has one.

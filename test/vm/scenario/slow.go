@@ -138,9 +138,12 @@ func quietOnAFullDisk(t *lab.T) {
 	t.Pause(3 * time.Second) // for the timers of the sent requests
 	before := done.Load()
 	expectQuietKernel(t, "a full disk", 30*time.Second)
-	if t.Figure("%d requests ended meanwhile, with %d reconnects", done.Load()-before, p.Reconnects(d.volume)); done.Load()-before < 128 {
+	if t.Figure("%d requests ended meanwhile", done.Load()-before); done.Load()-before < 128 {
 		t.Errorf("the reads have stopped")
 	}
+	p.Restart()
+	before = done.Load()
+	t.Eventually(time.Minute, "a new plugin leaves the queue unfrozen", func() bool { return d.volume.Queue("queue/io_timeout") == "2000" && done.Load() > before+256 })
 	makeRoom()
 	began := time.Now()
 	stop()
