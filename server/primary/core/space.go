@@ -31,7 +31,7 @@ func (s *shortage) note(c *Core, disk block.DiskID) {
 
 // report tells the planner of refusals. It announces a shortage once it has lasted a while,
 // and later its end. The end requires a period without refusals, because no request is waiting
-// while all are being retried, or resent by a kernel device.
+// while all are being retried.
 func (s *shortage) report(c *Core) {
 	if !s.on {
 		return
@@ -45,7 +45,7 @@ func (s *shortage) report(c *Core) {
 	case waiting && !s.announced && c.clock.tick-s.first >= RetryEvery:
 		s.announced = true
 		c.report("VolumeWaitsForSpace", s.disk, "writes wait for space; free some or add a disk, and they resume automatically")
-	case !waiting && c.clock.tick-s.last > 4*RetryEvery:
+	case !waiting && c.clock.tick-s.last > 2*RetryEvery:
 		if s.announced {
 			c.report("VolumeResumed", block.DiskID{}, "writes are no longer blocked by a lack of space")
 		}
