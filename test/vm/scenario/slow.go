@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/gabion-storage/gabion/test/vm/lab"
 )
 
@@ -129,27 +131,38 @@ func quietWithoutAQuorum(t *lab.T) {
 	t.NoIOErrors()
 }
 
-// quietOnAFullDisk: half of the queue waits for space, while the device goes on reading.
+// quietOnAFullDisk: 100 writes wait for space, while the device goes on reading.
 func quietOnAFullDisk(t *lab.T) {
-	s, p, makeRoom := full(t, 8)
-	d := newThrottled(t, s, p, "v")
-	done, stop := d.flood(128, 256<<10)
-	awaitTimer(t, d.volume, "2000")
-	t.Pause(3 * time.Second) // for the timers of the sent requests
-	before := done.Load()
-	expectQuietKernel(t, "a full disk", 30*time.Second)
-	if t.Figure("%d requests ended meanwhile", done.Load()-before); done.Load()-before < 128 {
-		t.Errorf("the reads have stopped")
+	s, p, makeRoom := full(t, 4)
+	v := newThrottled(t, s, p, "v").volume
+	device := openDevice(t, v)
+	var writers errgroup.Group
+	for i := range int64(100) {
+		writers.Go(func() (err error) {
+			for off := i << 19; off < (i+1)<<19 && err == nil; off += 2 * 4096 { // 25 MiB in all, which cannot merge
+				_, err = device.WriteAt(lab.AlignedBlock(), off)
+			}
+			return err
+		})
+	}
+	blocked := func(what string) {
+		t.Eventually(2*time.Minute, "a request timeout", func() bool { t.Pause(time.Second); return v.Queue("queue/io_timeout") == "2000" })
+		t.Pause(3 * time.Second) // for the timers of the sent requests
+		expectQuietKernel(t, what, 20*time.Second)
+		read := make(chan error, 1)
+		go func() { _, err := device.ReadAt(lab.AlignedBlock(), 60*mib); read <- err }()
+		t.Await(read, 10*time.Second, "%s: a read", what)
+	}
+	blocked("a full disk")
+	if n := strings.Count(s.CLI("events", "-o", "json"), "VolumeWaitsForSpace"); n != 1 {
+		t.Errorf("the history shows the wait %d times", n)
 	}
 	p.Restart()
-	before = done.Load()
-	t.Eventually(time.Minute, "a new plugin leaves the queue unfrozen", func() bool { return d.volume.Queue("queue/io_timeout") == "2000" && done.Load() > before+256 })
+	blocked("a new plugin")
 	makeRoom()
-	began := time.Now()
-	stop()
-	t.Figure("the writes ended %.1f s after space was free", time.Since(began).Seconds())
-	t.Eventually(2*time.Minute, "the short timer returns", func() bool { return d.volume.Queue("queue/io_timeout") == "1000" })
+	t.Check(writers.Wait(), "the writes")
 	t.NoIOErrors()
+	t.Check(device.Close(), "closing the device")
 }
 
 // quietKernelLog: a full queue logs at most ten lines a second, in an outage and at a rate limit.
