@@ -38,6 +38,8 @@ type Options struct {
 	Env    []string // added to the environment
 	TLS    bool     // it bootstraps or joins a cluster that requires TLS
 	Token  string   // the join token
+	// DetectsType omits --disk-type, which the oldest release lacks.
+	DetectsType bool
 	// Ports of another Server to take over, for a second server on the same node.
 	Ports *Ports
 	In    *Rack // nil: in the caller's network namespace, on 127.0.0.1
@@ -136,7 +138,10 @@ func (s *Server) Host() string {
 // They also have one type: directories and loop devices would differ, and make volumes mixed.
 func (s *Server) Args() []string {
 	args := []string{"server", "--node", s.Node, "--rack", s.Rack, "--data", s.data(),
-		"--listen", "127.0.0.1", "--nbd-socket", s.Socket, "--io-mode", "direct", "--disk-type", "ssd"}
+		"--listen", "127.0.0.1", "--nbd-socket", s.Socket, "--io-mode", "direct"}
+	if !s.DetectsType {
+		args = append(args, "--disk-type", "ssd")
+	}
 	if s.In != nil {
 		args = append(args, "--listen", "0.0.0.0", "--advertise", s.Host()) // private network
 	}

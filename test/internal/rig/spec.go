@@ -44,6 +44,7 @@ func (s Spec) options(index int, o cluster.Options) cluster.Options {
 	}
 	o.Rack = cmp.Or(o.Rack, fmt.Sprint("r", index+1))
 	o.Binary, o.TLS = cmp.Or(o.Binary, s.Binary), o.TLS || s.TLS
+	o.DetectsType = s.Binary != ""
 	if o.Dir == "" && s.Dir != "" {
 		o.Dir = filepath.Join(s.Dir, o.Node)
 	}
