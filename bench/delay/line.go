@@ -37,8 +37,8 @@ type line struct {
 	flying, free []*packet
 }
 
-// during runs the line until f returns. It closes the devices when the line ends, so that f's connections
-// fail if the line does.
+// during runs the line until f returns. It closes the devices when the line ends, so that f can make no
+// further connection if the line fails.
 func (l *line) during(f func() error) error {
 	for _, tun := range l.tuns {
 		l.arrivals = append(l.arrivals, unix.PollFd{Fd: int32(tun), Events: unix.POLLIN})
@@ -92,6 +92,9 @@ func (l *line) receive() error {
 				p.due, p.to, p.length = time.Now().Add(l.delay), l.tuns[host], n
 				l.flying, l.free = append(l.flying, p), l.free[:len(l.free)-1]
 			}
+			if err := l.deliver(); err != nil { // a burst must not make earlier packets late
+				return err
+			}
 		}
 	}
 	return nil
@@ -110,7 +113,7 @@ func destination(packet []byte) (host int, ok bool) {
 func (l *line) deliver() error {
 	for len(l.flying) > 0 && time.Until(l.flying[0].due) <= 0 {
 		p := l.flying[0]
-		if _, err := unix.Write(p.to, p.data[:p.length]); err != nil {
+		if _, err := unix.Write(p.to, p.data[:p.length]); err != nil && !errors.Is(err, unix.EIO) { // the link is down
 			return err
 		}
 		l.flying, l.free = l.flying[1:], append(l.free, p)

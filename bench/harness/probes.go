@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -16,6 +17,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/bench/internal/delayenv"
+	"github.com/gabion-storage/gabion/test/netns"
 )
 
 // strace's summary ends in a line "100.00 SECONDS USECS/CALL CALLS [ERRORS] total".
@@ -59,13 +63,29 @@ func (l load) countCalls(ctx context.Context, j job) (float64, error) {
 // profile saves a CPU profile of each Go server in a file whose name starts with prefix.
 func (l load) profile(ctx context.Context, prefix string, length time.Duration) error {
 	var servers errgroup.Group
-	client := &http.Client{Transport: &http.Transport{TLSClientConfig: l.targets[0].PprofTLS, DisableKeepAlives: true}}
 	for i, url := range l.targets[0].Pprof {
+		transport := &http.Transport{TLSClientConfig: l.targets[0].PprofTLS, DisableKeepAlives: true}
+		if os.Getenv(delayenv.Hosts) != "" {
+			transport.DialContext = dialLocally(l.targets[0].PIDs[i])
+		}
+		client := &http.Client{Transport: transport}
 		servers.Go(func() error {
 			return download(ctx, client, fmt.Sprintf("%s/profile?seconds=%.0f", url, max(1, length.Seconds())), fmt.Sprintf("%s-n%d.pprof", prefix, i+1))
 		})
 	}
 	return servers.Wait()
+}
+
+// dialLocally dials from the loopback address of a server's own host, because only that gets profiles.
+func dialLocally(pid int) func(ctx context.Context, network, address string) (net.Conn, error) {
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}}
+	return func(ctx context.Context, network, address string) (c net.Conn, err error) {
+		err = netns.Do(fmt.Sprintf("/proc/%d/ns/net", pid), func() (err error) {
+			c, err = dialer.DialContext(ctx, network, address)
+			return err
+		})
+		return c, err
+	}
 }
 
 func download(ctx context.Context, client *http.Client, url, path string) error {
