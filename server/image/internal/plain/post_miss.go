@@ -23,6 +23,22 @@ type miss struct {
 	early   bool // the transfer has ended without them
 }
 
+// startLookups looks up the pages of the image's posted operations: itself if wait is set, and
+// otherwise on the disk's goroutine, which one wake-up lets serve many images.
+func (i *Image) startLookups(wait bool) {
+	p, tail := i.lookups.drain()
+	if p != nil && !wait {
+		i.shared.lookups.append(p, tail)
+		i.shared.lookups.start(i.Disk, 1)
+		return
+	}
+	for p != nil {
+		next := p.next // the lookup may free p
+		p.lookUp()
+		p = next
+	}
+}
+
 // lookUp pins the pages if the kernel has them in memory, and otherwise makes it read them.
 func (p *posted) lookUp() {
 	s, w := p.op.image.Sums, p.op.io
@@ -40,8 +56,8 @@ func (p *posted) join() {
 		p.conclude()
 	default:
 		i := p.op.image
-		i.waiting.put(p, (*posted).conclude)
-		i.waiting.start(i.Disk, pageWaiters, false)
+		i.shared.waiting.put(p, (*posted).conclude)
+		i.shared.waiting.start(i.Disk, pageWaiters)
 	}
 }
 
@@ -62,20 +78,31 @@ type stepQueue struct {
 
 // put queues an operation's next step; start must follow.
 func (q *stepQueue) put(p *posted, step func(*posted)) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
 	p.step, p.next = step, nil
-	if q.head == nil {
-		q.head = p
-	} else {
-		q.tail.next = p
-	}
-	q.tail = p
+	q.append(p, p)
 }
 
-// start adds a worker if there is work and fewer than limit run. If wait is set, the caller is that
-// worker.
-func (q *stepQueue) start(d *device.Device, limit int, wait bool) {
+func (q *stepQueue) append(head, tail *posted) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.head == nil {
+		q.head = head
+	} else {
+		q.tail.next = head
+	}
+	q.tail = tail
+}
+
+// drain empties the queue, and returns its first and last operations, or nil.
+func (q *stepQueue) drain() (head, tail *posted) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	head, q.head = q.head, nil
+	return head, q.tail
+}
+
+// start adds a worker if there is work and fewer than limit run.
+func (q *stepQueue) start(d *device.Device, limit int) {
 	q.mu.Lock()
 	if q.head == nil || q.workers == limit {
 		q.mu.Unlock()
@@ -86,11 +113,7 @@ func (q *stepQueue) start(d *device.Device, limit int, wait bool) {
 		q.run = q.work
 	}
 	q.mu.Unlock()
-	if wait {
-		q.work()
-	} else {
-		d.Spawn(q.run)
-	}
+	d.Spawn(q.run)
 }
 
 func (q *stepQueue) work() {
