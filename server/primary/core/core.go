@@ -48,6 +48,7 @@ type Core struct {
 	throttle       throttle
 	queues         queues
 	flushes        flushHistory
+	postponing     bool // a write waits for a FLUSH
 	epochs         epochs
 	commands       commands
 	reads          mapReads

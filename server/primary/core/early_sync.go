@@ -36,13 +36,35 @@ func (h *flushHistory) note(op *Op) {
 
 func (h *flushHistory) expectsFlush() bool { return h.pairs == pairsToPredict }
 
-// syncsEarly reports whether an op that is about to start gets early syncs. It must be the only
-// mutation: the syncs then cover all earlier ones, and no other write could have shared them.
+// syncsEarly reports whether an op that is about to start gets early syncs.
 func (h *flushHistory) syncsEarly(c *Core, op *Op) bool {
+	return c.count[opSyncing] == 0 && h.suits(c, op)
+}
+
+// suits reports whether an op needs only idle syncs to get early ones. It must be the only mutation:
+// the syncs then cover all earlier ones, and no other write could have shared them.
+func (h *flushHistory) suits(c *Core, op *Op) bool {
 	r := op.Req
 	return r.Op == block.OpWrite && (op.durable || h.expectsFlush()) &&
-		r.Length <= maxEarlySyncWrite && op.IOs[0].Length == r.Length &&
-		c.mutating == 0 && c.count[opSyncing] == 0 && !c.otherMutationReady(op)
+		r.Length <= maxEarlySyncWrite && op.IOs[0].Length == r.Length && c.mutating == 0 && !c.otherMutationReady(op)
+}
+
+// postpones reports whether a write waits for the running FLUSH, so that it gets early syncs. Without
+// them, its own FLUSH would still run when the next write arrives, and so on. A write waits only once.
+func (h *flushHistory) postpones(c *Core, op *Op) bool {
+	if c.count[opSyncing] != 1 || op.durable || op.postponed || !h.suits(c, op) {
+		return false
+	}
+	op.postponed, c.postponing = true, true
+	return true
+}
+
+// resumePostponed is called when an op stops waiting for syncs.
+func (c *Core) resumePostponed() {
+	if c.postponing {
+		c.postponing = false
+		c.wake(opBlocked)
+	}
 }
 
 // otherMutationReady reports whether a mutation or a repair is about to start together with op.

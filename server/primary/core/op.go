@@ -21,24 +21,25 @@ type Op struct {
 	// Undone is set before the first Finished if no replica was written because one had no space.
 	Undone bool
 
-	conn     *Conn
-	lock     lockEntry
-	state    opState
-	pending  int // outstanding IOs while running, outstanding syncs while syncing
-	durable  bool
-	partial  bool       // a mutation that may have reached only some replicas
-	unsynced bool       // a write-through mutation that may be written but not synced
-	old      *Replica   // if partial, a replica that still has the old content, or nil
-	window   window     // the part of the range to do next; a mutation is always done whole
-	bad      []*Replica // replicas that could not read the window
-	checkDue bool       // it failed on all replicas; examine will call checkAndRetry
-	checked  bool       // checkAndRetry has been called for it
-	arrival  arrival
-	layout   uint64         // the last committed change of the layout when the request arrived
-	first    block.Sequence // sequence number of the first IO
-	epoch    uint64         // the migration epoch in which it started
-	repair   *repair        // set for a repair; Req is nil if it has no request to answer
-	one      [1]IO          // backing array for IOs, enough for most requests
+	conn      *Conn
+	lock      lockEntry
+	state     opState
+	pending   int // outstanding IOs while running, outstanding syncs while syncing
+	durable   bool
+	partial   bool       // a mutation that may have reached only some replicas
+	unsynced  bool       // a write-through mutation that may be written but not synced
+	old       *Replica   // if partial, a replica that still has the old content, or nil
+	window    window     // the part of the range to do next; a mutation is always done whole
+	bad       []*Replica // replicas that could not read the window
+	checkDue  bool       // it failed on all replicas; examine will call checkAndRetry
+	checked   bool       // checkAndRetry has been called for it
+	postponed bool       // see flushHistory.awaitsFlush
+	arrival   arrival
+	layout    uint64         // the last committed change of the layout when the request arrived
+	first     block.Sequence // sequence number of the first IO
+	epoch     uint64         // the migration epoch in which it started
+	repair    *repair        // set for a repair; Req is nil if it has no request to answer
+	one       [1]IO          // backing array for IOs, enough for most requests
 
 	submitted  time.Duration // when the request arrived, or earlier
 	resends    bool          // its client has a request timeout
@@ -101,7 +102,7 @@ const (
 	opFree       opState = iota
 	opQueued             // waits in the range lock
 	opReady              // to be examined by the next Take
-	opBlocked            // waits for a replica, a lease, a layout record or the end of a pause
+	opBlocked            // waits for a replica, a lease, a layout record, a FLUSH or the end of a pause
 	opAllocating         // waits for the allocation of an extent group
 	opSpace              // waits for space on a replica
 	opThrottled          // waits for the volume's rate limits
@@ -164,7 +165,7 @@ func (c *Core) newOp(cn *Conn, r *block.Request) *Op {
 	if op.kind = kindOf(r); op.kind.large() {
 		c.queues.timing++
 	}
-	op.age, op.delay, op.unbuffered, op.restarts = age{}, delay{}, false, false
+	op.age, op.delay, op.unbuffered, op.restarts, op.postponed = age{}, delay{}, false, false, false
 	if r.Op != block.OpWrite {
 		c.timed++
 	}
@@ -186,6 +187,9 @@ func (c *Core) setState(op *Op, to opState) {
 	}
 	if op.state == opSyncing && op.pending > 0 {
 		c.unsync(op)
+	}
+	if op.state == opSyncing {
+		c.resumePostponed()
 	}
 	// A large write to the page cache occupies the disk during its sync.
 	if op.weight > 0 && (to != opSyncing || !op.kind.large()) {

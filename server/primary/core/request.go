@@ -84,7 +84,7 @@ func (c *Core) examine(op *Op) {
 		c.setState(op, opBlocked)
 	case len(op.IOs) == 0: // a trim of an unallocated range
 		c.finish(op, nil)
-	case r.Op.Mutates() && !c.layouts.covers(c, op):
+	case r.Op.Mutates() && !c.layouts.covers(c, op), c.flushes.postpones(c, op):
 		c.setState(op, opBlocked)
 	case !c.throttle.admits(c, op):
 		c.setState(op, opThrottled)
