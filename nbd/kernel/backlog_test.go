@@ -81,6 +81,31 @@ func TestOnlyManyLateRequestsLengthenTheTimer(t *testing.T) {
 	}
 }
 
+// After an outage, the short timer is set only when the queue has drained. By then the device is slow.
+func TestLateShortTimerIsUndone(t *testing.T) {
+	patientBubble(t, func(t *testing.T, r *rig) {
+		m, stop := r.run()
+		defer stop()
+		d := r.attach(m, r.volume())
+		var held []func()
+		for range 120 {
+			held = append(held, r.hold(d.Index, 1))
+		}
+		r.one.Stop()
+		time.Sleep(10 * time.Second)
+		r.one.Serve()
+		time.Sleep(4 * time.Second)
+		for _, finish := range held {
+			finish()
+			time.Sleep(100 * time.Millisecond)
+		}
+		defer r.pace(d.Index, 64, 4*time.Second)()
+		if time.Sleep(2 * time.Minute); !r.f.LacksTimer(d.Index) {
+			t.Error("a slow device has the short timer")
+		}
+	})
+}
+
 // A full disk holds the writes, but the device must go on reading and trimming.
 func TestHeldRequestsFreezeNoQueue(t *testing.T) {
 	patientBubble(t, func(t *testing.T, r *rig) {

@@ -241,10 +241,13 @@ func (m *Manager) repair(ctx context.Context, r *record, ask bool) error {
 		err = m.restoreTimeout(ctx, r)
 	}
 	switch {
-	case err != nil || !ask && (!moves || r.ShortTimeout): // a blocked device may have no request that can end
+	case err != nil || !ask && !moves:
 		return err
 	case ask:
 		return m.answers(ctx, r)
+	case r.ShortTimeout: // a blocked device may have no request that can end, so only this paces its reconnects
+		wait.Sleep(ctx, backoffLast)
+		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.Timeout+oneSocketTime)
 	defer cancel()

@@ -120,6 +120,8 @@ func (k *supervisor) supervise(ctx context.Context, d found) error {
 		return k.reconnect(ctx, d)
 	case m.needsOtherTimeouts(r) || r.Phase == phaseMoving || m.lacksTimer(r):
 		return m.restoreTimeout(ctx, r)
+	case r.Slow && !m.cfg.Kernel.LacksTimer(r.Index): // an earlier SetTimer has waited for the queue
+		return m.restoreTimeout(ctx, r)
 	}
 	return nil
 }
@@ -210,7 +212,7 @@ func (k *supervisor) claim(ctx context.Context, d found) error {
 func (k *supervisor) checkMetadata(ctx context.Context, d found, alive bool) error {
 	m, due := k.w.m, false
 	m.conditions.with(d.Backend, func(c *memory) { due = !time.Now().Before(c.nextCheck) })
-	if !due || !alive {
+	if !due || !alive || m.conditions.stopping.Load() {
 		return nil
 	}
 	select {

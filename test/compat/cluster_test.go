@@ -35,6 +35,7 @@ func newCluster(t *testing.T, released *build, bootstrapFlags ...string) *testCl
 func newClusterOf(t *testing.T, released *build, spec rig.Spec) *testCluster {
 	mounttest.Need(t)
 	spec.Binary, spec.Flags = released.binary.get(t), append(targetFlags(t, released), spec.Flags...)
+	spec.DetectsType = true
 	c := &testCluster{released: released, cli: released, servers: rig.Start(t, spec).Servers}
 	var err error
 	c.api, err = client.Dial(c.addresses())

@@ -16,7 +16,7 @@ import (
 // rescue returns the data of a release's disks. It vouches for it only if they have layout records.
 func TestRescueOfReleasedDisks(t *testing.T) {
 	eachReleaseInParallel(t, func(t *testing.T, released *build) {
-		s := rig.New(rig.Spec{Binary: released.binary.get(t), Flags: []string{"--extent-size", "256KiB"}}).Add(t)
+		s := rig.New(rig.Spec{Binary: released.binary.get(t), DetectsType: true, Flags: []string{"--extent-size", "256KiB"}}).Add(t)
 		uris, err := s.Volume(bounded(t), "db", "16MiB", "--replicas", "1")
 		testkit.Check(t, err)
 		const off = groupSize + blockSize

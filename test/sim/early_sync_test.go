@@ -43,39 +43,41 @@ func TestEarlySyncSavesTheTrip(t *testing.T) {
 	}
 }
 
-// The client sends each write right behind the previous FLUSH.
-func TestEarlySyncsOfAPipelinedLog(t *testing.T) {
-	s, n1 := onThree(t, 1)
-	var last *call
-	var flushes []*call
-	appends := func() (chained int) {
-		before := s.transitions["sync: chained"]
-		for i := range int64(20) {
-			f := n1.submit(flush())
-			s.run(time.Millisecond) // or the write could overtake it on another connection
-			last = n1.submit(write(i*blockSize, blockSize))
-			s.done(last)
-			flushes = append(flushes, f)
-		}
-		return s.transitions["sync: chained"] - before
-	}
-	appends()
-	if chained := appends(); chained < 2*20 {
-		t.Errorf("%d syncs on two remote replicas were chained to 20 writes", chained)
-	}
-	s.done(append(flushes, n1.submit(flush()))...)
-	s.survives(n1, 1, last)
+// postponed returns a write that has arrived behind a FLUSH without early syncs, and waits for it.
+func postponed(t *testing.T) (s *sim, n1 *device, f, w *call) {
+	t.Helper()
+	s, n1 = logging(t, 1)
+	s.run(time.Minute) // the leases end, so the next FLUSH needs syncs of its own
+	s.on(1).hold(syncs)
+	f = n1.submit(flush())
+	s.run(10 * time.Millisecond)
+	w = n1.submit(write(X, 16*blockSize))
+	s.waits(time.Second, w)
+	return s, n1, f, w
 }
 
-// The write that waits for a FLUSH continues when the FLUSH ends in any way.
-func TestPostponedWriteOutlivesAHungSync(t *testing.T) {
-	s, n1 := logging(t, 1)
-	s.on(1).hold(syncs)
+func TestWriteBehindAFlushGetsEarlySyncs(t *testing.T) {
+	s, n1, f, w := postponed(t)
+	before := s.transitions["sync: chained"]
+	s.on(1).release(syncs)
+	s.done(f, w)
+	s.do(n1, flush())
+	if chained := s.transitions["sync: chained"] - before; chained < 2 {
+		t.Errorf("%d syncs on two remote replicas were chained to the write", chained)
+	}
+	s.survives(n1, 1, w)
+}
+
+func TestSecondWriteEndsThePostponement(t *testing.T) {
+	s, n1, _, w := postponed(t)
 	s.do(n1, write(0, blockSize))
-	f := n1.submit(flush())
-	s.run(10 * time.Millisecond)
-	w := n1.submit(write(X, 16*blockSize))
-	s.waits(time.Second, w)
+	if s.run(10 * time.Millisecond); !w.done {
+		t.Error("the write still waits")
+	}
+}
+
+func TestPostponedWriteOutlivesAHungSync(t *testing.T) {
+	s, _, f, w := postponed(t)
 	s.run(2 * time.Minute)
 	if s.done(f, w); s.isIn(s.on(1)) {
 		t.Error("the replica whose sync hangs is in sync")

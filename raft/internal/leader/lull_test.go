@@ -150,7 +150,7 @@ func TestChangesEndALull(t *testing.T) {
 		"unready node":  {"balancer", func(l *idleLeader) { l.Reports[1].Unready = true }},
 		"load":          {"balancer", func(l *idleLeader) { l.Serving.AddLoad(volume, "n2") }},
 		"entry":         {"balancer", func(l *idleLeader) { l.Serving.SetEntry(volume, "n2") }},
-		"waiting write": {"mover", func(l *idleLeader) { l.mover.writesWait(planner.Waiting{Volume: volume, Disk: disk(l).Id}) }},
+		"waiting write": {"mover", func(l *idleLeader) { l.mover.noteWaiting(planner.Waiting{Volume: volume, Disk: disk(l).Id}) }},
 		"placement":     {"growth", func(l *idleLeader) { l.growth.recent = map[block.VolumeID]firstPlacement{volume: {}} }},
 		"interval":      {"scrubs", func(l *idleLeader) { l.scrubs.Interval *= 2 }},
 	} {

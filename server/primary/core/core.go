@@ -48,7 +48,6 @@ type Core struct {
 	throttle       throttle
 	queues         queues
 	flushes        flushHistory
-	postponing     bool // a write waits for a FLUSH
 	epochs         epochs
 	commands       commands
 	reads          mapReads

@@ -1,6 +1,10 @@
 package core
 
-import "github.com/gabion-storage/gabion/internal/block"
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+)
 
 // An early sync is requested together with a write, and begins on each replica when that replica
 // has completed the write. "Early syncs" in the DESIGN.md of server/primary has the rules.
@@ -18,19 +22,21 @@ const (
 type flushHistory struct {
 	mutations int // since the last FLUSH, not counting durable ones; at most 2
 	pairs     int // consecutive FLUSHes that followed exactly one; at most pairsToPredict
+	postponed *Op // the write in opBlocked that waits for a FLUSH, or nil
 }
 
-func (h *flushHistory) note(op *Op) {
+func (h *flushHistory) note(c *Core, op *Op) {
 	switch kind := op.Req.Op; {
 	case kind == block.OpFlush && h.mutations == 1:
-		*h = flushHistory{pairs: min(h.pairs+1, pairsToPredict)}
+		h.mutations, h.pairs = 0, min(h.pairs+1, pairsToPredict)
 	case kind == block.OpFlush:
 		h.mutations = 0
 	case !kind.Mutates() || op.durable:
 	case h.mutations == 0:
 		h.mutations = 1
 	default:
-		*h = flushHistory{mutations: 2}
+		h.mutations, h.pairs = 2, 0
+		h.resume(c)
 	}
 }
 
@@ -49,22 +55,39 @@ func (h *flushHistory) suits(c *Core, op *Op) bool {
 		r.Length <= maxEarlySyncWrite && op.IOs[0].Length == r.Length && c.mutating == 0 && !c.otherMutationReady(op)
 }
 
-// postpones reports whether a write waits for the running FLUSH, so that it gets early syncs. Without
-// them, its own FLUSH would still run when the next write arrives, and so on. A write waits only once.
+// postpones reports whether a write waits for a running FLUSH that had no early syncs. If the write
+// started now, it would get none either, its own FLUSH would still run when the next write arrives, and
+// so on. A write waits only once.
 func (h *flushHistory) postpones(c *Core, op *Op) bool {
-	if c.count[opSyncing] != 1 || op.durable || op.postponed || !h.suits(c, op) {
+	if c.count[opSyncing] != 1 || h.postponed != nil || op.durable || op.postponed || !h.suits(c, op) ||
+		slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.sync.running && rep.sync.early }) {
 		return false
 	}
-	op.postponed, c.postponing = true, true
+	h.postponed, op.postponed = op, true
 	return true
 }
 
-// resumePostponed is called when an op stops waiting for syncs.
-func (c *Core) resumePostponed() {
-	if c.postponing {
-		c.postponing = false
-		c.wake(opBlocked)
+// leave follows an op that leaves its state.
+func (h *flushHistory) leave(c *Core, op *Op) {
+	if op.state == opSyncing {
+		h.resume(c)
+	} else if op == h.postponed && op.state == opBlocked {
+		h.postponed = nil
 	}
+}
+
+func (h *flushHistory) resume(c *Core) {
+	if h.postponed != nil {
+		c.setState(h.postponed, opReady)
+	}
+}
+
+// blocked counts the ops that a fault may have blocked. A postponed write is part of normal service.
+func (c *Core) blocked() int {
+	if c.flushes.postponed != nil {
+		return c.count[opBlocked] - 1
+	}
+	return c.count[opBlocked]
 }
 
 // otherMutationReady reports whether a mutation or a repair is about to start together with op.

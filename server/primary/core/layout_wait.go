@@ -67,6 +67,6 @@ func (l *layouts) wakeIfLate(c *Core) {
 // the others have. A write that waits for the record has no I/O that could time out instead.
 func (l *layouts) lags(c *Core, rep *Replica) bool {
 	has := func(o *Replica) bool { return o.hasLayout(l.committed) }
-	return c.count[opBlocked] > 0 && rep.holdsData() && !has(rep) &&
+	return c.blocked() > 0 && rep.holdsData() && !has(rep) &&
 		c.groups.coveredElsewhere(rep, func(o *Replica) bool { return isComplete(o) && has(o) })
 }

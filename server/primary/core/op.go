@@ -33,7 +33,7 @@ type Op struct {
 	bad       []*Replica // replicas that could not read the window
 	checkDue  bool       // it failed on all replicas; examine will call checkAndRetry
 	checked   bool       // checkAndRetry has been called for it
-	postponed bool       // see flushHistory.awaitsFlush
+	postponed bool       // it has waited for a FLUSH
 	arrival   arrival
 	layout    uint64         // the last committed change of the layout when the request arrived
 	first     block.Sequence // sequence number of the first IO
@@ -188,9 +188,7 @@ func (c *Core) setState(op *Op, to opState) {
 	if op.state == opSyncing && op.pending > 0 {
 		c.unsync(op)
 	}
-	if op.state == opSyncing {
-		c.resumePostponed()
-	}
+	c.flushes.leave(c, op)
 	// A large write to the page cache occupies the disk during its sync.
 	if op.weight > 0 && (to != opSyncing || !op.kind.large()) {
 		c.queues.leave(op)

@@ -15,7 +15,7 @@ func (c *Core) Submit(cn *Conn, r *block.Request) {
 		c.reconciliation.repairFirst(c, r.Offset, r.Length)
 	}
 	op := c.newOp(cn, r)
-	c.flushes.note(op)
+	c.flushes.note(c, op)
 	switch {
 	case !cn.accepts():
 		c.finish(op, c.refusal(cn))

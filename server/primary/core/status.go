@@ -82,7 +82,7 @@ const (
 func (c *Core) Status() VolumeStatus {
 	s := VolumeStatus{
 		ID: c.info.ID, Name: c.info.Name, Size: c.info.Size, Generation: c.generation, CacheEpoch: c.info.CacheEpoch,
-		InFlight: c.count[opRunning], Queued: c.count[opQueued], Blocked: c.count[opBlocked],
+		InFlight: c.count[opRunning], Queued: c.count[opQueued], Blocked: c.blocked(),
 		Allocations: c.count[opAllocating], Space: c.count[opSpace], Syncing: c.count[opSyncing], Copied: c.copied, Hung: c.watchdog.hung,
 		Throttled: c.count[opThrottled], Yielding: c.count[opYielding],
 		Limits: c.throttle.limits, ThrottledTime: c.throttle.waited, Overruns: c.throttle.overruns,

@@ -25,6 +25,7 @@ type Spec struct {
 	Namespaces bool
 	Jumbo      bool // with Namespaces: the MTU is 9000
 
+	DetectsType    bool     // as in cluster.Options
 	Flags          []string // of every server
 	BootstrapFlags []string // of the first server only
 
@@ -44,7 +45,7 @@ func (s Spec) options(index int, o cluster.Options) cluster.Options {
 	}
 	o.Rack = cmp.Or(o.Rack, fmt.Sprint("r", index+1))
 	o.Binary, o.TLS = cmp.Or(o.Binary, s.Binary), o.TLS || s.TLS
-	o.DetectsType = s.Binary != ""
+	o.DetectsType = s.DetectsType
 	if o.Dir == "" && s.Dir != "" {
 		o.Dir = filepath.Join(s.Dir, o.Node)
 	}

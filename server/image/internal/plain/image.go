@@ -29,8 +29,8 @@ type Image struct {
 
 	// The posted operations that wait.
 	saves   saveQueue
-	lookups stepQueue // for pages that were not cached, until Submit
-	shared  *Shared
+	lookups stepQueue  // for pages that were not cached
+	waiting *stepQueue // for the device to read those; shared by the disk's images
 
 	// remains is what a killed process has left of the image, or nil. Only the open uses it and resumed.
 	remains *device.Remains
@@ -73,8 +73,8 @@ type WriteUpkeep interface {
 
 // Shared is what the plain images of one disk share.
 type Shared struct {
-	Cache            *sums.Cache
-	lookups, waiting stepQueue
+	Cache   *sums.Cache
+	waiting stepQueue
 }
 
 // Open opens the data and the checksums in an image's directory, and reads the records of its
@@ -87,7 +87,7 @@ func Open(v *volume.Handle, dir vfs.Dir, shared *Shared) (*Image, error) {
 	v.StampFiles(dir, datafile.FileName, index.FileName)
 	i := &Image{
 		Handle: v, Data: data, Sums: sums.New(v.Disk, shared.Cache, v.Name, v.Coverage),
-		mode: device.NewTurn(), shared: shared, remains: v.Index.Remains(),
+		mode: device.NewTurn(), waiting: &shared.waiting, remains: v.Index.Remains(),
 	}
 	i.punched.Store(true)
 	if err = v.Index.ReadRecords(size); err == nil && v.Coverage.MayHaveSums() {

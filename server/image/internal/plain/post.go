@@ -38,7 +38,7 @@ func (i *Image) Submit(wait bool) {
 	if i.snapshots.IsBase() {
 		i.saves.start(i)
 	}
-	i.startLookups(wait) // first, because a lone transfer is synchronous
+	i.lookups.start(i.Disk, 1, wait) // first, because a lone transfer is synchronous
 	i.Data.Raw.Submit(wait)
 }
 

@@ -23,22 +23,6 @@ type miss struct {
 	early   bool // the transfer has ended without them
 }
 
-// startLookups looks up the pages of the image's posted operations: itself if wait is set, and
-// otherwise on the disk's goroutine, which one wake-up lets serve many images.
-func (i *Image) startLookups(wait bool) {
-	p, tail := i.lookups.drain()
-	if p != nil && !wait {
-		i.shared.lookups.append(p, tail)
-		i.shared.lookups.start(i.Disk, 1)
-		return
-	}
-	for p != nil {
-		next := p.next // the lookup may free p
-		p.lookUp()
-		p = next
-	}
-}
-
 // lookUp pins the pages if the kernel has them in memory, and otherwise makes it read them.
 func (p *posted) lookUp() {
 	s, w := p.op.image.Sums, p.op.io
@@ -56,8 +40,8 @@ func (p *posted) join() {
 		p.conclude()
 	default:
 		i := p.op.image
-		i.shared.waiting.put(p, (*posted).conclude)
-		i.shared.waiting.start(i.Disk, pageWaiters)
+		i.waiting.put(p, (*posted).conclude)
+		i.waiting.start(i.Disk, pageWaiters, false)
 	}
 }
 
@@ -78,31 +62,20 @@ type stepQueue struct {
 
 // put queues an operation's next step; start must follow.
 func (q *stepQueue) put(p *posted, step func(*posted)) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
 	p.step, p.next = step, nil
-	q.append(p, p)
-}
-
-func (q *stepQueue) append(head, tail *posted) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
 	if q.head == nil {
-		q.head = head
+		q.head = p
 	} else {
-		q.tail.next = head
+		q.tail.next = p
 	}
-	q.tail = tail
+	q.tail = p
 }
 
-// drain empties the queue, and returns its first and last operations, or nil.
-func (q *stepQueue) drain() (head, tail *posted) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	head, q.head = q.head, nil
-	return head, q.tail
-}
-
-// start adds a worker if there is work and fewer than limit run.
-func (q *stepQueue) start(d *device.Device, limit int) {
+// start adds a worker if there is work and fewer than limit run. If wait is set, the caller is that
+// worker.
+func (q *stepQueue) start(d *device.Device, limit int, wait bool) {
 	q.mu.Lock()
 	if q.head == nil || q.workers == limit {
 		q.mu.Unlock()
@@ -113,10 +86,24 @@ func (q *stepQueue) start(d *device.Device, limit int) {
 		q.run = q.work
 	}
 	q.mu.Unlock()
-	d.Spawn(q.run)
+	if wait {
+		q.work()
+	} else {
+		d.Spawn(q.run)
+	}
+}
+
+// growStack makes room for a completion while the stack is still short. Growing it step by step below
+// a deep call took 3% of a busy server's CPU time.
+//
+//go:noinline
+func growStack(i int) byte {
+	var room [8 << 10]byte
+	return room[i]
 }
 
 func (q *stepQueue) work() {
+	growStack(0)
 	for p := q.take(); p != nil; p = q.take() {
 		p.step(p)
 	}
