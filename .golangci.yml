@@ -171,10 +171,18 @@ linters:
             - github.com/gabion-storage/gabion/server/image/internal/grid
             - github.com/gabion-storage/gabion/server/image/internal/device
           deny: *image
+        image-changes:
+          files: ["**/server/image/internal/changes/**"]
+          list-mode: lax
+          allow:
+            - github.com/gabion-storage/gabion/server/image/internal/grid
+            - github.com/gabion-storage/gabion/server/image/internal/device
+          deny: *image
         image-index:
           files: ["**/server/image/internal/index/**"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/server/image/internal/changes
             - github.com/gabion-storage/gabion/server/image/internal/grid
             - github.com/gabion-storage/gabion/server/image/internal/device
           deny: *image
@@ -233,6 +241,7 @@ linters:
           files: ["**/server/image/internal/copying/**"]
           list-mode: lax
           allow:
+            - github.com/gabion-storage/gabion/server/image/internal/changes
             - github.com/gabion-storage/gabion/server/image/internal/grid
             - github.com/gabion-storage/gabion/server/image/internal/chain
             - github.com/gabion-storage/gabion/server/image/internal/device

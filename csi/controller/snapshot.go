@@ -76,13 +76,14 @@ func (c *Controller) createSnapshot(ctx context.Context, name, sourceID string) 
 	if err != nil {
 		return nil, err
 	}
-	v, err := c.takeSnapshot(ctx, name, sourceID)
+	v, err := c.takeSnapshot(ctx, name, sourceID, "")
 	return describeSnapshot(v), err
 }
 
-// takeSnapshot returns a snapshot once it is ready. A repeated call waits for the same one.
-func (c *Controller) takeSnapshot(ctx context.Context, name, sourceID string) (*metapb.Volume, error) {
-	return c.api.CutVolume(ctx, &metapb.CutVolumeRequest{Source: byID(sourceID), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true})
+// takeSnapshot returns a snapshot once it is ready. A repeated call waits for the same one. series is
+// empty unless the snapshot is for a backup.
+func (c *Controller) takeSnapshot(ctx context.Context, name, sourceID, series string) (*metapb.Volume, error) {
+	return c.api.CutVolume(ctx, &metapb.CutVolumeRequest{Source: byID(sourceID), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true, BackupSeries: series})
 }
 
 // DeleteSnapshot implements the Controller service. It succeeds if the snapshot does not exist.

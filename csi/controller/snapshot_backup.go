@@ -23,7 +23,7 @@ const backupsPerTarget = 4
 // answers that it is not ready until its backup is finished.
 func (c *Controller) createBackup(ctx context.Context, name, target, sourceID string) (*csispec.Snapshot, error) {
 	name = localName(target, name)
-	_, err := c.named(ctx, name)
+	v, err := c.named(ctx, name)
 	if errors.Is(err, block.ErrNotFound) {
 		var b backup.Backup
 		if b, err = c.finishedEarlier(ctx, name, target, sourceID); isFinished(b) {
@@ -32,10 +32,10 @@ func (c *Controller) createBackup(ctx context.Context, name, target, sourceID st
 			_, err = c.find(ctx, volume, sourceID)
 		}
 	}
-	if err != nil {
-		return nil, err
+	// A ready snapshot may be pruned at any moment, and the call would then take another.
+	if err == nil && (!v.GetSnapshot() || v.GetSource().GetPending() || v.GetSource().GetVolumeId() != sourceID) {
+		v, err = c.takeSnapshot(ctx, name, sourceID, localPrefix+target)
 	}
-	v, err := c.takeSnapshot(ctx, name, sourceID)
 	if err != nil {
 		return nil, err
 	}

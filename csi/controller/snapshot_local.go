@@ -54,8 +54,8 @@ func (c *Controller) deleteLocal(ctx context.Context, v *metapb.Volume, attachme
 }
 
 // prune deletes a volume's local snapshots whose backups are finished. While the volume exists, the
-// newest for each target stays, so that the next backup reads only the changes. After an error a
-// snapshot stays until the next prune, or until its VolumeSnapshot is deleted.
+// newest for each target stays unless it becomes a baseline, so that the next backup reads only the
+// changes. After an error a snapshot stays until the next prune, or until its VolumeSnapshot is deleted.
 func (c *Controller) prune(ctx context.Context, sourceID string) {
 	_, err := c.api.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: byID(sourceID)})
 	keepNewest := !errors.Is(err, block.ErrNotFound)
@@ -72,11 +72,20 @@ func (c *Controller) prune(ctx context.Context, sourceID string) {
 		list = slices.DeleteFunc(list, func(v *metapb.Volume) bool { return rank(v) < 0 })
 		slices.SortFunc(list, func(a, b *metapb.Volume) int { return rank(b) - rank(a) })
 		for i, v := range list {
-			if i > 0 || !keepNewest {
+			if i > 0 || !keepNewest || c.makeBaseline(ctx, v) {
 				_ = c.deleteLocal(ctx, v, attachments)
 			}
 		}
 	}
+}
+
+// makeBaseline reports whether the volume's change records have taken the place of a local snapshot.
+func (c *Controller) makeBaseline(ctx context.Context, v *metapb.Volume) bool {
+	if !v.ServesAsBaseline() {
+		return false
+	}
+	_, err := c.api.ReleaseSnapshot(ctx, &metapb.ReleaseSnapshotRequest{SnapshotId: v.GetId()})
+	return err == nil
 }
 
 // locals returns a volume's local snapshots by target, as far as they can be listed.

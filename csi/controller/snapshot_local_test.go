@@ -13,7 +13,7 @@ func TestRepeatedDeletionPrunes(t *testing.T) {
 	service := newCluster()
 	c := New(service)
 	id := backupRequest(t, c).GetSourceVolumeId()
-	local := testkit.Must(c.takeSnapshot(t.Context(), localName("vault", "s"), id))
+	local := testkit.Must(c.takeSnapshot(t.Context(), localName("vault", "s"), id, ""))
 	delete(service.volumes, id) // by a controller that was then killed
 	c.targets = slowTarget{records: []backup.Backup{{State: backup.Finished, Snapshot: backup.Snapshot{SnapshotID: local.Id}}}}
 	if _, err := c.DeleteVolume(t.Context(), &csispec.DeleteVolumeRequest{VolumeId: id}); err != nil || len(service.volumes) > 0 {

@@ -15,7 +15,17 @@ type Clone struct {
 	// Identical means that the source's in-sync replicas have the same content, so the new volume
 	// needs no dirty bits.
 	Identical bool
+	// Baselines is set for the snapshot of a backup. It lists that snapshot, and the others since which the
+	// source must know its changes.
+	Baselines []VolumeID
 	// Relatives lists the volumes that may have the source's blocks, the most likely first. The link does
 	// not carry it.
 	Relatives []VolumeID
+}
+
+// Baseline is the point in time of a backup's snapshot, since which images record their changes. Each
+// attempt at the snapshot has another.
+type Baseline struct {
+	Snapshot   VolumeID
+	Generation Generation // as in Clone
 }

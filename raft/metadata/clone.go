@@ -166,6 +166,9 @@ func (d *draft) takeClone(v *volume, c *metapb.TakeClone) error {
 	if g := next.group(); g != nil {
 		g.Attempt, g.Finished = c.Attempt, false
 	}
+	if b := next.GetSource().GetBaseline(); b != nil {
+		b.Generation = c.Generation
+	}
 	next.Version = max(next.Version, c.Generation+1)
 	next.grant = &metapb.Grant{Generation: c.Generation, Node: v.grant.Node, Process: v.grant.Process}
 	if next.Format = v.Format; !next.reverting() {

@@ -44,11 +44,14 @@ func (v *View) AtOldestLevel() *View {
 		d.editSettings().Repositories = nil
 	}
 	for vol := range values(v.volumes) {
-		if vol.Schedules.GetBackup().GetLostBackupId() != "" {
-			vol = vol.annotated()
-			vol.Schedules.Backup.LostBackupId = ""
-			d.store(vol)
+		vol = vol.annotated()
+		if state := vol.Schedules.GetBackup(); state != nil {
+			state.LostBackupId = ""
 		}
+		if vol.Baselines = nil; vol.Source != nil {
+			vol.Source.Baseline = nil
+		}
+		d.store(vol)
 	}
 	return &d.View
 }
@@ -91,6 +94,7 @@ var features = []feature{
 	{RepositoryLevel, "known backup repositories", func(c *metapb.Command) bool { return c.GetRecordRepository() != nil }},
 	{RepositoryLevel, "the replacement of lost backups", func(c *metapb.Command) bool { return c.GetSchedule().GetReplace() != nil }},
 	{13, "failing disks", namesFailingDisk},
+	{BaselineLevel, "backups without a kept snapshot", func(c *metapb.Command) bool { return c.GetCreateVolume().GetBackupSeries() != "" }},
 }
 
 // namesFailingDisk finds what only the leader's memory should hold. An older voter would halt at it.

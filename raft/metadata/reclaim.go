@@ -77,6 +77,7 @@ func (d *draft) release(c *metapb.ReleaseSnapshotRequest) (*metapb.Volume, error
 	case d.sourceVolume(s).Loading():
 		return nil, fmt.Errorf("%w: the source of snapshot %q is a standby or is being restored, and may need it", block.ErrInUse, s.Name)
 	}
+	d.adoptBaseline(s)
 	next := s.changed()
 	next.Released = true
 	return d.store(next), nil

@@ -83,7 +83,7 @@ func (v *View) expired(made []*volume, now int64) (list []*volume) {
 		switch {
 		case s.Recovery != nil, s.Id == state.GetRunning().GetSnapshotId():
 		case s.Schedules.MadeBy == backupSchedule:
-			over = s.Id != state.GetLast().GetSnapshotId()
+			over = s.Id != state.GetLast().GetSnapshotId() || s.ServesAsBaseline()
 		case source == nil:
 			over = s.Schedules.OrphanedAt != 0 && v.settings.GetClock().Age(time.Unix(0, s.Schedules.OrphanedAt), time.Unix(0, now)) >= OrphansKept
 		case s.pending(): // its job was abandoned

@@ -81,7 +81,7 @@ func (d *draft) applySchedule(c *metapb.ScheduleCommand) (*metapb.Volume, error)
 	if err != nil || proto.Equal(state, v.Schedules.Of(c.Kind)) {
 		return v.Volume, err
 	}
-	v, _ = d.volumes.Get(v.id) // beginJob changes it
+	v, _ = d.volumes.Get(v.id) // beginJob and finishJob change it
 	next := v.annotated()
 	next.setSchedule(c.Kind, state)
 	return d.store(next), nil
@@ -148,7 +148,9 @@ func (d *draft) beginJob(v *volume, kind metapb.ScheduleKind, state *metapb.Sche
 // jobOf marks a new snapshot as made by a schedule, and returns its job.
 func (d *draft) jobOf(kind metapb.ScheduleKind, snapshot string) *metapb.ScheduledJob {
 	made := d.lookupText(snapshot).annotated()
-	made.Schedules = &metapb.Schedules{MadeBy: kind}
+	if made.Schedules = (&metapb.Schedules{MadeBy: kind}); kind == backupSchedule {
+		d.joinSeries(made, scheduledSeries)
+	}
 	d.store(made)
 	return &metapb.ScheduledJob{Name: made.Name, SnapshotId: snapshot, StartedAt: d.time}
 }
@@ -191,6 +193,10 @@ func (d *draft) finishJob(v *volume, kind metapb.ScheduleKind, state *metapb.Sch
 		return fmt.Errorf("%w: the scheduled %s of volume %q is no longer running", block.ErrPrecondition, kind.Text(), v.Name)
 	}
 	job.FinishedAt, job.BackupId = d.time, c.BackupId
+	if s := d.lookupText(job.SnapshotId); s.ServesAsBaseline() { // it expires now, so the job remembers its group
+		d.adoptBaseline(s)
+		job.GroupId, job.GroupOmitted = s.group().GetId(), s.group().GetOmitted()
+	}
 	state.Running, state.Last, state.Failure, state.RetentionProblem, state.LostBackupId = nil, job, nil, c.RetentionProblem, ""
 	if c.Next.GetSchedule() == state.Timing.Schedule { // otherwise it was planned again meanwhile
 		state.Timing, state.Missed = proto.CloneOf(c.Next), false

@@ -337,7 +337,9 @@ func (v *View) mapWith(id block.VolumeID, listed []*metapb.ExtentGroup) *metapb.
 		m.Attachments = append(m.Attachments, WithoutToken(a))
 	}
 	for made := range v.pendingClones(vol) {
-		m.PendingClones = append(m.PendingClones, &metapb.PendingClone{Volume: made.Volume, Generation: made.grant.GetGeneration(), MayMarkOut: made.reverting()})
+		m.PendingClones = append(m.PendingClones, &metapb.PendingClone{
+			Volume: made.Volume, Generation: made.grant.GetGeneration(), MayMarkOut: made.reverting(), Baselines: v.baselinesFor(vol, made),
+		})
 	}
 	return m
 }

@@ -25,7 +25,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume, group *metapb.SnapshotGroup
 	if err := block.ValidateSize(c.Size); err != nil && (c.Size != 0 || c.Source == "") {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
-	if err := cmp.Or(c.Policy.Validate(), checkOptionalRack(c.Rack), checkClaim(c.Claim), checkNewLoad(c), checkText("a flush", c.Flush.GetProblem())); err != nil {
+	if err := cmp.Or(c.Policy.Validate(), checkOptionalRack(c.Rack), checkClaim(c.Claim), checkNewLoad(c), checkText("a flush or a series", c.Flush.GetProblem(), c.BackupSeries)); err != nil {
 		return nil, fmt.Errorf("volume %q: %w", c.Name, err)
 	}
 	if old := d.VolumeByName(c.Name); old != nil {
@@ -50,6 +50,7 @@ func (d *draft) createVolume(c *metapb.CreateVolume, group *metapb.SnapshotGroup
 		v.Size = cmp.Or(c.Size, source.WantedSize)
 		v.WantedSize, v.Source = v.Size, &metapb.Source{VolumeId: source.Id, VolumeName: source.Name, Pending: true}
 		v.Source.Flush, v.Source.Group = proto.CloneOf(c.Flush), proto.CloneOf(group)
+		d.joinSeries(v, c.BackupSeries)
 		if d.rules.plansMoves() {
 			v.Family = d.family(source).String()
 		}

@@ -69,6 +69,23 @@ func OnePerNode(list []*Attachment) []*Attachment {
 	return slices.DeleteFunc(slices.Clone(list), func(a *Attachment) bool { return !a.NfsClient })
 }
 
+// ServesAsBaseline reports whether the change records can stand in for a backup's snapshot. Each record
+// starts from its own replica's content, so all replicas must have had the content that was backed up.
+func (x *Volume) ServesAsBaseline() bool {
+	b := x.GetSource().GetBaseline()
+	return b != nil && !x.Source.Pending && x.CacheEpoch == 1 && (x.Source.Identical || b.Generation == 0)
+}
+
+// BaselineOf returns the baseline of a volume's snapshot, or nil if the volume does not keep it.
+func (x *Volume) BaselineOf(snapshotID string) *Baseline {
+	for _, b := range x.GetBaselines() {
+		if b.SnapshotId == snapshotID {
+			return b
+		}
+	}
+	return nil
+}
+
 // Missed reports whether a replica has never been in sync, like that of a snapshot which was taken while
 // its disk was out.
 func (x *Replica) Missed() bool { return x.GetState() == Replica_OUT && x.GetIncarnation() == nil }

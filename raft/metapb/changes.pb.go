@@ -94,7 +94,8 @@ func (x *ChangedRange) GetAssumed() bool {
 }
 
 // Both must be finished snapshots, in any order of age and of any volumes. The base counts as zeros
-// beyond its size. NOT_FOUND: one of them was deleted.
+// beyond its size. If the snapshot is that of a backup, the base may also be one of its source's
+// baselines. NOT_FOUND: one of them was deleted.
 type DiffSnapshotsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	BaseId        string                 `protobuf:"bytes,1,opt,name=base_id,json=baseId,proto3" json:"base_id,omitempty"` // empty: a volume of zeros, so the result is the ranges that may hold data
@@ -286,7 +287,10 @@ type DiffImagesRequest struct {
 	Length int64                  `protobuf:"varint,5,opt,name=length,proto3" json:"length,omitempty"` // at most 256 MiB, within the size of both images
 	Dirty  bool                   `protobuf:"varint,6,opt,name=dirty,proto3" json:"dirty,omitempty"`   // instead of comparing, list the regions in which image may differ from its other replicas
 	// Instead of either, look for lost blocks; see raft/metadata/REVERTS.md.
-	FindLost      bool `protobuf:"varint,7,opt,name=find_lost,json=findLost,proto3" json:"find_lost,omitempty"`
+	FindLost bool `protobuf:"varint,7,opt,name=find_lost,json=findLost,proto3" json:"find_lost,omitempty"`
+	// The base is a Baseline, with its generation as admitted_generation. NOT_FOUND: the image has no
+	// record of its changes since then.
+	Recorded      bool `protobuf:"varint,8,opt,name=recorded,proto3" json:"recorded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -366,6 +370,13 @@ func (x *DiffImagesRequest) GetDirty() bool {
 func (x *DiffImagesRequest) GetFindLost() bool {
 	if x != nil {
 		return x.FindLost
+	}
+	return false
+}
+
+func (x *DiffImagesRequest) GetRecorded() bool {
+	if x != nil {
+		return x.Recorded
 	}
 	return false
 }
@@ -453,7 +464,7 @@ const file_changes_proto_rawDesc = "" +
 	"\bImageRef\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12/\n" +
 	"\x13admitted_generation\x18\x02 \x01(\x04R\x12admittedGeneration\x12\x14\n" +
-	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\"\xe3\x01\n" +
+	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\"\xff\x01\n" +
 	"\x11DiffImagesRequest\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12'\n" +
 	"\x04base\x18\x02 \x01(\v2\x13.gabion.v1.ImageRefR\x04base\x12)\n" +
@@ -461,7 +472,8 @@ const file_changes_proto_rawDesc = "" +
 	"\x06offset\x18\x04 \x01(\x03R\x06offset\x12\x16\n" +
 	"\x06length\x18\x05 \x01(\x03R\x06length\x12\x14\n" +
 	"\x05dirty\x18\x06 \x01(\bR\x05dirty\x12\x1b\n" +
-	"\tfind_lost\x18\a \x01(\bR\bfindLost\"w\n" +
+	"\tfind_lost\x18\a \x01(\bR\bfindLost\x12\x1a\n" +
+	"\brecorded\x18\b \x01(\bR\brecorded\"w\n" +
 	"\x12DiffImagesResponse\x12/\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x17.gabion.v1.ChangedRangeR\x06ranges\x12\x12\n" +
 	"\x04lost\x18\x02 \x01(\bR\x04lost\x12\x1c\n" +

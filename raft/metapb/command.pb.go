@@ -1178,7 +1178,8 @@ type CreateVolume struct {
 	Converge      bool   `protobuf:"varint,8,opt,name=converge,proto3" json:"converge,omitempty"`
 	Claim         *Claim `protobuf:"bytes,9,opt,name=claim,proto3" json:"claim,omitempty"`
 	Load          *Load  `protobuf:"bytes,10,opt,name=load,proto3" json:"load,omitempty"`
-	Flush         *Flush `protobuf:"bytes,11,opt,name=flush,proto3" json:"flush,omitempty"` // of the source
+	Flush         *Flush `protobuf:"bytes,11,opt,name=flush,proto3" json:"flush,omitempty"`                                   // of the source
+	BackupSeries  string `protobuf:"bytes,12,opt,name=backup_series,json=backupSeries,proto3" json:"backup_series,omitempty"` // as in CutVolumeRequest
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1288,6 +1289,13 @@ func (x *CreateVolume) GetFlush() *Flush {
 		return x.Flush
 	}
 	return nil
+}
+
+func (x *CreateVolume) GetBackupSeries() string {
+	if x != nil {
+		return x.BackupSeries
+	}
+	return ""
 }
 
 type ResizeVolume struct {
@@ -2880,7 +2888,7 @@ const file_command_proto_rawDesc = "" +
 	"movedDisks\"E\n" +
 	"\bPutDisks\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12%\n" +
-	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xca\x02\n" +
+	"\x05disks\x18\x02 \x03(\v2\x0f.gabion.v1.DiskR\x05disks\"\xef\x02\n" +
 	"\fCreateVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -2893,7 +2901,8 @@ const file_command_proto_rawDesc = "" +
 	"\x05claim\x18\t \x01(\v2\x10.gabion.v1.ClaimR\x05claim\x12#\n" +
 	"\x04load\x18\n" +
 	" \x01(\v2\x0f.gabion.v1.LoadR\x04load\x12&\n" +
-	"\x05flush\x18\v \x01(\v2\x10.gabion.v1.FlushR\x05flush\"2\n" +
+	"\x05flush\x18\v \x01(\v2\x10.gabion.v1.FlushR\x05flush\x12#\n" +
+	"\rbackup_series\x18\f \x01(\tR\fbackupSeries\"2\n" +
 	"\fResizeVolume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\"\x99\x01\n" +

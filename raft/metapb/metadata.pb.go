@@ -225,9 +225,12 @@ type CutVolumeRequest struct {
 	Snapshot bool                 `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"` // create a read-only snapshot; size and policy must be unset
 	// Unset policy fields and the rack are chosen as for a new volume. Only the block size and the
 	// file system are inherited. Ignored for snapshots.
-	AsNew         bool `protobuf:"varint,4,opt,name=as_new,json=asNew,proto3" json:"as_new,omitempty"`
-	AnyDiskType   bool `protobuf:"varint,5,opt,name=any_disk_type,json=anyDiskType,proto3" json:"any_disk_type,omitempty"` // a clone does not inherit its source's disk type
-	SkipFlush     bool `protobuf:"varint,6,opt,name=skip_flush,json=skipFlush,proto3" json:"skip_flush,omitempty"`         // do not ask the source's consumers to write out their caches first
+	AsNew       bool `protobuf:"varint,4,opt,name=as_new,json=asNew,proto3" json:"as_new,omitempty"`
+	AnyDiskType bool `protobuf:"varint,5,opt,name=any_disk_type,json=anyDiskType,proto3" json:"any_disk_type,omitempty"` // a clone does not inherit its source's disk type
+	SkipFlush   bool `protobuf:"varint,6,opt,name=skip_flush,json=skipFlush,proto3" json:"skip_flush,omitempty"`         // do not ask the source's consumers to write out their caches first
+	// The snapshot is for a backup of this series, and gets a Baseline. Ignored for clones, and below
+	// feature level 13.
+	BackupSeries  string `protobuf:"bytes,7,opt,name=backup_series,json=backupSeries,proto3" json:"backup_series,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -302,6 +305,13 @@ func (x *CutVolumeRequest) GetSkipFlush() bool {
 		return x.SkipFlush
 	}
 	return false
+}
+
+func (x *CutVolumeRequest) GetBackupSeries() string {
+	if x != nil {
+		return x.BackupSeries
+	}
+	return ""
 }
 
 type CutGroupRequest struct {
@@ -4360,6 +4370,7 @@ type PendingClone struct {
 	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
 	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`                     // of the last attempt; 0: there was none
 	MayMarkOut    bool                   `protobuf:"varint,3,opt,name=may_mark_out,json=mayMarkOut,proto3" json:"may_mark_out,omitempty"` // its FinishClone may name a full disk
+	Baselines     []string               `protobuf:"bytes,4,rep,name=baselines,proto3" json:"baselines,omitempty"`                        // for a backup's snapshot: the snapshot ids of all baselines to keep, and its own
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4413,6 +4424,13 @@ func (x *PendingClone) GetMayMarkOut() bool {
 		return x.MayMarkOut
 	}
 	return false
+}
+
+func (x *PendingClone) GetBaselines() []string {
+	if x != nil {
+		return x.Baselines
+	}
+	return nil
 }
 
 type PlaceRunsRequest struct {
@@ -5128,7 +5146,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06policy\x18\x03 \x01(\v2\x11.gabion.v1.PolicyR\x06policy\x12\x14\n" +
 	"\x05racks\x18\x04 \x03(\tR\x05racks\x12&\n" +
 	"\x05claim\x18\x05 \x01(\v2\x10.gabion.v1.ClaimR\x05claim\x12#\n" +
-	"\x04load\x18\x06 \x01(\v2\x0f.gabion.v1.LoadR\x04load\"\xee\x01\n" +
+	"\x04load\x18\x06 \x01(\v2\x0f.gabion.v1.LoadR\x04load\"\x93\x02\n" +
 	"\x10CutVolumeRequest\x12,\n" +
 	"\x06source\x18\x01 \x01(\v2\x14.gabion.v1.VolumeRefR\x06source\x126\n" +
 	"\x06volume\x18\x02 \x01(\v2\x1e.gabion.v1.CreateVolumeRequestR\x06volume\x12\x1a\n" +
@@ -5136,7 +5154,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x06as_new\x18\x04 \x01(\bR\x05asNew\x12\"\n" +
 	"\rany_disk_type\x18\x05 \x01(\bR\vanyDiskType\x12\x1d\n" +
 	"\n" +
-	"skip_flush\x18\x06 \x01(\bR\tskipFlush\"c\n" +
+	"skip_flush\x18\x06 \x01(\bR\tskipFlush\x12#\n" +
+	"\rbackup_series\x18\a \x01(\tR\fbackupSeries\"c\n" +
 	"\x0fCutGroupRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -5529,14 +5548,15 @@ const file_metadata_proto_rawDesc = "" +
 	"\tchecksums\x18\n" +
 	" \x01(\bR\tchecksums\x12\x16\n" +
 	"\x06stamps\x18\v \x01(\bR\x06stamps\x12.\n" +
-	"\x13lacks_extent_groups\x18\f \x01(\bR\x11lacksExtentGroups\"{\n" +
+	"\x13lacks_extent_groups\x18\f \x01(\bR\x11lacksExtentGroups\"\x99\x01\n" +
 	"\fPendingClone\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12 \n" +
 	"\fmay_mark_out\x18\x03 \x01(\bR\n" +
-	"mayMarkOut\"t\n" +
+	"mayMarkOut\x12\x1c\n" +
+	"\tbaselines\x18\x04 \x03(\tR\tbaselines\"t\n" +
 	"\x10PlaceRunsRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +

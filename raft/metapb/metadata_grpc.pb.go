@@ -160,7 +160,8 @@ type MetadataClient interface {
 	// ReserveSpace holds the space that a load will still take, for a minute. RESOURCE_EXHAUSTED: it
 	// does not fit.
 	ReserveSpace(ctx context.Context, in *ReserveSpaceRequest, opts ...grpc.CallOption) (*ReserveSpaceResponse, error)
-	// ReleaseSnapshot lets the cluster delete a snapshot when it needs its space or its disk.
+	// ReleaseSnapshot lets the cluster delete a snapshot when it needs its space or its disk. The
+	// snapshot of a backup also becomes the baseline of its series, if it can.
 	ReleaseSnapshot(ctx context.Context, in *ReleaseSnapshotRequest, opts ...grpc.CallOption) (*Volume, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(ctx context.Context, in *MoveVolumeRequest, opts ...grpc.CallOption) (*MoveVolumeResponse, error)
@@ -1375,7 +1376,8 @@ type MetadataServer interface {
 	// ReserveSpace holds the space that a load will still take, for a minute. RESOURCE_EXHAUSTED: it
 	// does not fit.
 	ReserveSpace(context.Context, *ReserveSpaceRequest) (*ReserveSpaceResponse, error)
-	// ReleaseSnapshot lets the cluster delete a snapshot when it needs its space or its disk.
+	// ReleaseSnapshot lets the cluster delete a snapshot when it needs its space or its disk. The
+	// snapshot of a backup also becomes the baseline of its series, if it can.
 	ReleaseSnapshot(context.Context, *ReleaseSnapshotRequest) (*Volume, error)
 	// MoveVolume makes another node the primary. It returns when that node has the grant.
 	MoveVolume(context.Context, *MoveVolumeRequest) (*MoveVolumeResponse, error)

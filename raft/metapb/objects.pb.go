@@ -480,7 +480,7 @@ func (x Move_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Move_Reason.Descriptor instead.
 func (Move_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{5, 0}
+	return file_objects_proto_rawDescGZIP(), []int{6, 0}
 }
 
 type Replica_State int32
@@ -529,7 +529,7 @@ func (x Replica_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Replica_State.Descriptor instead.
 func (Replica_State) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{13, 0}
+	return file_objects_proto_rawDescGZIP(), []int{14, 0}
 }
 
 type Node_Role int32
@@ -581,7 +581,7 @@ func (x Node_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Node_Role.Descriptor instead.
 func (Node_Role) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{14, 0}
+	return file_objects_proto_rawDescGZIP(), []int{15, 0}
 }
 
 type Disk_State int32
@@ -633,7 +633,7 @@ func (x Disk_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Disk_State.Descriptor instead.
 func (Disk_State) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{15, 0}
+	return file_objects_proto_rawDescGZIP(), []int{16, 0}
 }
 
 // Why a disk that has not failed makes too little progress.
@@ -692,7 +692,7 @@ func (x Disk_Impairment) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Disk_Impairment.Descriptor instead.
 func (Disk_Impairment) EnumDescriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{15, 1}
+	return file_objects_proto_rawDescGZIP(), []int{16, 1}
 }
 
 // Every field has a row in the table in policy.go.
@@ -1115,6 +1115,7 @@ type Volume struct {
 	Created *Position `protobuf:"bytes,35,opt,name=created,proto3" json:"created,omitempty"`
 	// Its last finished restore in place, after the last one from another volume than that one's.
 	Restorations  []*Restoration `protobuf:"bytes,36,rep,name=restorations,proto3" json:"restorations,omitempty"`
+	Baselines     []*Baseline    `protobuf:"bytes,37,rep,name=baselines,proto3" json:"baselines,omitempty"` // of the last finished backup of each series, the oldest first
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1366,6 +1367,75 @@ func (x *Volume) GetRestorations() []*Restoration {
 	return nil
 }
 
+func (x *Volume) GetBaselines() []*Baseline {
+	if x != nil {
+		return x.Baselines
+	}
+	return nil
+}
+
+// The point in time of a backup's snapshot. The source's replicas record their changes since then, so
+// the next backup needs no earlier snapshot. See server/replica/CHANGES.md.
+type Baseline struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Series        string                 `protobuf:"bytes,1,opt,name=series,proto3" json:"series,omitempty"` // a later backup of the same series replaces the baseline
+	SnapshotId    string                 `protobuf:"bytes,2,opt,name=snapshot_id,json=snapshotId,proto3" json:"snapshot_id,omitempty"`
+	Generation    uint64                 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"` // of the snapshot's last attempt; 0: there was none
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Baseline) Reset() {
+	*x = Baseline{}
+	mi := &file_objects_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Baseline) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Baseline) ProtoMessage() {}
+
+func (x *Baseline) ProtoReflect() protoreflect.Message {
+	mi := &file_objects_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Baseline.ProtoReflect.Descriptor instead.
+func (*Baseline) Descriptor() ([]byte, []int) {
+	return file_objects_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Baseline) GetSeries() string {
+	if x != nil {
+		return x.Series
+	}
+	return ""
+}
+
+func (x *Baseline) GetSnapshotId() string {
+	if x != nil {
+		return x.SnapshotId
+	}
+	return ""
+}
+
+func (x *Baseline) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
 // See raft/metadata/UNDELETE.md.
 type Deletion struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1378,7 +1448,7 @@ type Deletion struct {
 
 func (x *Deletion) Reset() {
 	*x = Deletion{}
-	mi := &file_objects_proto_msgTypes[4]
+	mi := &file_objects_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1390,7 +1460,7 @@ func (x *Deletion) String() string {
 func (*Deletion) ProtoMessage() {}
 
 func (x *Deletion) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[4]
+	mi := &file_objects_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1403,7 +1473,7 @@ func (x *Deletion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deletion.ProtoReflect.Descriptor instead.
 func (*Deletion) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{4}
+	return file_objects_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Deletion) GetName() string {
@@ -1443,7 +1513,7 @@ type Move struct {
 
 func (x *Move) Reset() {
 	*x = Move{}
-	mi := &file_objects_proto_msgTypes[5]
+	mi := &file_objects_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1455,7 +1525,7 @@ func (x *Move) String() string {
 func (*Move) ProtoMessage() {}
 
 func (x *Move) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[5]
+	mi := &file_objects_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1468,7 +1538,7 @@ func (x *Move) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Move.ProtoReflect.Descriptor instead.
 func (*Move) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{5}
+	return file_objects_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Move) GetFromDisk() string {
@@ -1524,7 +1594,7 @@ type RebalanceSettings struct {
 
 func (x *RebalanceSettings) Reset() {
 	*x = RebalanceSettings{}
-	mi := &file_objects_proto_msgTypes[6]
+	mi := &file_objects_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1536,7 +1606,7 @@ func (x *RebalanceSettings) String() string {
 func (*RebalanceSettings) ProtoMessage() {}
 
 func (x *RebalanceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[6]
+	mi := &file_objects_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1549,7 +1619,7 @@ func (x *RebalanceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RebalanceSettings.ProtoReflect.Descriptor instead.
 func (*RebalanceSettings) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{6}
+	return file_objects_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RebalanceSettings) GetPaused() bool {
@@ -1577,13 +1647,14 @@ type Source struct {
 	Identical     bool           `protobuf:"varint,5,opt,name=identical,proto3" json:"identical,omitempty"`
 	Flush         *Flush         `protobuf:"bytes,6,opt,name=flush,proto3" json:"flush,omitempty"` // absent: not known
 	Group         *SnapshotGroup `protobuf:"bytes,7,opt,name=group,proto3" json:"group,omitempty"`
+	Baseline      *Baseline      `protobuf:"bytes,8,opt,name=baseline,proto3" json:"baseline,omitempty"` // present in the snapshot of a backup, from feature level 13
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Source) Reset() {
 	*x = Source{}
-	mi := &file_objects_proto_msgTypes[7]
+	mi := &file_objects_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1595,7 +1666,7 @@ func (x *Source) String() string {
 func (*Source) ProtoMessage() {}
 
 func (x *Source) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[7]
+	mi := &file_objects_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1608,7 +1679,7 @@ func (x *Source) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Source.ProtoReflect.Descriptor instead.
 func (*Source) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{7}
+	return file_objects_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Source) GetVolumeId() string {
@@ -1660,6 +1731,13 @@ func (x *Source) GetGroup() *SnapshotGroup {
 	return nil
 }
 
+func (x *Source) GetBaseline() *Baseline {
+	if x != nil {
+		return x.Baseline
+	}
+	return nil
+}
+
 type Attachment struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Id          string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1686,7 +1764,7 @@ type Attachment struct {
 
 func (x *Attachment) Reset() {
 	*x = Attachment{}
-	mi := &file_objects_proto_msgTypes[8]
+	mi := &file_objects_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1698,7 +1776,7 @@ func (x *Attachment) String() string {
 func (*Attachment) ProtoMessage() {}
 
 func (x *Attachment) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[8]
+	mi := &file_objects_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1711,7 +1789,7 @@ func (x *Attachment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attachment.ProtoReflect.Descriptor instead.
 func (*Attachment) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{8}
+	return file_objects_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Attachment) GetId() string {
@@ -1825,7 +1903,7 @@ type Consumer struct {
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_objects_proto_msgTypes[9]
+	mi := &file_objects_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1837,7 +1915,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[9]
+	mi := &file_objects_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1850,7 +1928,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{9}
+	return file_objects_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Consumer) GetName() string {
@@ -1897,7 +1975,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_objects_proto_msgTypes[10]
+	mi := &file_objects_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1909,7 +1987,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[10]
+	mi := &file_objects_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1922,7 +2000,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{10}
+	return file_objects_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Grant) GetGeneration() uint64 {
@@ -1978,7 +2056,7 @@ type ExtentGroup struct {
 
 func (x *ExtentGroup) Reset() {
 	*x = ExtentGroup{}
-	mi := &file_objects_proto_msgTypes[11]
+	mi := &file_objects_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1990,7 +2068,7 @@ func (x *ExtentGroup) String() string {
 func (*ExtentGroup) ProtoMessage() {}
 
 func (x *ExtentGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[11]
+	mi := &file_objects_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2003,7 +2081,7 @@ func (x *ExtentGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtentGroup.ProtoReflect.Descriptor instead.
 func (*ExtentGroup) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{11}
+	return file_objects_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ExtentGroup) GetIndex() uint32 {
@@ -2031,7 +2109,7 @@ type Incarnation struct {
 
 func (x *Incarnation) Reset() {
 	*x = Incarnation{}
-	mi := &file_objects_proto_msgTypes[12]
+	mi := &file_objects_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2043,7 +2121,7 @@ func (x *Incarnation) String() string {
 func (*Incarnation) ProtoMessage() {}
 
 func (x *Incarnation) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[12]
+	mi := &file_objects_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2056,7 +2134,7 @@ func (x *Incarnation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Incarnation.ProtoReflect.Descriptor instead.
 func (*Incarnation) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{12}
+	return file_objects_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Incarnation) GetBoot() string {
@@ -2107,7 +2185,7 @@ type Replica struct {
 
 func (x *Replica) Reset() {
 	*x = Replica{}
-	mi := &file_objects_proto_msgTypes[13]
+	mi := &file_objects_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2119,7 +2197,7 @@ func (x *Replica) String() string {
 func (*Replica) ProtoMessage() {}
 
 func (x *Replica) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[13]
+	mi := &file_objects_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2132,7 +2210,7 @@ func (x *Replica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Replica.ProtoReflect.Descriptor instead.
 func (*Replica) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{13}
+	return file_objects_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Replica) GetDiskId() string {
@@ -2243,7 +2321,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_objects_proto_msgTypes[14]
+	mi := &file_objects_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2255,7 +2333,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[14]
+	mi := &file_objects_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2268,7 +2346,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{14}
+	return file_objects_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Node) GetName() string {
@@ -2442,7 +2520,7 @@ type Disk struct {
 
 func (x *Disk) Reset() {
 	*x = Disk{}
-	mi := &file_objects_proto_msgTypes[15]
+	mi := &file_objects_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2454,7 +2532,7 @@ func (x *Disk) String() string {
 func (*Disk) ProtoMessage() {}
 
 func (x *Disk) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[15]
+	mi := &file_objects_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2467,7 +2545,7 @@ func (x *Disk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Disk.ProtoReflect.Descriptor instead.
 func (*Disk) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{15}
+	return file_objects_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Disk) GetId() string {
@@ -2651,7 +2729,7 @@ type Event struct {
 
 func (x *Event) Reset() {
 	*x = Event{}
-	mi := &file_objects_proto_msgTypes[16]
+	mi := &file_objects_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2663,7 +2741,7 @@ func (x *Event) String() string {
 func (*Event) ProtoMessage() {}
 
 func (x *Event) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[16]
+	mi := &file_objects_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2676,7 +2754,7 @@ func (x *Event) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Event.ProtoReflect.Descriptor instead.
 func (*Event) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{16}
+	return file_objects_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Event) GetIndex() uint64 {
@@ -2768,7 +2846,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_objects_proto_msgTypes[17]
+	mi := &file_objects_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2780,7 +2858,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[17]
+	mi := &file_objects_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2793,7 +2871,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{17}
+	return file_objects_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Fence) GetVolumeId() string {
@@ -2828,7 +2906,7 @@ type Takeover struct {
 
 func (x *Takeover) Reset() {
 	*x = Takeover{}
-	mi := &file_objects_proto_msgTypes[18]
+	mi := &file_objects_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2840,7 +2918,7 @@ func (x *Takeover) String() string {
 func (*Takeover) ProtoMessage() {}
 
 func (x *Takeover) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[18]
+	mi := &file_objects_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2853,7 +2931,7 @@ func (x *Takeover) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Takeover.ProtoReflect.Descriptor instead.
 func (*Takeover) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{18}
+	return file_objects_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Takeover) GetReplicas() []*Replica {
@@ -2885,7 +2963,7 @@ type CommitExtentGroups struct {
 
 func (x *CommitExtentGroups) Reset() {
 	*x = CommitExtentGroups{}
-	mi := &file_objects_proto_msgTypes[19]
+	mi := &file_objects_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2897,7 +2975,7 @@ func (x *CommitExtentGroups) String() string {
 func (*CommitExtentGroups) ProtoMessage() {}
 
 func (x *CommitExtentGroups) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[19]
+	mi := &file_objects_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2910,7 +2988,7 @@ func (x *CommitExtentGroups) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitExtentGroups.ProtoReflect.Descriptor instead.
 func (*CommitExtentGroups) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{19}
+	return file_objects_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CommitExtentGroups) GetExtentGroups() []*ExtentGroup {
@@ -2942,7 +3020,7 @@ type MarkOut struct {
 
 func (x *MarkOut) Reset() {
 	*x = MarkOut{}
-	mi := &file_objects_proto_msgTypes[20]
+	mi := &file_objects_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2954,7 +3032,7 @@ func (x *MarkOut) String() string {
 func (*MarkOut) ProtoMessage() {}
 
 func (x *MarkOut) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[20]
+	mi := &file_objects_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2967,7 +3045,7 @@ func (x *MarkOut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkOut.ProtoReflect.Descriptor instead.
 func (*MarkOut) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{20}
+	return file_objects_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *MarkOut) GetDiskId() string {
@@ -3008,7 +3086,7 @@ type MarkIn struct {
 
 func (x *MarkIn) Reset() {
 	*x = MarkIn{}
-	mi := &file_objects_proto_msgTypes[21]
+	mi := &file_objects_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3020,7 +3098,7 @@ func (x *MarkIn) String() string {
 func (*MarkIn) ProtoMessage() {}
 
 func (x *MarkIn) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[21]
+	mi := &file_objects_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3033,7 +3111,7 @@ func (x *MarkIn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkIn.ProtoReflect.Descriptor instead.
 func (*MarkIn) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{21}
+	return file_objects_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MarkIn) GetReplica() *Replica {
@@ -3056,7 +3134,7 @@ type MoveExtentGroup struct {
 
 func (x *MoveExtentGroup) Reset() {
 	*x = MoveExtentGroup{}
-	mi := &file_objects_proto_msgTypes[22]
+	mi := &file_objects_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3068,7 +3146,7 @@ func (x *MoveExtentGroup) String() string {
 func (*MoveExtentGroup) ProtoMessage() {}
 
 func (x *MoveExtentGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[22]
+	mi := &file_objects_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3081,7 +3159,7 @@ func (x *MoveExtentGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveExtentGroup.ProtoReflect.Descriptor instead.
 func (*MoveExtentGroup) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{22}
+	return file_objects_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MoveExtentGroup) GetExtentGroup() *ExtentGroup {
@@ -3117,7 +3195,7 @@ type DropReplica struct {
 
 func (x *DropReplica) Reset() {
 	*x = DropReplica{}
-	mi := &file_objects_proto_msgTypes[23]
+	mi := &file_objects_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3129,7 +3207,7 @@ func (x *DropReplica) String() string {
 func (*DropReplica) ProtoMessage() {}
 
 func (x *DropReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[23]
+	mi := &file_objects_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3142,7 +3220,7 @@ func (x *DropReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropReplica.ProtoReflect.Descriptor instead.
 func (*DropReplica) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{23}
+	return file_objects_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DropReplica) GetDiskId() string {
@@ -3168,7 +3246,7 @@ type ConfirmWriteThrough struct {
 
 func (x *ConfirmWriteThrough) Reset() {
 	*x = ConfirmWriteThrough{}
-	mi := &file_objects_proto_msgTypes[24]
+	mi := &file_objects_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3180,7 +3258,7 @@ func (x *ConfirmWriteThrough) String() string {
 func (*ConfirmWriteThrough) ProtoMessage() {}
 
 func (x *ConfirmWriteThrough) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[24]
+	mi := &file_objects_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3193,7 +3271,7 @@ func (x *ConfirmWriteThrough) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmWriteThrough.ProtoReflect.Descriptor instead.
 func (*ConfirmWriteThrough) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{24}
+	return file_objects_proto_rawDescGZIP(), []int{25}
 }
 
 // Starts a snapshot or clone: it gets the extent groups and disks that the fence's volume has at
@@ -3211,7 +3289,7 @@ type TakeClone struct {
 
 func (x *TakeClone) Reset() {
 	*x = TakeClone{}
-	mi := &file_objects_proto_msgTypes[25]
+	mi := &file_objects_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3223,7 +3301,7 @@ func (x *TakeClone) String() string {
 func (*TakeClone) ProtoMessage() {}
 
 func (x *TakeClone) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[25]
+	mi := &file_objects_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3236,7 +3314,7 @@ func (x *TakeClone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeClone.ProtoReflect.Descriptor instead.
 func (*TakeClone) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{25}
+	return file_objects_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TakeClone) GetVolumeId() string {
@@ -3285,7 +3363,7 @@ type FinishClone struct {
 
 func (x *FinishClone) Reset() {
 	*x = FinishClone{}
-	mi := &file_objects_proto_msgTypes[26]
+	mi := &file_objects_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3297,7 +3375,7 @@ func (x *FinishClone) String() string {
 func (*FinishClone) ProtoMessage() {}
 
 func (x *FinishClone) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[26]
+	mi := &file_objects_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3310,7 +3388,7 @@ func (x *FinishClone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishClone.ProtoReflect.Descriptor instead.
 func (*FinishClone) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{26}
+	return file_objects_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FinishClone) GetVolumeId() string {
@@ -3337,7 +3415,7 @@ type ConfirmSize struct {
 
 func (x *ConfirmSize) Reset() {
 	*x = ConfirmSize{}
-	mi := &file_objects_proto_msgTypes[27]
+	mi := &file_objects_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3349,7 +3427,7 @@ func (x *ConfirmSize) String() string {
 func (*ConfirmSize) ProtoMessage() {}
 
 func (x *ConfirmSize) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[27]
+	mi := &file_objects_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3362,7 +3440,7 @@ func (x *ConfirmSize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmSize.ProtoReflect.Descriptor instead.
 func (*ConfirmSize) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{27}
+	return file_objects_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ConfirmSize) GetSize() int64 {
@@ -3382,7 +3460,7 @@ type ConfirmDetach struct {
 
 func (x *ConfirmDetach) Reset() {
 	*x = ConfirmDetach{}
-	mi := &file_objects_proto_msgTypes[28]
+	mi := &file_objects_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3394,7 +3472,7 @@ func (x *ConfirmDetach) String() string {
 func (*ConfirmDetach) ProtoMessage() {}
 
 func (x *ConfirmDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_objects_proto_msgTypes[28]
+	mi := &file_objects_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3407,7 +3485,7 @@ func (x *ConfirmDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmDetach.ProtoReflect.Descriptor instead.
 func (*ConfirmDetach) Descriptor() ([]byte, []int) {
-	return file_objects_proto_rawDescGZIP(), []int{28}
+	return file_objects_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ConfirmDetach) GetAttachmentId() string {
@@ -3499,8 +3577,7 @@ const file_objects_proto_rawDesc = "" +
 	"\tpopulator\x18\x04 \x01(\tR\tpopulator\x12(\n" +
 	"\x06former\x18\x05 \x01(\v2\x10.gabion.v1.ClaimR\x06former\x12\x1c\n" +
 	"\tdisplaced\x18\n" +
-	" \x01(\bR\tdisplaced\"\xd3\n" +
-	"\n" +
+	" \x01(\bR\tdisplaced\"\x86\v\n" +
 	"\x06Volume\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -3537,7 +3614,8 @@ const file_objects_proto_rawDesc = "" +
 	"\vclaim_state\x18\" \x01(\v2\x15.gabion.v1.ClaimStateR\n" +
 	"claimState\x12-\n" +
 	"\acreated\x18# \x01(\v2\x13.gabion.v1.PositionR\acreated\x12:\n" +
-	"\frestorations\x18$ \x03(\v2\x16.gabion.v1.RestorationR\frestorations\"A\n" +
+	"\frestorations\x18$ \x03(\v2\x16.gabion.v1.RestorationR\frestorations\x121\n" +
+	"\tbaselines\x18% \x03(\v2\x13.gabion.v1.BaselineR\tbaselines\"A\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04NONE\x10\x01\x12\v\n" +
@@ -3548,7 +3626,14 @@ const file_objects_proto_rawDesc = "" +
 	"\fAWAITS_CLAIM\x10\x01\x12\v\n" +
 	"\aREBOUND\x10\x02B\f\n" +
 	"\n" +
-	"_exclusive\"X\n" +
+	"_exclusive\"c\n" +
+	"\bBaseline\x12\x16\n" +
+	"\x06series\x18\x01 \x01(\tR\x06series\x12\x1f\n" +
+	"\vsnapshot_id\x18\x02 \x01(\tR\n" +
+	"snapshotId\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x03 \x01(\x04R\n" +
+	"generation\"X\n" +
 	"\bDeletion\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -3573,7 +3658,7 @@ const file_objects_proto_rawDesc = "" +
 	"\bLOCALITY\x10\x06\"?\n" +
 	"\x11RebalanceSettings\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x12\n" +
-	"\x04rate\x18\x02 \x01(\x03R\x04rate\"\xf1\x01\n" +
+	"\x04rate\x18\x02 \x01(\x03R\x04rate\"\xa2\x02\n" +
 	"\x06Source\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1f\n" +
 	"\vvolume_name\x18\x02 \x01(\tR\n" +
@@ -3582,7 +3667,8 @@ const file_objects_proto_rawDesc = "" +
 	"\apending\x18\x04 \x01(\bR\apending\x12\x1c\n" +
 	"\tidentical\x18\x05 \x01(\bR\tidentical\x12&\n" +
 	"\x05flush\x18\x06 \x01(\v2\x10.gabion.v1.FlushR\x05flush\x12.\n" +
-	"\x05group\x18\a \x01(\v2\x18.gabion.v1.SnapshotGroupR\x05group\"\xfe\x02\n" +
+	"\x05group\x18\a \x01(\v2\x18.gabion.v1.SnapshotGroupR\x05group\x12/\n" +
+	"\bbaseline\x18\b \x01(\v2\x13.gabion.v1.BaselineR\bbaseline\"\xfe\x02\n" +
 	"\n" +
 	"Attachment\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n" +
@@ -3788,7 +3874,7 @@ func file_objects_proto_rawDescGZIP() []byte {
 }
 
 var file_objects_proto_enumTypes = make([]protoimpl.EnumInfo, 13)
-var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_objects_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_objects_proto_goTypes = []any{
 	(Policy_Spread)(0),          // 0: gabion.v1.Policy.Spread
 	(Policy_Access)(0),          // 1: gabion.v1.Policy.Access
@@ -3807,47 +3893,48 @@ var file_objects_proto_goTypes = []any{
 	(*Claim)(nil),               // 14: gabion.v1.Claim
 	(*ClaimState)(nil),          // 15: gabion.v1.ClaimState
 	(*Volume)(nil),              // 16: gabion.v1.Volume
-	(*Deletion)(nil),            // 17: gabion.v1.Deletion
-	(*Move)(nil),                // 18: gabion.v1.Move
-	(*RebalanceSettings)(nil),   // 19: gabion.v1.RebalanceSettings
-	(*Source)(nil),              // 20: gabion.v1.Source
-	(*Attachment)(nil),          // 21: gabion.v1.Attachment
-	(*Consumer)(nil),            // 22: gabion.v1.Consumer
-	(*Grant)(nil),               // 23: gabion.v1.Grant
-	(*ExtentGroup)(nil),         // 24: gabion.v1.ExtentGroup
-	(*Incarnation)(nil),         // 25: gabion.v1.Incarnation
-	(*Replica)(nil),             // 26: gabion.v1.Replica
-	(*Node)(nil),                // 27: gabion.v1.Node
-	(*Disk)(nil),                // 28: gabion.v1.Disk
-	(*Event)(nil),               // 29: gabion.v1.Event
-	(*Fence)(nil),               // 30: gabion.v1.Fence
-	(*Takeover)(nil),            // 31: gabion.v1.Takeover
-	(*CommitExtentGroups)(nil),  // 32: gabion.v1.CommitExtentGroups
-	(*MarkOut)(nil),             // 33: gabion.v1.MarkOut
-	(*MarkIn)(nil),              // 34: gabion.v1.MarkIn
-	(*MoveExtentGroup)(nil),     // 35: gabion.v1.MoveExtentGroup
-	(*DropReplica)(nil),         // 36: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil), // 37: gabion.v1.ConfirmWriteThrough
-	(*TakeClone)(nil),           // 38: gabion.v1.TakeClone
-	(*FinishClone)(nil),         // 39: gabion.v1.FinishClone
-	(*ConfirmSize)(nil),         // 40: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),       // 41: gabion.v1.ConfirmDetach
-	(*Position)(nil),            // 42: gabion.v1.Position
-	(*VolumeIntegrity)(nil),     // 43: gabion.v1.VolumeIntegrity
-	(*Load)(nil),                // 44: gabion.v1.Load
-	(*VolumeRecovery)(nil),      // 45: gabion.v1.VolumeRecovery
-	(*Schedules)(nil),           // 46: gabion.v1.Schedules
-	(*Revert)(nil),              // 47: gabion.v1.Revert
-	(*Share)(nil),               // 48: gabion.v1.Share
-	(*Overwrite)(nil),           // 49: gabion.v1.Overwrite
-	(*Restoration)(nil),         // 50: gabion.v1.Restoration
-	(*Flush)(nil),               // 51: gabion.v1.Flush
-	(*SnapshotGroup)(nil),       // 52: gabion.v1.SnapshotGroup
-	(*Departure)(nil),           // 53: gabion.v1.Departure
-	(*Readmission)(nil),         // 54: gabion.v1.Readmission
-	(*DiskErrors)(nil),          // 55: gabion.v1.DiskErrors
-	(*Corruption)(nil),          // 56: gabion.v1.Corruption
-	(*DiskLocation)(nil),        // 57: gabion.v1.DiskLocation
+	(*Baseline)(nil),            // 17: gabion.v1.Baseline
+	(*Deletion)(nil),            // 18: gabion.v1.Deletion
+	(*Move)(nil),                // 19: gabion.v1.Move
+	(*RebalanceSettings)(nil),   // 20: gabion.v1.RebalanceSettings
+	(*Source)(nil),              // 21: gabion.v1.Source
+	(*Attachment)(nil),          // 22: gabion.v1.Attachment
+	(*Consumer)(nil),            // 23: gabion.v1.Consumer
+	(*Grant)(nil),               // 24: gabion.v1.Grant
+	(*ExtentGroup)(nil),         // 25: gabion.v1.ExtentGroup
+	(*Incarnation)(nil),         // 26: gabion.v1.Incarnation
+	(*Replica)(nil),             // 27: gabion.v1.Replica
+	(*Node)(nil),                // 28: gabion.v1.Node
+	(*Disk)(nil),                // 29: gabion.v1.Disk
+	(*Event)(nil),               // 30: gabion.v1.Event
+	(*Fence)(nil),               // 31: gabion.v1.Fence
+	(*Takeover)(nil),            // 32: gabion.v1.Takeover
+	(*CommitExtentGroups)(nil),  // 33: gabion.v1.CommitExtentGroups
+	(*MarkOut)(nil),             // 34: gabion.v1.MarkOut
+	(*MarkIn)(nil),              // 35: gabion.v1.MarkIn
+	(*MoveExtentGroup)(nil),     // 36: gabion.v1.MoveExtentGroup
+	(*DropReplica)(nil),         // 37: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil), // 38: gabion.v1.ConfirmWriteThrough
+	(*TakeClone)(nil),           // 39: gabion.v1.TakeClone
+	(*FinishClone)(nil),         // 40: gabion.v1.FinishClone
+	(*ConfirmSize)(nil),         // 41: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),       // 42: gabion.v1.ConfirmDetach
+	(*Position)(nil),            // 43: gabion.v1.Position
+	(*VolumeIntegrity)(nil),     // 44: gabion.v1.VolumeIntegrity
+	(*Load)(nil),                // 45: gabion.v1.Load
+	(*VolumeRecovery)(nil),      // 46: gabion.v1.VolumeRecovery
+	(*Schedules)(nil),           // 47: gabion.v1.Schedules
+	(*Revert)(nil),              // 48: gabion.v1.Revert
+	(*Share)(nil),               // 49: gabion.v1.Share
+	(*Overwrite)(nil),           // 50: gabion.v1.Overwrite
+	(*Restoration)(nil),         // 51: gabion.v1.Restoration
+	(*Flush)(nil),               // 52: gabion.v1.Flush
+	(*SnapshotGroup)(nil),       // 53: gabion.v1.SnapshotGroup
+	(*Departure)(nil),           // 54: gabion.v1.Departure
+	(*Readmission)(nil),         // 55: gabion.v1.Readmission
+	(*DiskErrors)(nil),          // 56: gabion.v1.DiskErrors
+	(*Corruption)(nil),          // 57: gabion.v1.Corruption
+	(*DiskLocation)(nil),        // 58: gabion.v1.DiskLocation
 }
 var file_objects_proto_depIdxs = []int32{
 	0,  // 0: gabion.v1.Policy.spread:type_name -> gabion.v1.Policy.Spread
@@ -3856,50 +3943,52 @@ var file_objects_proto_depIdxs = []int32{
 	3,  // 3: gabion.v1.Policy.on_full:type_name -> gabion.v1.Policy.OnFull
 	4,  // 4: gabion.v1.Policy.locality:type_name -> gabion.v1.Policy.Locality
 	5,  // 5: gabion.v1.Policy.backup_policy:type_name -> gabion.v1.Policy.Inheritance
-	42, // 6: gabion.v1.ClaimState.given:type_name -> gabion.v1.Position
+	43, // 6: gabion.v1.ClaimState.given:type_name -> gabion.v1.Position
 	14, // 7: gabion.v1.ClaimState.former:type_name -> gabion.v1.Claim
 	13, // 8: gabion.v1.Volume.policy:type_name -> gabion.v1.Policy
 	6,  // 9: gabion.v1.Volume.format:type_name -> gabion.v1.Volume.Format
-	20, // 10: gabion.v1.Volume.source:type_name -> gabion.v1.Source
+	21, // 10: gabion.v1.Volume.source:type_name -> gabion.v1.Source
 	13, // 11: gabion.v1.Volume.wanted_policy:type_name -> gabion.v1.Policy
 	14, // 12: gabion.v1.Volume.claim:type_name -> gabion.v1.Claim
-	43, // 13: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
-	44, // 14: gabion.v1.Volume.load:type_name -> gabion.v1.Load
-	45, // 15: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
-	46, // 16: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
-	47, // 17: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
-	48, // 18: gabion.v1.Volume.share:type_name -> gabion.v1.Share
-	17, // 19: gabion.v1.Volume.deletion:type_name -> gabion.v1.Deletion
+	44, // 13: gabion.v1.Volume.integrity:type_name -> gabion.v1.VolumeIntegrity
+	45, // 14: gabion.v1.Volume.load:type_name -> gabion.v1.Load
+	46, // 15: gabion.v1.Volume.recovery:type_name -> gabion.v1.VolumeRecovery
+	47, // 16: gabion.v1.Volume.schedules:type_name -> gabion.v1.Schedules
+	48, // 17: gabion.v1.Volume.revert:type_name -> gabion.v1.Revert
+	49, // 18: gabion.v1.Volume.share:type_name -> gabion.v1.Share
+	18, // 19: gabion.v1.Volume.deletion:type_name -> gabion.v1.Deletion
 	7,  // 20: gabion.v1.Volume.binding:type_name -> gabion.v1.Volume.Binding
-	49, // 21: gabion.v1.Volume.overwrite:type_name -> gabion.v1.Overwrite
+	50, // 21: gabion.v1.Volume.overwrite:type_name -> gabion.v1.Overwrite
 	15, // 22: gabion.v1.Volume.claim_state:type_name -> gabion.v1.ClaimState
-	42, // 23: gabion.v1.Volume.created:type_name -> gabion.v1.Position
-	50, // 24: gabion.v1.Volume.restorations:type_name -> gabion.v1.Restoration
-	8,  // 25: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
-	51, // 26: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
-	52, // 27: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
-	9,  // 28: gabion.v1.Replica.state:type_name -> gabion.v1.Replica.State
-	25, // 29: gabion.v1.Replica.incarnation:type_name -> gabion.v1.Incarnation
-	10, // 30: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
-	53, // 31: gabion.v1.Node.departure:type_name -> gabion.v1.Departure
-	54, // 32: gabion.v1.Node.readmission:type_name -> gabion.v1.Readmission
-	11, // 33: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
-	25, // 34: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
-	55, // 35: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
-	56, // 36: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
-	12, // 37: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
-	57, // 38: gabion.v1.Disk.location:type_name -> gabion.v1.DiskLocation
-	26, // 39: gabion.v1.Takeover.replicas:type_name -> gabion.v1.Replica
-	24, // 40: gabion.v1.CommitExtentGroups.extent_groups:type_name -> gabion.v1.ExtentGroup
-	26, // 41: gabion.v1.CommitExtentGroups.replicas:type_name -> gabion.v1.Replica
-	26, // 42: gabion.v1.MarkIn.replica:type_name -> gabion.v1.Replica
-	24, // 43: gabion.v1.MoveExtentGroup.extent_group:type_name -> gabion.v1.ExtentGroup
-	26, // 44: gabion.v1.MoveExtentGroup.replicas:type_name -> gabion.v1.Replica
-	45, // [45:45] is the sub-list for method output_type
-	45, // [45:45] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	43, // 23: gabion.v1.Volume.created:type_name -> gabion.v1.Position
+	51, // 24: gabion.v1.Volume.restorations:type_name -> gabion.v1.Restoration
+	17, // 25: gabion.v1.Volume.baselines:type_name -> gabion.v1.Baseline
+	8,  // 26: gabion.v1.Move.reason:type_name -> gabion.v1.Move.Reason
+	52, // 27: gabion.v1.Source.flush:type_name -> gabion.v1.Flush
+	53, // 28: gabion.v1.Source.group:type_name -> gabion.v1.SnapshotGroup
+	17, // 29: gabion.v1.Source.baseline:type_name -> gabion.v1.Baseline
+	9,  // 30: gabion.v1.Replica.state:type_name -> gabion.v1.Replica.State
+	26, // 31: gabion.v1.Replica.incarnation:type_name -> gabion.v1.Incarnation
+	10, // 32: gabion.v1.Node.role:type_name -> gabion.v1.Node.Role
+	54, // 33: gabion.v1.Node.departure:type_name -> gabion.v1.Departure
+	55, // 34: gabion.v1.Node.readmission:type_name -> gabion.v1.Readmission
+	11, // 35: gabion.v1.Disk.state:type_name -> gabion.v1.Disk.State
+	26, // 36: gabion.v1.Disk.incarnation:type_name -> gabion.v1.Incarnation
+	56, // 37: gabion.v1.Disk.errors:type_name -> gabion.v1.DiskErrors
+	57, // 38: gabion.v1.Disk.corruption:type_name -> gabion.v1.Corruption
+	12, // 39: gabion.v1.Disk.impairment:type_name -> gabion.v1.Disk.Impairment
+	58, // 40: gabion.v1.Disk.location:type_name -> gabion.v1.DiskLocation
+	27, // 41: gabion.v1.Takeover.replicas:type_name -> gabion.v1.Replica
+	25, // 42: gabion.v1.CommitExtentGroups.extent_groups:type_name -> gabion.v1.ExtentGroup
+	27, // 43: gabion.v1.CommitExtentGroups.replicas:type_name -> gabion.v1.Replica
+	27, // 44: gabion.v1.MarkIn.replica:type_name -> gabion.v1.Replica
+	25, // 45: gabion.v1.MoveExtentGroup.extent_group:type_name -> gabion.v1.ExtentGroup
+	27, // 46: gabion.v1.MoveExtentGroup.replicas:type_name -> gabion.v1.Replica
+	47, // [47:47] is the sub-list for method output_type
+	47, // [47:47] is the sub-list for method input_type
+	47, // [47:47] is the sub-list for extension type_name
+	47, // [47:47] is the sub-list for extension extendee
+	0,  // [0:47] is the sub-list for field type_name
 }
 
 func init() { file_objects_proto_init() }
@@ -3926,7 +4015,7 @@ func file_objects_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_objects_proto_rawDesc), len(file_objects_proto_rawDesc)),
 			NumEnums:      13,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -37,6 +37,9 @@ func (s *snapshotAPI) DiffSnapshots(ctx context.Context, in *metapb.DiffSnapshot
 	for began := time.Now(); page.NextOffset < page.Size; {
 		end, allocated := d.stepAt(page.NextOffset)
 		if !allocated {
+			if d.baseline != nil { // a revert may have removed the extent group
+				page.Ranges = append(page.Ranges, &metapb.ChangedRange{Offset: page.NextOffset, Length: end - page.NextOffset, Zero: true})
+			}
 			page.NextOffset = end
 			continue
 		}
@@ -57,8 +60,9 @@ type diff struct {
 	*snapshotAPI
 	request        *metapb.DiffSnapshotsRequest
 	view           *metadata.View
-	base, snapshot compared        // as of view; the zero base stands for zeros
-	silent         map[string]bool // ids of the disks that have failed to answer
+	base, snapshot compared         // as of view; the zero base stands for zeros
+	baseline       *metapb.Baseline // stands in for a base that was deleted, which is then zero
+	silent         map[string]bool  // ids of the disks that have failed to answer
 }
 
 // compared is one of the two snapshots.
@@ -72,12 +76,15 @@ func (d *diff) refresh(ctx context.Context) (err error) {
 	if d.view, err = d.store.cluster(ctx); err != nil {
 		return err
 	}
-	if d.request.GetBaseId() != "" {
-		if d.base, err = findCompared(d.view, d.request.GetBaseId()); err != nil {
-			return err
+	if d.snapshot, err = findCompared(d.view, d.request.GetSnapshotId()); err != nil || d.request.GetBaseId() == "" {
+		return err
+	}
+	d.base, err = findCompared(d.view, d.request.GetBaseId())
+	if from := d.snapshot.GetSource(); isNotFound(err) && from.GetBaseline() != nil {
+		if d.baseline = d.view.Volume(query.ID(from.GetVolumeId())).BaselineOf(d.request.GetBaseId()); d.baseline != nil {
+			d.base, err = compared{}, nil
 		}
 	}
-	d.snapshot, err = findCompared(d.view, d.request.GetSnapshotId())
 	return err
 }
 
@@ -143,8 +150,14 @@ const diffTimeout = 5 * time.Second
 
 // step marks the changes in m's range. Whatever no disk can prove unchanged counts as changed.
 func (d *diff) step(ctx context.Context, m *block.ChangeMap) {
-	off, _ := m.Bounds()
+	off, end := m.Bounds()
 	old, now := d.inSync(d.base, off), d.inSync(d.snapshot, off)
+	if d.baseline != nil {
+		if d.markRecorded(ctx, m, now) {
+			return
+		}
+		m.Mark(off, end-off, block.ChangedToZero) // the rest of this function marks the data
+	}
 	if now == nil {
 		d.markData(ctx, m, d.base, old, block.ChangedToZero, block.ChangedToZero)
 		d.markUnequal(ctx, m, d.base, old, block.ChangedToZero)
@@ -171,6 +184,25 @@ func (d *diff) step(ctx context.Context, m *block.ChangeMap) {
 		d.markData(ctx, m, d.base, old, block.ChangedToZero, block.ChangedToZero)
 	}
 	d.markData(ctx, m, d.snapshot, now, data, block.AssumeChanged)
+}
+
+// markRecorded marks the changes since the baseline, and reports whether the replicas' records cover
+// them all. Unless the replicas are identical, the snapshot may get each block from any of them.
+func (d *diff) markRecorded(ctx context.Context, m *block.ChangeMap, replicas []*metapb.Replica) (complete bool) {
+	identical := d.snapshot.GetSource().GetIdentical()
+	since := &metapb.ImageRef{VolumeId: d.baseline.GetSnapshotId(), AdmittedGeneration: d.baseline.GetGeneration()}
+	for _, replica := range replicas {
+		var ranges []*metapb.ChangedRange
+		ranges, complete = d.diffImage(ctx, m, d.snapshot, replica, &metapb.DiffImagesRequest{Base: since, Recorded: true})
+		for _, r := range ranges {
+			r.Zero = r.Zero && identical
+			m.Mark(r.GetOffset(), r.GetLength(), r.Change())
+		}
+		if identical && complete || !identical && !complete {
+			break
+		}
+	}
+	return complete
 }
 
 // inSync returns the in-sync replicas that hold a snapshot's extent group at off. An allocated group

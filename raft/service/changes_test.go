@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -35,6 +37,7 @@ type diffLab struct {
 	disks   []*metapb.Disk
 	servers *comparer
 	a, b    string
+	primary *primary
 }
 
 func newDiffLab(t *testing.T, identical bool) *diffLab {
@@ -51,13 +54,18 @@ func newDiffLab(t *testing.T, identical bool) *diffLab {
 	}
 	p := l.serve(l.createReplicated("v", 2).Id, "n1", l.disks...)
 	p.commit(l.disks...)
-	l.a, l.b = p.snapshotNow("v", "a", identical), p.snapshotNow("v", "b", identical)
+	l.primary, l.a, l.b = p, p.snapshotNow("v", "a", identical), p.snapshotNow("v", "b", identical)
 	return l
 }
 
 func (p *primary) snapshotNow(volume, name string, identical bool) string {
 	p.w.t.Helper()
-	done := p.w.creating(p.w.t.Context(), snapshotOf(volume, name))
+	return p.cutNow(snapshotOf(volume, name), identical)
+}
+
+func (p *primary) cutNow(in *metapb.CutVolumeRequest, identical bool) string {
+	p.w.t.Helper()
+	done := p.w.creating(p.w.t.Context(), in)
 	clone := p.asked()
 	p.must(&metapb.ProposeRequest_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: clone.Volume.Id, Generation: 1, Identical: identical}})
 	p.finish(clone)
@@ -133,6 +141,56 @@ func TestDiffAssumesRegionsInWhichReplicasMayDiffer(t *testing.T) {
 		}
 		return nil, nil
 	})
+}
+
+// newBaselineLab makes a the deleted snapshot of a backup, and b the snapshot of the next.
+func newBaselineLab(t *testing.T, identical bool) *diffLab {
+	l := newDiffLab(t, true)
+	backUp := func(name string, identical bool) string {
+		in := snapshotOf("v", name)
+		in.BackupSeries = "hourly"
+		return l.primary.cutNow(in, identical)
+	}
+	l.a = backUp("first", true)
+	testkit.Must(l.ReleaseSnapshot(t.Context(), &metapb.ReleaseSnapshotRequest{SnapshotId: l.a}))
+	testkit.Must(l.DeleteVolume(t.Context(), &metapb.DeleteVolumeRequest{Volume: byName("first")}))
+	l.b = backUp("second", identical)
+	return l
+}
+
+func TestDiffFromABaseline(t *testing.T) {
+	t.Parallel()
+	const noRecord = "0+20:zero 20+1:data 21+65515:zero"
+	zeros := []*metapb.ChangedRange{{Offset: 8 * 4096, Length: 4096, Zero: true}}
+	for name, c := range map[string]struct {
+		identical bool
+		records   [2][]*metapb.ChangedRange // of the first step; nil: the disk has none
+		want      string
+	}{
+		"the first record":                   {true, [2][]*metapb.ChangedRange{zeros, zeros}, "8+1:zero"},
+		"the first disk has crashed":         {true, [2][]*metapb.ChangedRange{nil, dataAt(3, 1)}, "3+1:data"},
+		"the second disk has crashed":        {true, [2][]*metapb.ChangedRange{dataAt(3, 1), nil}, "3+1:data"},
+		"both have crashed":                  {true, [2][]*metapb.ChangedRange{}, noRecord},
+		"replicas that may differ":           {false, [2][]*metapb.ChangedRange{zeros, dataAt(3, 1)}, "3+1:data 8+1:data"},
+		"the same, without the first record": {false, [2][]*metapb.ChangedRange{nil, dataAt(20, 1)}, noRecord},
+		"the same, without the second":       {false, [2][]*metapb.ChangedRange{dataAt(20, 1), nil}, noRecord},
+	} {
+		t.Run(name, func(t *testing.T) {
+			l := newBaselineLab(t, c.identical)
+			l.expect(c.want, func(in *metapb.DiffImagesRequest) ([]*metapb.ChangedRange, error) {
+				record := c.records[slices.IndexFunc(l.disks, func(d *metapb.Disk) bool { return d.Id == in.DiskId })]
+				switch {
+				case in.Offset > 0 || in.Dirty:
+					return nil, nil
+				case !in.Recorded:
+					return dataAt(20, 1), nil
+				case record == nil || in.Base.VolumeId != l.a || in.Base.AdmittedGeneration != 1:
+					return nil, block.ErrNotFound
+				}
+				return record, nil
+			})
+		})
+	}
 }
 
 func TestDiffPagesAndRefusals(t *testing.T) {

@@ -104,6 +104,9 @@ func (s *snapshotAPI) cloneCommand(v *metadata.View, in *metapb.CutVolumeRequest
 		Id: block.NewUUID().String(), Name: in.GetVolume().GetName(), Size: in.GetVolume().GetSize(), Source: id, Snapshot: in.GetSnapshot(),
 		Claim: in.GetVolume().GetClaim(), Load: in.GetVolume().GetLoad(), // the state machine refuses a load
 	}
+	if v.Level() >= metadata.BaselineLevel {
+		c.BackupSeries = in.GetBackupSeries()
+	}
 	return c, s.setClonePolicy(v, c, in, like)
 }
 

@@ -40,6 +40,7 @@ type inspections interface {
 	IsHole(off, length int64) (bool, error)
 	Digest(seed uint64, off, length int64, sums []uint64) error
 	Diff(old snapshot.Peer, m *block.ChangeMap, r grid.Range) error
+	Zeros(set grid.Ranges) (grid.Ranges, error)
 	MarkOwn(m *block.ChangeMap, r grid.Range) error
 }
 

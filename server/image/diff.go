@@ -7,6 +7,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
+	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
 // diffWindow is the part of two images that Diff looks at together, in bytes.
@@ -47,6 +48,23 @@ func (i *Image) Diff(ctx context.Context, base *Image, m *block.ChangeMap) error
 		}
 	}
 	return nil
+}
+
+// MarkChanged marks the blocks of m that may differ from a baseline, by the image's change record.
+// ErrNotFound: the record does not cover the baseline and the range.
+func (i *Image) MarkChanged(since block.Baseline, m *block.ChangeMap) error {
+	return i.handle.Operation("list the changes of volume "+i.handle.Name, func() error {
+		off, end := m.Bounds()
+		r := grid.Range{Off: off, End: end}
+		changed, known := i.handle.Changes.Since(since, r)
+		if !known || len(i.index.AbsentIn(r)) > 0 {
+			return fmt.Errorf("%w: disk %s has no record of them since snapshot %s", block.ErrNotFound, i.disk.device.Name, since.Snapshot)
+		}
+		zeros, err := i.content.Zeros(changed)
+		volume.Mark(m, zeros, block.ChangedToZero)
+		volume.Mark(m, changed.Without(zeros), block.Changed)
+		return err
+	})
 }
 
 // MarkBehind marks the blocks of m in which the image may differ from the volume's other replicas.

@@ -41,8 +41,20 @@ func (i *Image) close(sync bool) (err error) {
 		i.copier.EndClones(closed)
 		i.copier.RemoveClones()
 		i.content.Close()
+		i.storeChanges()
 	})
 	return err
+}
+
+// storeChanges keeps the change record for the next open.
+func (i *Image) storeChanges() {
+	d := i.disk.device
+	if d.Err() != nil {
+		return
+	}
+	if err := i.handle.Changes.Store(d, i.handle.Name, i.handle.Headers.Current().Owner()); err != nil {
+		d.Log.Warn("cannot store which blocks have changed since the last backup", "disk_id", d.Name, "volume_id", i.handle.ID, "err", err)
+	}
 }
 
 // syncForClose makes the data and the checksums durable, so that the next open trusts them all. It

@@ -32,6 +32,15 @@ func (s *Store) Diff(ctx context.Context, disk block.DiskID, base, snapshot InSy
 	return img.Diff(ctx, old, m)
 }
 
+// MarkChanged is Diff for a snapshot and a baseline; see image.Image.MarkChanged.
+func (s *Store) MarkChanged(disk block.DiskID, since block.Baseline, snapshot InSyncImage, m *block.ChangeMap) error {
+	img, err := s.inSyncImage(disk, snapshot)
+	if err != nil {
+		return err
+	}
+	return img.MarkChanged(since, m)
+}
+
 // MarkBehind marks the blocks of m in which an image may differ from its volume's other replicas.
 func (s *Store) MarkBehind(disk block.DiskID, of InSyncImage, m *block.ChangeMap) error {
 	img, err := s.inSyncImage(disk, of)

@@ -34,12 +34,14 @@ func (s *diskSet) diffImages(ctx context.Context, in *metapb.DiffImagesRequest) 
 	if err != nil {
 		return nil, err
 	}
-	if in.GetFindLost() {
+	switch {
+	case in.GetFindLost():
 		return s.findLost(disk, img, in.GetOffset(), in.GetOffset()+in.GetLength())
-	}
-	if in.GetDirty() {
+	case in.GetDirty():
 		err = s.store.MarkBehind(disk, img, m)
-	} else {
+	case in.GetRecorded():
+		err = s.store.MarkChanged(disk, block.Baseline{Snapshot: base.Volume, Generation: base.Admitted}, img, m)
+	default:
 		err = s.store.Diff(ctx, disk, base, img, m)
 	}
 	if err != nil {

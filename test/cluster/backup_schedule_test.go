@@ -144,11 +144,11 @@ func (c *scheduled) breakAndRepairTarget(t *testing.T) {
 func (c *scheduled) stopSchedules(t *testing.T) (last string) {
 	t.Helper()
 	cli(t, c.at, "volume", "set", "v", "--snapshot-schedule", "7d", "--backup-schedule", "7d")
-	testkit.Eventually(t, timeout, "only the snapshots and backups to keep, and the last backup's snapshot, remain", func() bool {
+	testkit.Eventually(t, timeout, "only the snapshots and backups to keep remain", func() bool {
 		s := c.volume(t, "v").GetSchedules()
 		last = s.GetBackup().GetLast().GetBackupId()
 		return s.GetBackup().GetTiming().GetSchedule() == "7d" && s.GetBackup().GetRunning() == nil && s.GetSnapshot().GetRunning() == nil &&
-			c.snapshots(t, metapb.ScheduleKind_SCHEDULE_SNAPSHOT) == 2 && c.snapshots(t, metapb.ScheduleKind_SCHEDULE_BACKUP) == 1 &&
+			c.snapshots(t, metapb.ScheduleKind_SCHEDULE_SNAPSHOT) == 2 && c.snapshots(t, metapb.ScheduleKind_SCHEDULE_BACKUP) == 0 &&
 			c.keepsTwoBackups(t, last)
 	})
 	if c.volume(t, "manual") == nil {

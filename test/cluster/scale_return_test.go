@@ -59,13 +59,10 @@ func returnUnderLoad(t *testing.T, size int64, backups int) {
 		w.Await(t, 1)
 		vault.create(t, primary, "v")
 	}
-	if kept := snapshots(); len(kept) != 2 {
-		t.Errorf("the snapshots are %v, want the last one and that from before the stop", kept)
+	if kept := snapshots(); len(kept) > 0 {
+		t.Errorf("the backups have left the snapshots %v", kept)
 	}
 	returns("after backups")
-	if vault.create(t, primary, "v"); len(snapshots()) != 1 {
-		t.Errorf("the next backup has left the snapshots %v", snapshots())
-	}
 
 	w.Await(t, 60)
 	secondary.Kill()

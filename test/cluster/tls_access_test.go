@@ -43,12 +43,12 @@ const (
 	readerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer Watch ListNodes ListDisks GetRebalance ListEvents GetTraffic ReadMap LookupVolume " +
 		"ListBackupPolicies CheckStop GetTLS GetRecovery GetEpoch DiffSnapshots RunBackupJob RenewCredential "
 	controllerRights = "GetVolume ListVolumes GetStatus GetCapacity GetConsumer CreateVolume CutVolume ResizeVolume DeleteVolume Attach " +
-		"RebindVolume RecordClaim ListNodes CheckStop SetDeparture PermitStop CutGroup ShareVolume Detach SetVolumePolicy DiffSnapshots RunBackupJob RenewCredential "
+		"RebindVolume RecordClaim ListNodes CheckStop SetDeparture PermitStop CutGroup ShareVolume Detach SetVolumePolicy DiffSnapshots RunBackupJob RenewCredential ReleaseSnapshot "
 	nodeRights  = "nbd GetVolume Watch ListEvents RegisterConsumer GetAttachment SetFormat ReportFlush ReportShares RecordOwners RenewCredential "
 	adminRights = readerRights + controllerRights + nodeRights + "ScrubVolume MoveVolume DeclareLost RemoveNode Cordon Drain AddDisk " +
 		"RemoveDisk SwapDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential " +
 		"RevertVolume UpdateLoad ExportMetadata AcceptLoss ReadmitNode SetMaintenance SetBackupPolicy DeleteBackupPolicy " +
-		"UndeleteVolume AssignVolume PurgeVolume OverwriteVolume ReserveSpace ReleaseSnapshot RecordRepository"
+		"UndeleteVolume AssignVolume PurgeVolume OverwriteVolume ReserveSpace RecordRepository"
 	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportCutPaths ReportDisks ReportEvent ReportFull ReportScrub GetPrimary " +
 		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS " +
 		"DiffImages ListImages ReportStamps MeetGroup"

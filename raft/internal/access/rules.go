@@ -85,7 +85,7 @@ var rules = map[string]Rule{
 	"DeclareLost":     {allow: byOperators, Recorded: true},
 	"RevertVolume":    {allow: byOperators, Recorded: true},
 	"ReserveSpace":    {allow: byOperators},
-	"ReleaseSnapshot": {allow: byOperators},
+	"ReleaseSnapshot": {allow: byOperators | byController},
 	"UpdateLoad":      {allow: byOperators, Recorded: true},
 
 	// Backup jobs. Each kind has its own rule; see AuthorizeJob.

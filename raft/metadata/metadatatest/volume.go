@@ -103,7 +103,7 @@ func (v *volume) same(o *volume) bool {
 
 func versioned(v *metapb.Volume) *metapb.Volume {
 	v = proto.CloneOf(v)
-	v.Integrity, v.Load, v.Schedules, v.ClaimState = nil, nil, nil, nil
+	v.Integrity, v.Load, v.Schedules, v.ClaimState, v.Baselines = nil, nil, nil, nil, nil
 	return v
 }
 

@@ -66,7 +66,7 @@ func TestPausedBackupOfDiscardedData(t *testing.T) {
 
 func TestSweepDetachesTheBackupOfADeletedVolume(t *testing.T) {
 	for _, c := range []struct{ deleted, running, reclaimable bool }{{true, false, true}, {true, true, false}, {false, false, false}} {
-		w := newWorld(t)
+		w := newKeepingWorld(t)
 		db := w.create("db", &metapb.Policy{BackupSchedule: "1h"})
 		w.pass(time.Hour)
 		snapshot := w.snapshots()[0]

@@ -102,7 +102,7 @@ func TestRetentionKeepsTheNewestWhateverTheirDates(t *testing.T) {
 		if list := w.backups(); len(list) != 2 || list[0].ID != made[2] || list[1].ID != made[3] {
 			t.Errorf("after a jump of %v, %v remain of %v", jump, goodIDs(list), made)
 		}
-		if len(w.snapshots()) != 3 || jobs.VolumeOf(w.state.View(), taken[2]) == nil {
+		if len(w.snapshots()) != 2 || jobs.VolumeOf(w.state.View(), taken[2]) == nil {
 			t.Errorf("after a jump of %v, the snapshots are %v", jump, w.snapshots())
 		}
 	}

@@ -129,7 +129,7 @@ func TestExpiryDetachesOnlyBackupJobs(t *testing.T) {
 // Each letter is a backup, the oldest first: of the volume alone, of a whole group, of a partial
 // group, or of a whole group whose snapshots still exist. The volume keeps one.
 func TestExpirySparesGroups(t *testing.T) {
-	w := newWorld(t)
+	w := newKeepingWorld(t)
 	policy := &metapb.Policy{BackupSchedule: "1h", BackupKeep: 1, ScheduleGroup: "app"}
 	db, log := w.create("db", policy), w.create("log", policy)
 	w.passHours(1)

@@ -124,20 +124,12 @@ func TestLastWholeGroupOfBackupsStays(t *testing.T) {
 		w.passInGroup(time.Hour)
 	}
 	w.wantBackups("default", "05:00", "05:00", "06:00", "06:00")
-	w.wantSnapshots("06:00", "06:00")
-}
-
-// reclaimLast reclaims the snapshot of a volume's last backup.
-func (w *world) reclaimLast(vol *metapb.Volume) {
-	w.Helper()
-	c := &metapb.Reclaim{VolumeId: w.stateOf(vol, backups).GetLast().GetSnapshotId()}
-	w.must(&metapb.Command{Kind: &metapb.Command_Undo{Undo: &metapb.UndoCommand{Kind: &metapb.UndoCommand_Reclaim{Reclaim: c}}}})
+	w.wantSnapshots()
 }
 
 func TestRetentionSparesTheLastWholeGroupWithoutItsSnapshots(t *testing.T) {
-	w, db, cache := newShop(t, &metapb.Policy{BackupSchedule: "1h", BackupKeep: 1})
-	w.reclaimLast(db)
-	w.reclaimLast(cache)
+	w, db, _ := newShop(t, &metapb.Policy{BackupSchedule: "1h", BackupKeep: 1})
+	w.wantSnapshots()
 	w.failBackupsOf(db)
 	w.without(nil, 2)
 	w.wantBackups("default", "01:00", "01:00", "02:00")
@@ -146,12 +138,11 @@ func TestRetentionSparesTheLastWholeGroupWithoutItsSnapshots(t *testing.T) {
 	w.wantBackups("default", "05:00", "05:00", "06:00", "06:00")
 }
 
-func TestWholeGroupFollowsAReclaimedPartialOne(t *testing.T) {
-	w, db, cache := newShop(t, &metapb.Policy{BackupSchedule: "1h", BackupKeep: 3})
+func TestWholeGroupFollowsAPartialOneWithoutItsSnapshots(t *testing.T) {
+	w, _, cache := newShop(t, &metapb.Policy{BackupSchedule: "1h", BackupKeep: 3})
 	w.without(cache, 1)
-	w.reclaimLast(db)
 	w.down = ""
 	w.passInGroup(maxPause)
 	w.passInGroup(0)
-	w.wantSnapshots("02:15", "02:15")
+	w.wantBackups("default", "01:00", "01:00", "02:00", "02:15", "02:15")
 }

@@ -40,6 +40,9 @@ type world struct {
 
 func newWorld(t testing.TB) *world { return newWorldAt(t, metadata.Level) }
 
+// newKeepingWorld is in an upgrade, so each backup keeps its snapshot until the next.
+func newKeepingWorld(t testing.TB) *world { return newWorldAt(t, metadata.BaselineLevel-1) }
+
 func newWorldAt(t testing.TB, level uint32) *world {
 	// The repository stamps backups with the real time, which the fake clock must not be behind.
 	w := &world{TB: t, level: level, state: metadata.New(), now: time.Now().Add(24 * time.Hour).Truncate(24 * time.Hour)}

@@ -140,8 +140,8 @@ func TestGroupFollowsAPolicy(t *testing.T) {
 	}
 	w.setPolicy("shop", "1h", 0)
 	w.passHours(1)
-	if s := w.snapshots(); len(s) != 2 || s[0].GetSource().GetGroup().GetSize() != 2 {
-		t.Errorf("the snapshots are no group: %v", s)
+	if b := w.backups(); len(b) != 2 || b[0].GroupSize != 2 {
+		t.Errorf("the backups are no group: %v", b)
 	}
 }
 
@@ -167,8 +167,8 @@ func TestThousandVolumesDueAtMidnight(t *testing.T) {
 	for want := backupsAtOnce; want <= volumes; want += backupsAtOnce {
 		w.runner.round(t.Context())
 		w.runner.wait()
-		if w.skip(roundEvery); len(w.snapshots()) != want {
-			t.Fatalf("%d snapshots, want %d", len(w.snapshots()), want)
+		if w.skip(roundEvery); len(w.snapshots()) != backupsAtOnce {
+			t.Fatalf("%d snapshots after %d backups, want %d", len(w.snapshots()), want, backupsAtOnce)
 		}
 	}
 	for vol := range w.state.View().Scheduled() {

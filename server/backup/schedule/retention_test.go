@@ -62,7 +62,7 @@ func TestBackupRetention(t *testing.T) {
 	db := w.create("db", &metapb.Policy{BackupSchedule: "1h", BackupKeep: 2})
 	w.passHours(3)
 	w.wantBackups("default", "02:00", "03:00")
-	w.wantSnapshots("03:00")
+	w.wantSnapshots()
 
 	w.set(db, &metapb.Policy{BackupKeep: 1})
 	w.intercept = func(context.Context, *metapb.Volume) error { return block.ErrIO }
@@ -134,7 +134,7 @@ func TestExpiredBackups(t *testing.T) {
 }
 
 func TestSnapshotsOfADeletedVolume(t *testing.T) {
-	w := newWorld(t)
+	w := newKeepingWorld(t)
 	db := w.create("db", &metapb.Policy{SnapshotSchedule: "2h", BackupSchedule: "1h"})
 	w.passHours(3)
 	w.wantSnapshots("03:00", "02:00")
@@ -152,7 +152,7 @@ func TestSnapshotsOfADeletedVolume(t *testing.T) {
 }
 
 func TestRetentionWaitsAfterQuorumRecovery(t *testing.T) {
-	w := newWorld(t)
+	w := newKeepingWorld(t)
 	db := w.create("db", &metapb.Policy{SnapshotSchedule: "1h", SnapshotKeep: 1, BackupSchedule: "1h", BackupKeep: 1})
 	w.passHours(1)
 	recovered, err := metadata.NewEpoch(w.state.View(), metadata.Epoch{Number: 1, Keep: []string{"n1"}})

@@ -101,7 +101,7 @@ func TestNewLeaderResumesTheSameBackup(t *testing.T) {
 	w.newLeader()
 	w.pass(time.Minute)
 	w.wantBackups("default", "01:00")
-	w.wantSnapshots("01:00")
+	w.wantSnapshots()
 	if state := w.stateOf(db, backups); state.GetLast().GetSnapshotId() != first.GetId() || state.GetFailures() != 0 {
 		t.Errorf("the state is %v, want a success with snapshot %s", state, first.GetId())
 	}
@@ -123,10 +123,10 @@ func TestFailingBackupBacksOffAndStartsAgain(t *testing.T) {
 		if got := w.stateOf(db, backups).GetFailure().GetAttempts(); got != attempt {
 			t.Fatalf("%d attempts before the pause has ended, want %d", got, attempt)
 		}
-		w.wantSnapshots("00:10", "00:20") // the base, and that of the running job
+		w.wantSnapshots("00:20") // that of the running job
 		w.pass(time.Second)
 	}
-	w.wantSnapshots("00:10")
+	w.wantSnapshots()
 	w.wantEvents(metadata.BackupFailed, 1, `target "default": no route`)
 	w.wantEvents(metadata.BackupMissed, 1)
 

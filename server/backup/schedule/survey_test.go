@@ -302,23 +302,17 @@ func TestFailedDeletionKeepsOnlyTheBackupsOfItsVolume(t *testing.T) {
 
 // The other member's last backup is of no use without that of the purged volume.
 func TestExpiryOfPurgedSparesTheLastGroup(t *testing.T) {
-	for _, reclaimed := range []bool{false, true} {
-		w := newSurveyed(t)
-		w.changePolicy(&metapb.SetBackupPolicyRequest{Changes: &metapb.Policy{BackupSchedule: "1h"}, ExpirePurged: new(int64(units.Day))})
-		db, log := w.create("db", &metapb.Policy{ScheduleGroup: "app"}), w.create("log", &metapb.Policy{ScheduleGroup: "app"})
-		for range 3 {
-			w.passInGroup(time.Hour)
-		}
-		if reclaimed {
-			w.reclaimLast(db)
-			w.reclaimLast(log)
-		}
-		w.delete(db.Id)
-		w.skip(2 * units.Day)
-		w.survey()
-		left := slices.DeleteFunc(w.backups(), func(b backup.Backup) bool { return b.VolumeID != db.Id })
-		if len(left) != 1 || left[0].GroupID != w.stateOf(log, backups).GetLast().GetGroupId() && reclaimed {
-			t.Errorf("reclaimed: %t; these backups are left: %v", reclaimed, left)
-		}
+	w := newSurveyed(t)
+	w.changePolicy(&metapb.SetBackupPolicyRequest{Changes: &metapb.Policy{BackupSchedule: "1h"}, ExpirePurged: new(int64(units.Day))})
+	db, log := w.create("db", &metapb.Policy{ScheduleGroup: "app"}), w.create("log", &metapb.Policy{ScheduleGroup: "app"})
+	for range 3 {
+		w.passInGroup(time.Hour)
+	}
+	w.delete(db.Id)
+	w.skip(2 * units.Day)
+	w.survey()
+	left := slices.DeleteFunc(w.backups(), func(b backup.Backup) bool { return b.VolumeID != db.Id })
+	if len(left) != 1 || left[0].GroupID != w.stateOf(log, backups).GetLast().GetGroupId() {
+		t.Errorf("these backups are left: %v", left)
 	}
 }

@@ -53,7 +53,7 @@ func TestSweepRules(t *testing.T) {
 			c.members[1].Schedules.MadeBy, c.members[1].Source.Pending = snapshots, true
 		}, 2},
 	} {
-		w := newWorld(t)
+		w := newKeepingWorld(t)
 		for _, name := range []string{"db", "log"} {
 			w.create(name, &metapb.Policy{BackupSchedule: "1h", ScheduleGroup: "app"})
 		}

@@ -88,7 +88,7 @@ func TestRetentionRelievesAFullTarget(t *testing.T) {
 }
 
 func TestScheduledBackupIsOneEvent(t *testing.T) {
-	w := newWorld(t)
+	w := newKeepingWorld(t)
 	w.create("db", &metapb.Policy{BackupSchedule: "1h"})
 	w.intercept = func(ctx context.Context, s *metapb.Volume) error {
 		a, err := w.attach(s, metadata.BackupConsumer)

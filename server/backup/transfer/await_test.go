@@ -29,7 +29,7 @@ func TestWaitForASnapshotFollowsItsSize(t *testing.T) {
 	for size, want := range map[int64]time.Duration{1 << 30: 15 * time.Minute, 200 << 30: 65 * time.Minute, 2000 << 30: 515 * time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
 			began := time.Now()
-			_, err := Cluster{API: endlessClones{}}.snapshot(t.Context(), &metapb.Volume{Size: size}, "s")
+			_, err := Cluster{API: endlessClones{}}.snapshot(t.Context(), &metapb.Volume{Size: size}, "s", "")
 			if got := time.Since(began) - quietSnapshotTimeout; got != want || !errors.Is(err, block.ErrUnavailable) {
 				t.Errorf("%d GiB: %v after %v, want %v", size>>30, err, got, want)
 			}

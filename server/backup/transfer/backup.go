@@ -62,7 +62,7 @@ func backUpDevice(ctx context.Context, repo *backup.Repository, d *device, o Bac
 const backupAttempts = 8
 
 // BackUp backs up a snapshot, or a volume as it is during the call. For a volume it first finishes
-// the backups that earlier calls began, and keeps one snapshot as the base of the next.
+// the backups that earlier calls began. It keeps its snapshot only if that cannot be a baseline.
 func (c Cluster) BackUp(ctx context.Context, repo *backup.Repository, v *metapb.Volume, o BackupOptions) (b backup.Backup, err error) {
 	for range backupAttempts {
 		if v.GetSnapshot() {
@@ -107,7 +107,7 @@ func (s series) extend(ctx context.Context) (backup.Backup, error) {
 	}
 	consumer := s.options.consumer(s.repo)
 	name := fmt.Sprintf("%s%s-%.4s", s.prefix(), time.Now().UTC().Format("20060102-150405"), block.NewUUID())
-	snapshot, err := s.snapshotToCopy(ctx, s.of, name)
+	snapshot, err := s.snapshotToCopy(ctx, s.of, name, s.repo.ID())
 	if err != nil {
 		return backup.Backup{}, err
 	}
@@ -120,7 +120,9 @@ func (s series) extend(ctx context.Context) (backup.Backup, error) {
 		s.discardUnlessBegun(ctx, snapshot)
 		return b, err
 	}
-	s.release(ctx, snapshot)
+	if s.release(ctx, snapshot) {
+		older = append(older, snapshot)
+	}
 	for _, old := range older {
 		s.discard(ctx, old, consumer)
 	}

@@ -78,7 +78,7 @@ func (e *export) openSource(ctx context.Context, v *metapb.Volume) (*device, err
 		return nil, err
 	}
 	e.snapshots = slices.DeleteFunc(all, func(s *metapb.Volume) bool { return !strings.HasPrefix(s.GetName(), e.prefix) })
-	now, err := e.snapshotToCopy(ctx, v, fmt.Sprintf("%s-%.8s", e.prefix, block.NewUUID()))
+	now, err := e.snapshotToCopy(ctx, v, fmt.Sprintf("%s-%.8s", e.prefix, block.NewUUID()), "")
 	if err != nil {
 		return nil, err
 	}

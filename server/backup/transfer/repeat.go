@@ -55,7 +55,7 @@ func (c Cluster) withSnapshot(ctx context.Context, v *metapb.Volume, f func(*met
 	if err != nil {
 		return err
 	}
-	now, err := c.snapshot(ctx, v, name)
+	now, err := c.snapshot(ctx, v, name, "")
 	if err != nil {
 		return err
 	}

@@ -10,9 +10,9 @@ import (
 )
 
 // snapshot takes a snapshot of a volume, under a name that no other call uses. After a failure it deletes
-// the snapshot, which the cluster would otherwise finish and keep.
-func (c Cluster) snapshot(ctx context.Context, of *metapb.Volume, name string) (*metapb.Volume, error) {
-	in := &metapb.CutVolumeRequest{Source: byID(of.GetId()), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
+// the snapshot, which the cluster would otherwise finish and keep. series is empty unless it is for a backup.
+func (c Cluster) snapshot(ctx context.Context, of *metapb.Volume, name, series string) (*metapb.Volume, error) {
+	in := &metapb.CutVolumeRequest{Source: byID(of.GetId()), Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true, BackupSeries: series}
 	v, err := callWithin(ctx, quietSnapshotTimeout, c.API.CutVolume, in)
 	if apiclient.Transient(err) && ctx.Err() == nil {
 		c.noticef("waiting for a snapshot: %v", err)
@@ -29,8 +29,8 @@ func (c Cluster) snapshot(ctx context.Context, of *metapb.Volume, name string) (
 }
 
 // snapshotToCopy is snapshot for a backup or an export, whose user must know if it lacks cached data.
-func (c Cluster) snapshotToCopy(ctx context.Context, of *metapb.Volume, name string) (*metapb.Volume, error) {
-	v, err := c.snapshot(ctx, of, name)
+func (c Cluster) snapshotToCopy(ctx context.Context, of *metapb.Volume, name, series string) (*metapb.Volume, error) {
+	v, err := c.snapshot(ctx, of, name, series)
 	if problem := v.GetSource().GetFlush().GetProblem(); problem != "" {
 		c.noticef("the copy of volume %q is only crash-consistent: %s", v.GetSource().GetVolumeName(), problem)
 	}
@@ -74,12 +74,14 @@ func (c Cluster) discard(ctx context.Context, snapshot *metapb.Volume, consumer 
 	}
 }
 
-// release lets the cluster reclaim a snapshot that this package took, and that holds no unsaved data.
-func (c Cluster) release(ctx context.Context, snapshot *metapb.Volume) {
+// release lets the cluster reclaim a snapshot that this package took, and that holds no unsaved data. It
+// reports whether the snapshot has become a baseline, so that the next backup does not need it.
+func (c Cluster) release(ctx context.Context, snapshot *metapb.Volume) (replaced bool) {
 	ctx, cancel := cleanupContext(ctx)
 	defer cancel()
-	_, err := call(ctx, c.API.ReleaseSnapshot, &metapb.ReleaseSnapshotRequest{SnapshotId: snapshot.GetId()})
+	released, err := call(ctx, c.API.ReleaseSnapshot, &metapb.ReleaseSnapshotRequest{SnapshotId: snapshot.GetId()})
 	if err != nil && !errors.Is(err, block.ErrNotFound) {
 		c.noticef("the cluster cannot delete snapshot %s when its space is needed: %v", snapshot.GetName(), err)
 	}
+	return released.ServesAsBaseline()
 }

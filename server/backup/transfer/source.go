@@ -53,11 +53,10 @@ func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
 		GroupID: group.GetId(), GroupName: group.GetName(), GroupSize: int(group.GetSize()), GroupOmitted: len(group.GetOmitted()),
 		Place: succession.Place{Position: positionOf(v.GetCreated())},
 	}
-	live, err := call(ctx, s.cluster.API.GetVolume, &metapb.GetVolumeRequest{Volume: byID(about.VolumeID), OrDeleted: true})
-	if err != nil && !errors.Is(err, block.ErrNotFound) {
+	owner, err := s.live(ctx)
+	if err != nil {
 		return about, err
 	}
-	owner := live.GetVolume()
 	about.ClaimNamespace, about.ClaimName = owner.GetClaim().GetNamespace(), owner.GetClaim().GetName()
 	if state := owner.GetClaimState(); state.GetDisplaced() {
 		about.FormerClaim = state.GetFormer().Text()
@@ -100,11 +99,21 @@ func originOf(v *metapb.Volume, snapshot succession.Position) succession.Origin 
 // Comparable implements backup.Source.
 func (s source) Comparable(ctx context.Context, since string) (bool, error) {
 	r, err := s.cluster.volume(ctx, snapshotOf(since))
-	if errors.Is(err, block.ErrNotFound) {
-		return false, nil
+	if !errors.Is(err, block.ErrNotFound) {
+		base := r.GetVolume()
+		return base.GetSnapshot() && base.GetRecovery() == nil && contentID(base) == since, err
 	}
-	base := r.GetVolume()
-	return base.GetSnapshot() && base.GetRecovery() == nil && contentID(base) == since, err
+	live, err := s.live(ctx)
+	return s.volume.GetSource().GetBaseline() != nil && live.BaselineOf(since) != nil, err
+}
+
+// live returns the volume that the snapshot was taken of, or nil if that was purged.
+func (s source) live(ctx context.Context) (*metapb.Volume, error) {
+	r, err := call(ctx, s.cluster.API.GetVolume, &metapb.GetVolumeRequest{Volume: byID(s.volume.GetSource().GetVolumeId()), OrDeleted: true})
+	if errors.Is(err, block.ErrNotFound) {
+		return nil, nil
+	}
+	return r.GetVolume(), err
 }
 
 // Changes implements backup.Source. If the base disappears or changes, the rest of the volume

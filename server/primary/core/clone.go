@@ -205,7 +205,7 @@ func (k *clone) take(c *Core) {
 			k.parts = append(k.parts, part{rep, rep.Handle, rep.life})
 			c.act(StartClone{Replica: rep, Handle: rep.Handle, Clone: block.Clone{
 				Volume: k.next.Volume, Name: k.next.Name, Size: k.next.Size, Generation: k.next.Generation, ExtentGroups: c.groups.allocatedOn(rep),
-				Snapshot: k.next.Snapshot, Description: k.next.Description, Identical: k.identical,
+				Snapshot: k.next.Snapshot, Description: k.next.Description, Identical: k.identical, Baselines: k.next.Baselines,
 			}})
 		}
 	}

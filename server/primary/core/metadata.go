@@ -160,6 +160,7 @@ type PendingClone struct {
 	// Snapshot and Description go into the new volume's block.LayoutLabel.
 	Snapshot    bool
 	Description string
+	Baselines   []block.VolumeID // as in block.Clone
 	// Grouped means that it is a member of a group snapshot.
 	Grouped bool
 	// Revert means that Volume is an existing volume, which is being reverted to this snapshot.

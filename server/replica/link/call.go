@@ -133,7 +133,7 @@ func (c *Client) StartClone(ctx context.Context, g block.Generation, clone block
 		return fmt.Errorf("%w: a name of %d bytes", block.ErrTooLarge, len(clone.Name))
 	}
 	payload := putClone(clone)
-	flags := uint8(flagDescribed | bit(clone.Snapshot, flagSnapshot) | bit(clone.Identical, flagIdentical))
+	flags := uint8(flagDescribed | bit(clone.Snapshot, flagSnapshot) | bit(clone.Identical, flagIdentical) | bit(len(clone.Baselines) > 0, flagBaselines))
 	return c.closeIfLate(ctx, c.run(ctx, request{
 		op: opStartClone, flags: flags, generation: g, number: uint64(clone.Generation), offset: int64(len(clone.Name)), length: clone.Size, payload: len(payload),
 	}, payload))

@@ -37,6 +37,7 @@ func TestCalls(t *testing.T) {
 	testkit.Check(t, c.Arrive(ctx, 5, []block.GroupIndex{8, 9}))
 	testkit.Check(t, c.Settle(ctx, 5, []block.GroupIndex{8}, []block.GroupIndex{9, 10}))
 	clone := block.Clone{Volume: block.VolumeID{UUID: id(7)}, Name: "copy", Size: block.MaxVolumeSize, Generation: 3, ExtentGroups: []block.GroupIndex{0, 7}}
+	clone.Baselines = []block.VolumeID{{UUID: id(6)}, clone.Volume}
 	testkit.Check(t, c.StartClone(ctx, 5, clone))
 	testkit.Check(t, c.FinishClone(ctx, 5, clone.Volume))
 	c.AbortClone(5, clone.Volume)

@@ -30,7 +30,14 @@ func decodeGroups(p []byte) []block.GroupIndex {
 // putClone encodes the fields of a clone request that are not in the header. The description comes
 // last, as whole words: its text, padding, and the text's length.
 func putClone(c block.Clone) []byte {
-	p := slices.Concat(c.Volume.UUID[:], []byte(c.Name), putGroups(c.ExtentGroups), []byte(c.Description), make([]byte, -len(c.Description)&3))
+	p := slices.Concat(c.Volume.UUID[:], []byte(c.Name), putGroups(c.ExtentGroups))
+	for _, id := range c.Baselines {
+		p = append(p, id.UUID[:]...)
+	}
+	if len(c.Baselines) > 0 {
+		p = le.AppendUint32(p, uint32(len(c.Baselines)))
+	}
+	p = slices.Concat(p, []byte(c.Description), make([]byte, -len(c.Description)&3))
 	return le.AppendUint32(p, uint32(len(c.Description)))
 }
 
@@ -42,9 +49,20 @@ func decodeClone(r *request, p []byte) (block.Clone, error) {
 	if description < 0 {
 		return block.Clone{}, errPayload
 	}
+	groups, baselines := words[:description], []block.VolumeID(nil)
+	if r.flags&flagBaselines != 0 {
+		end := description - 4
+		if end < 0 || int64(le.Uint32(words[end:])) > end/volumeSize {
+			return block.Clone{}, errPayload
+		}
+		groups = words[:end-int64(le.Uint32(words[end:]))*volumeSize]
+		for id := range slices.Chunk(words[len(groups):end], volumeSize) {
+			baselines = append(baselines, decodeVolume(id))
+		}
+	}
 	return block.Clone{
 		Volume: decodeVolume(p), Name: string(p[volumeSize:][:r.offset]), Size: r.length, Generation: block.Generation(r.number),
-		ExtentGroups: decodeGroups(words[:description]), Description: string(words[description:][:length]),
+		ExtentGroups: decodeGroups(groups), Baselines: baselines, Description: string(words[description:][:length]),
 		Snapshot: r.flags&flagSnapshot != 0, Identical: r.flags&flagIdentical != 0,
 	}, nil
 }

@@ -19,6 +19,10 @@ func TestPayloadsOfVersion9(t *testing.T) {
 			putClone(block.Clone{Volume: block.VolumeID{UUID: id(7)}, Name: "abc", ExtentGroups: []block.GroupIndex{1, 2}, Description: "hello"}),
 			uuid("07") + " 616263 01000000 02000000 68656c6c6f 000000 05000000",
 		},
+		"clone with baselines": {
+			putClone(block.Clone{Volume: block.VolumeID{UUID: id(7)}, ExtentGroups: []block.GroupIndex{1}, Baselines: []block.VolumeID{{UUID: id(8)}}}),
+			uuid("07") + " 01000000 " + uuid("08") + " 01000000 00000000",
+		},
 		"sealed": {
 			putSealed(block.Sealed{
 				Incarnation: block.Incarnation{Boot: id(1), Process: id(2), Instance: id(3)}, Generation: 4, Unflushed: true, Layouts: true,

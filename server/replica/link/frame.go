@@ -68,6 +68,7 @@ const (
 	flagSnapshot    = flagEqual     // for opStartClone
 	flagIdentical   = flagRenew     // for opStartClone
 	flagExpire      = flagHeir      // for opClearDirtyBits, with flagEqual
+	flagBaselines   = flagHeir      // for opStartClone: the extent groups are followed by baselines
 	flagDescribed   = flagDirty     // for opStartClone, which requires it: the payload ends with a description
 )
 

@@ -209,6 +209,8 @@ func FuzzServer(f *testing.F) {
 		frame(request{op: opRead, cookie: 3, channel: 1, generation: 1, length: 512}, nil)))
 	clone := block.Clone{Name: "copy", ExtentGroups: []block.GroupIndex{0, 7}}
 	f.Add(frame(request{op: opStartClone, flags: flagDescribed, cookie: 1, generation: 1, offset: 4, length: 4096}, putClone(clone)))
+	clone.Baselines = []block.VolumeID{clone.Volume}
+	f.Add(frame(request{op: opStartClone, flags: flagDescribed | flagBaselines, cookie: 1, generation: 1, offset: 4, length: 4096}, putClone(clone)))
 	f.Add(frame(request{op: opFinishClone, cookie: 1, generation: 1}, make([]byte, volumeSize)))
 	f.Add(frame(request{op: opResolve, cookie: 1, generation: 1}, putVerdicts([]block.Verdict{{Kind: block.Save, Offset: 4096}})))
 	f.Add(frame(request{op: opOffer, cookie: 1, generation: 1, length: 4096}, putOffer(make([]byte, 4096), 7)))

@@ -68,10 +68,17 @@ func Map(m *metapb.VolumeMap) (core.Map, error) {
 		if err != nil {
 			return core.Map{}, err
 		}
-		out.Clones = append(out.Clones, core.PendingClone{
+		x := core.PendingClone{
 			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
 			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(),
-		})
+		}
+		for _, text := range c.Baselines {
+			if id, err = metapb.ParseVolumeID("pending_clone.baselines", text); err != nil {
+				return core.Map{}, err
+			}
+			x.Baselines = append(x.Baselines, id)
+		}
+		out.Clones = append(out.Clones, x)
 	}
 	return out, nil
 }

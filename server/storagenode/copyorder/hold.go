@@ -21,6 +21,8 @@ const (
 	rateShares = 4
 	// examineEach is how long a primary takes to get to the next snapshot of a damaged chain.
 	examineEach = 200 * time.Millisecond
+	// maxUpload is how long a resync waits for the deletion of a backup's snapshot.
+	maxUpload = time.Hour
 )
 
 // Hold implements core.Hold. It is not safe for concurrent use.
@@ -30,7 +32,8 @@ type Hold struct {
 	disk     string // empty for a drop
 	wake     func()
 
-	lagUntil time.Duration
+	lagUntil    time.Duration
+	uploadUntil time.Duration
 	// newer is the later snapshots, the nearest first, and then the source. It is fixed at the start,
 	// so that further snapshots cannot prolong the wait.
 	newer []block.VolumeID
@@ -63,6 +66,9 @@ func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 	if bytes < min(v.Geometry().ExtentSize, v.Volume(h.snapshot).GetSize()) {
 		return false
 	}
+	if h.awaitsUpload(v, now) {
+		return true
+	}
 	last, has := usableReplicas(v, h.snapshot) == 1, h.onDisk(v, h.snapshot)
 	of := func(id block.VolumeID) standing {
 		s := h.ofReplica(v, id)
@@ -87,6 +93,13 @@ func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 	}
 	h.order.watch(h, v, awaited)
 	return true
+}
+
+// awaitsUpload reports whether the disk has missed the snapshot of a backup, which will soon be deleted.
+// Without a reference, the resync would read the whole volume.
+func (h *Hold) awaitsUpload(v *metadata.View, now time.Duration) bool {
+	h.uploadUntil = cmp.Or(h.uploadUntil, now+maxUpload)
+	return v.Volume(h.snapshot).GetSource().GetBaseline() != nil && now < h.uploadUntil && !h.onDisk(v, h.snapshot) && h.reference(v).IsZero()
 }
 
 // reference returns the nearest older snapshot that the disk has, if it has missed this one. Even if the

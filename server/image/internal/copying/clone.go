@@ -8,6 +8,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
+	"github.com/gabion-storage/gabion/server/image/internal/changes"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
@@ -42,6 +43,8 @@ type clone struct {
 	history *snapshot.History
 	layer   *chain.Layer
 	entry   *volume.Entry // the new volume's
+
+	cut *changes.Interval // of the source's change record, if the snapshot is for a backup
 
 	reverts *snapshot.Logged // the source, if the base of its chain may become the new image
 
@@ -144,6 +147,9 @@ func (cp *Copier) takeMoment(c *clone) error {
 		if c.checked = cp.content.checksumsOn(); c.Snapshot && c.layer == nil {
 			c.appendLayer(cp.Index)
 		}
+		if len(c.Baselines) > 0 {
+			c.cut = cp.Changes.Cut(c.ExtentGroups)
+		}
 		cp.clones = append(cp.clones, c)
 	})
 }
@@ -221,6 +227,9 @@ func (cp *Copier) RemoveClones() {
 
 // remove deletes an incomplete clone. If that fails, the next open of the disk deletes it.
 func (c *clone) remove() {
+	if c.cut != nil { // or failed attempts would accumulate
+		c.from.Changes.Prune(c.Baselines)
+	}
 	if c.leave() && c.disk.Err() == nil {
 		_ = device.RemoveDir(c.disk.Volumes, c.dir) // without c.turn, which a writer may still be waiting for
 		if c.layer != nil {

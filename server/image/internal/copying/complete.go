@@ -41,10 +41,22 @@ func (c *clone) fill() error {
 		}
 		return errors.Join(
 			c.syncFiles(),
+			c.inheritChanges(),
 			device.WriteNew(dir, index.FileName, func(f vfs.File) error { return c.writeIndex(f, hasLayout) }),
 			dir.Sync(),
 		)
 	})
+}
+
+// inheritChanges makes the snapshot of a backup a baseline, and gives it the changes since the
+// earlier ones. Without room for them, the backup asks another disk.
+func (c *clone) inheritChanges() error {
+	if c.cut == nil {
+		return nil
+	}
+	c.from.Changes.Prune(c.Baselines)
+	earlier := c.from.Changes.Name(c.cut, block.Baseline{Snapshot: c.Volume, Generation: c.Generation})
+	return device.OnlyIO(earlier.Store(c.disk, c.dir, c.header(false).Owner()))
 }
 
 // describe creates and syncs volume.json, and head.lay if the clone has a layout record.

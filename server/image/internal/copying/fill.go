@@ -109,18 +109,15 @@ func (s *filling) change(relatives []block.VolumeID) error {
 	}
 	// For dirty bits, pending clones and syncs, all that follows is one write to the whole range.
 	a := index.WriteOf(s.request(0, s.Length))
-	if err := s.limitSaves(&a, zeros); err != nil {
+	if err := s.limit(&a, zeros); err != nil {
 		return err
 	}
 	return i.ChangeWith(a, s.onlyZeros(), func() error { return s.apply(zeros, relatives) }, s.recordSums)
 }
 
-// limitSaves makes a base save only the blocks that the fill changes, if it has room for them.
-func (s *filling) limitSaves(a *index.Access, zeros block.BlockSet) error {
+// limit makes the image record and save only the blocks that the fill changes. A base needs room for them.
+func (s *filling) limit(a *index.Access, zeros block.BlockSet) error {
 	i := s.image
-	if i.BaseChain() == nil {
-		return nil
-	}
 	misjudged, err := i.Contradicted(grid.WholeBlocks(s.Offset, s.Length), func(off int64) uint32 { return s.sums[(off-s.Offset)/grid.Grain] })
 	if err != nil {
 		return err
@@ -129,6 +126,9 @@ func (s *filling) limitSaves(a *index.Access, zeros block.BlockSet) error {
 	changed := misjudged.Without(grid.RangesOf(s.Skip, s.Offset)).Union(missing).Union(grid.RangesOf(zeros, s.Offset))
 	if a.Only = &changed; s.write {
 		a.Data = s.Data
+	}
+	if i.BaseChain() == nil {
+		return nil
 	}
 	err = i.Disk.Room(s.missing.Bytes())
 	if err != nil && slices.ContainsFunc(missing, func(r grid.Range) bool { return i.MustSave(r.Off, r.Len()) }) {

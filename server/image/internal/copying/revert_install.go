@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image/internal/changes"
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
@@ -52,7 +53,7 @@ func (r *revert) rename(live *volume.Entry) error {
 func (r *revert) replaceFiles(dir vfs.Dir) error {
 	const next = index.FileName + vfs.NewSuffix
 	d := r.disk
-	for _, name := range []string{next, volume.LayoutFile, volume.DescriptionFile, volume.MinorityFile} {
+	for _, name := range []string{next, volume.LayoutFile, volume.DescriptionFile, volume.MinorityFile, changes.FileName} {
 		if err := dir.Unlink(name); err != nil && !errors.Is(err, block.ErrNotFound) {
 			return err
 		}

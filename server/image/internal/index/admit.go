@@ -107,12 +107,26 @@ func (x *Index) Begin(a *Access) (Readiness, block.ExtentIndex) {
 		}
 	}
 	x.forgetZeroed(a)
+	x.noteChange(a)
 	a.period, a.Summed = x.period, x.Coverage.summing.Load()
 	x.running[a.period]++
 	if a.Summed && !a.Amends {
 		a.flight = x.Coverage.trace.Begin(grid.WholeBlocks(a.Off, a.Length))
 	}
 	return Ready, 0
+}
+
+// noteChange enters the blocks that an access changes in the change record.
+func (x *Index) noteChange(a *Access) {
+	switch {
+	case a.Amends:
+	case a.Only == nil:
+		x.Changes.Note(grid.WholeBlocks(a.Off, a.Length))
+	default:
+		for _, r := range *a.Only {
+			x.Changes.Note(r)
+		}
+	}
 }
 
 // Finish ends a write that Begin started, whether it succeeded or failed.

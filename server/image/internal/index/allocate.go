@@ -87,6 +87,9 @@ func (x *Index) allocate(s Slot, extents []block.ExtentIndex, groupCount int) er
 		return fmt.Errorf("disk %s: %w", x.disk.Name, block.ErrNoSpace)
 	}
 	defer x.storage.ExtentsChanged(extents)
+	for _, e := range extents { // the volume may have had data there, on any disk
+		x.Changes.Forget(e.GroupOf())
+	}
 	if err := x.deallocate(extents); err != nil {
 		return err
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image/internal/changes"
 	"github.com/gabion-storage/gabion/server/internal/crc32c"
 )
 
@@ -45,6 +46,11 @@ type Header struct {
 	Stamp         block.Stamp // only grows, unless a server of an earlier release writes zeros over it
 	Link          Link
 	Pairing       Pairing
+}
+
+// Owner returns the state that the image's stored change record must describe.
+func (h Header) Owner() changes.Owner {
+	return changes.Owner{Volume: h.Volume, Generation: h.Generation, Stamp: h.Stamp}
 }
 
 // Offset is where the header belongs in head.idx.

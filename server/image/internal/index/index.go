@@ -5,6 +5,7 @@ import (
 	"sync"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image/internal/changes"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 )
@@ -46,6 +47,7 @@ type Parts struct {
 	Coverage   *Coverage
 	Captures   *Captures
 	WriteCount *WriteCount
+	Changes    *changes.Record
 }
 
 // newIndex returns an index without a file, a header or records.
@@ -55,6 +57,7 @@ func newIndex(d *device.Device, name string) *Index {
 	t, f := &x.table, &x.file
 	x.idle.L, x.WriteCount = &t.mu, &x.count
 	x.WriteCount.NoteWrite()
+	x.Changes = changes.New(d.Geometry)
 	x.Coverage = &Coverage{table: t, layout: NewPageLayout(d.Geometry), trace: d.NewTrace()}
 	x.Headers = &Headers{disk: d, file: f, coverage: x.Coverage}
 	x.DirtyBits = &DirtyBits{table: t, file: f, coverage: x.Coverage, count: x.WriteCount, commits: device.NewRounds()}

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image/internal/changes"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -24,6 +25,11 @@ func Open(d *device.Device, dir vfs.Dir, id block.VolumeID, name string) (_ *Ind
 	}
 	if err = x.file.harden(); err == nil {
 		err = x.Headers.load(x.Geometry, id)
+	}
+	if err == nil {
+		if err = x.Changes.Take(dir, x.Headers.header.Owner()); err != nil {
+			err = d.FailOnIOError(fmt.Errorf("%s: %w", changes.FileName, err))
+		}
 	}
 	if err != nil {
 		x.Close()

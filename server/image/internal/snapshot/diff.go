@@ -38,6 +38,9 @@ func (l *Logged) Diff(old Peer, m *block.ChangeMap, r grid.Range) error {
 	return diffAddresses(l, old, m, r.Off, r.Len())
 }
 
+// Zeros proves no block to be zeros, because no backup reads such an image by its change record.
+func (i *SourceImage) Zeros(grid.Ranges) (grid.Ranges, error) { return nil, nil }
+
 // diffAddresses compares two images by the places of their blocks on the device.
 func diffAddresses(image, base Peer, m *block.ChangeMap, off, length int64) error {
 	old, errOld := surveyOrZeros(base, off, length)
@@ -87,7 +90,7 @@ func (l *Logged) diffLayers(old *Logged, m *block.ChangeMap, r grid.Range) error
 		changed, errChanged = l.differences(old, r)
 		old.MarkAbsent(m, r)
 	}
-	zeros, err := l.zeros(changed)
+	zeros, err := l.Zeros(changed)
 	if volume.Mark(m, changed.Without(zeros), block.Changed); old != nil {
 		var before grid.Ranges
 		before, errOld = old.Holes(zeros...)

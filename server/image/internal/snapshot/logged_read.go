@@ -148,8 +148,8 @@ func (l *Logged) Status(dst []block.Status, off, length int64, limit int) ([]blo
 	return dst, nil
 }
 
-// zeros is holes, plus the blocks of zeros that the snapshot reads from a preallocated base.
-func (l *Logged) zeros(set grid.Ranges) (grid.Ranges, error) {
+// Zeros is holes, plus the blocks of zeros that the snapshot reads from a preallocated base.
+func (l *Logged) Zeros(set grid.Ranges) (grid.Ranges, error) {
 	holes, err := l.Holes(set...)
 	if err != nil {
 		return nil, err
