@@ -18,10 +18,14 @@ func (i *Image) SetChecksums(on bool) error {
 const CheckpointEvery = 30 * time.Second
 
 // Checkpoint makes the checksums durable. It clears the stale bits and the spare dirty bits that
-// the recovery budget does not keep. After ErrNoSpace, all bits stay set.
+// the recovery budget does not keep, and frees the zeros of logs that have stopped. After ErrNoSpace, all
+// bits stay set.
 func (i *Image) Checkpoint() error {
 	return i.handle.Operation("checkpoint of volume "+i.handle.Name, func() error {
 		i.handle.DirtyBits.EndPeriod()
+		if err := i.rest(false); err != nil {
+			return err
+		}
 		if err := i.content.Checkpoint(index.AgedRegions); err != nil {
 			return err
 		}

@@ -408,6 +408,20 @@ func blockTasks() []backgroundTask {
 		}),
 		done: func(l *faultLab) bool { return testkit.Must(l.image(volA).source().Data.Raw.Mapped(0, dataSize)) },
 	}, {
+		name: "zeros ahead of a log", prepare: func(l *faultLab) { l.write(volA, 0, 4*grain) },
+		slack: faultSize, // a failure leaves the zeros, as a crash does
+		run: withImage(volA, func(l *faultLab, i *Image) error {
+			pieces := upkeep.NewPieces(i.source().Image)
+			l.disk.device.Spawn = func(task func()) { task() }
+			for n := range int64(4) {
+				i.source().Syncs.Add(1)
+				pieces.Count(put(1, n*grain, blocksOf("a")))
+			}
+			l.observed, _ = i.source().Data.Raw.Mapped(4*grain, grain)
+			return pieces.Rest(true)
+		}),
+		done: (*faultLab).hasObserved,
+	}, {
 		name: "preallocation", xfs: true, prepare: cloned,
 		slack: index.PageSize, // volume.json.new, until the next description
 		run: func(l *faultLab) (err error) {

@@ -8,6 +8,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/copying"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
@@ -64,13 +65,18 @@ func (i *Image) syncForClose() error {
 		return err
 	}
 	defer i.handle.Leave()
-	if err := i.content.Sync(); err != nil {
+	if err := errors.Join(i.rest(true), i.content.Sync()); err != nil {
 		return err
 	}
 	if err := i.content.Checkpoint(index.IdleExtents); err != nil {
 		return err
 	}
 	return i.handle.DirtyBits.WithdrawSpare()
+}
+
+// rest frees the zeros that were written ahead of the logs which have stopped, or of all logs.
+func (i *Image) rest(all bool) error {
+	return i.content.Maintain(func(p *plain.Image) error { return p.Rest(all) })
 }
 
 // ID is the volume.

@@ -136,3 +136,13 @@ func TestBackupsFollowTheChangeRecords(t *testing.T) {
 func (r *recorded) other(s *cluster.Server) *cluster.Server {
 	return r.Servers[(slices.Index(r.Servers, s)+1)%len(r.Servers)]
 }
+
+// awaitNoLayers waits until the disks have deleted the snapshots that the metadata no longer has.
+func (r *recorded) awaitNoLayers(t *testing.T) {
+	t.Helper()
+	testkit.Eventually(t, timeout, "the disks have no snapshots", func() bool {
+		return !slices.ContainsFunc(r.Servers, func(s *cluster.Server) bool {
+			return len(testkit.Must(filepath.Glob(filepath.Join(s.Disks[0], "snapshots", "*", "*.log")))) > 0
+		})
+	})
+}

@@ -81,7 +81,16 @@ func (f *File) ReadData(p []byte, off int64) error {
 }
 
 // WriteData writes any range from any memory.
-func (f *File) WriteData(p []byte, off int64) error {
+func (f *File) WriteData(p []byte, off int64) error { return f.WriteOver(Edges{}, p, off) }
+
+// Edges is the blocks that a write covers in part, as far as the caller has read them.
+type Edges [2]struct {
+	Off     int64
+	Content []byte // nil: not read
+}
+
+// WriteOver is a WriteData that does not read the known edges again.
+func (f *File) WriteOver(known Edges, p []byte, off int64) error {
 	if f.asItIs(p, off) {
 		_, err := f.Raw.WriteAt(p, off)
 		return err
@@ -90,7 +99,7 @@ func (f *File) WriteData(p []byte, off int64) error {
 	defer f.dev.Buffers.Put(buf)
 	for len(p) > 0 {
 		n := min(int64(len(p)), device.BounceSize-off%grid.Grain)
-		if err := f.writeBlocks(*buf, p[:n], off); err != nil {
+		if err := f.writeBlocks(known, *buf, p[:n], off); err != nil {
 			return err
 		}
 		p, off = p[n:], off+n
@@ -100,24 +109,34 @@ func (f *File) WriteData(p []byte, off int64) error {
 
 // writeBlocks writes p as whole 4 KiB blocks, assembled in buf. A partial first or last block needs
 // a read-modify-write, so writes that share such a block are serialized.
-func (f *File) writeBlocks(buf, p []byte, off int64) error {
+func (f *File) writeBlocks(known Edges, buf, p []byte, off int64) error {
 	start, end := grid.Down(off), grid.Up(off+int64(len(p)))
 	window := buf[:end-start]
 	defer f.lockEdges(start, end-grid.Grain)()
 	headPart, tailPart := off > start, off+int64(len(p)) < end
 	if headPart || tailPart && len(window) == grid.Grain {
-		if err := f.ReadBlock(window[:grid.Grain], start); err != nil {
+		if err := f.readEdge(known, window[:grid.Grain], start); err != nil {
 			return err
 		}
 	}
 	if tailPart && len(window) > grid.Grain {
-		if err := f.ReadBlock(window[len(window)-grid.Grain:], end-grid.Grain); err != nil {
+		if err := f.readEdge(known, window[len(window)-grid.Grain:], end-grid.Grain); err != nil {
 			return err
 		}
 	}
 	copy(window[off-start:], p)
 	_, err := f.Raw.WriteAt(window, start)
 	return err
+}
+
+func (f *File) readEdge(known Edges, p []byte, off int64) error {
+	for _, e := range known {
+		if e.Content != nil && e.Off == off {
+			copy(p, e.Content)
+			return nil
+		}
+	}
+	return f.ReadBlock(p, off)
 }
 
 // ReadBlock reads a block for a read-modify-write. ErrCorrupt: it cannot be read.

@@ -20,7 +20,8 @@ type Image struct {
 	Data *datafile.File
 	Sums *sums.Sums
 
-	Preallocated atomic.Bool // the policy in its description
+	Preallocated atomic.Bool   // the policy in its description
+	Syncs        atomic.Uint64 // of its data, including those that writes have carried
 
 	snapshots SnapshotHooks // set by Register, like upkeep
 	upkeep    WriteUpkeep
@@ -69,6 +70,9 @@ type WriteUpkeep interface {
 	Due(w *block.IO) bool
 	// BeforeTransfer is called for an admitted write that may wait.
 	BeforeTransfer(w *block.IO)
+	// Rest frees the space that was taken for writes which have not come since the previous call, or all
+	// such space.
+	Rest(all bool) error
 }
 
 // Shared is what the plain images of one disk share.
@@ -165,6 +169,7 @@ func (i *Image) syncAll() error {
 }
 
 func (i *Image) flush(sync func() error) error {
+	i.Syncs.Add(1)
 	i.Disk.Syncs.Add(1)
 	if err := i.Disk.SyncData(sync); err != nil {
 		return i.Disk.SyncFailed(err)
@@ -174,6 +179,9 @@ func (i *Image) flush(sync func() error) error {
 
 // NoteReserved implements volume.SpaceUser.
 func (i *Image) NoteReserved(w *block.IO) { i.upkeep.Count(w) }
+
+// Rest calls that of the WriteUpkeep.
+func (i *Image) Rest(all bool) error { return i.upkeep.Rest(all) }
 
 // OverwritesInPlace reports whether a write needs no space.
 func (i *Image) OverwritesInPlace(w *block.IO) bool {

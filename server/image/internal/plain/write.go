@@ -5,6 +5,8 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
+	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
@@ -60,7 +62,7 @@ func (i *Image) ErasePart(w *block.IO, released grid.Ranges) error {
 // settles the credit. A checkpoint must follow.
 func (i *Image) WriteDescribed(w *block.IO, describe func(*sums.Page)) error {
 	op := writeOp{image: i, io: w, access: index.WriteOf(w), healsLater: true}
-	err := op.run(op.apply, describe)
+	err := op.run(func() error { return op.apply(datafile.Edges{}) }, describe)
 	i.Settle(w, err)
 	return err
 }
@@ -132,27 +134,30 @@ func (op *writeOp) transfer() error {
 	if w.Op == block.OpWrite && op.access.Summed {
 		i.Sums.Prefetch(w.Offset, w.Length)
 	}
-	if err := op.mergeEdges(); err != nil {
+	buf := device.SmallBuffer()
+	defer device.FreeSmall(buf)
+	read, err := op.mergeEdges(*buf)
+	if err != nil {
 		op.untouched = true
 		return err
 	}
-	return op.apply()
+	return op.apply(read)
 }
 
 // apply is the blocking transfer.
-func (op *writeOp) apply() error {
+func (op *writeOp) apply(read datafile.Edges) error {
 	i := op.image
 	err := i.Fault(faultpoint.DiskWrite)
 	if err == nil {
-		err = i.execute(op.io, op.access.Released)
+		err = i.execute(op.io, read, op.access.Released)
 	}
 	return op.classify(err)
 }
 
-func (i *Image) execute(w *block.IO, released grid.Ranges) error {
+func (i *Image) execute(w *block.IO, read datafile.Edges, released grid.Ranges) error {
 	switch {
 	case volume.HasData(w):
-		return i.Data.WriteData(w.Data, w.Offset)
+		return i.Data.WriteOver(read, w.Data, w.Offset)
 	case w.Op == block.OpWrite:
 		return i.Data.ZeroAllocated(w.Offset, w.Length)
 	case volume.Credit(w) == 0 || i.Preallocated.Load() && i.OverwritesInPlace(w):

@@ -4,7 +4,7 @@ import (
 	"errors"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/sums"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
@@ -110,8 +110,9 @@ type edge struct {
 	next    sums.Entry // its checksum afterwards, if it is partial
 }
 
-// mergeEdges finds the checksums that the request will give to the blocks that it covers in part.
-func (op *writeOp) mergeEdges() (err error) {
+// mergeEdges finds the checksums that the request will give to the blocks that it covers in part. It
+// reads those blocks into buf.
+func (op *writeOp) mergeEdges(buf []byte) (read datafile.Edges, err error) {
 	off, end := op.io.Offset, op.io.Offset+op.io.Length
 	op.edges = [2]edge{
 		{off: grid.Down(off), partial: off%grid.Grain != 0},
@@ -119,19 +120,17 @@ func (op *writeOp) mergeEdges() (err error) {
 	}
 	for n := 0; err == nil && n < len(op.edges); n++ {
 		if e := &op.edges[n]; e.partial && op.image.Sums.On() {
-			e.next, err = op.merged(e.off)
+			read[n].Off, read[n].Content = e.off, buf[n*grid.Grain:][:grid.Grain]
+			e.next, err = op.merged(read[n].Content, e.off)
 		}
 	}
-	return err
+	return read, err
 }
 
-// merged returns the entry that a block will have after the request has changed a part of it.
+// merged returns the content and the entry that a block will have after the request has changed a part of it.
 // ErrCorrupt: the rest of the block is bad.
-func (op *writeOp) merged(off int64) (e sums.Entry, err error) {
+func (op *writeOp) merged(content []byte, off int64) (e sums.Entry, err error) {
 	i, w := op.image, op.io
-	buf := device.SmallBuffer()
-	defer device.FreeSmall(buf)
-	content := (*buf)[:grid.Grain]
 	if err := i.Data.ReadBlock(content, off); err != nil {
 		return e, op.classify(err)
 	}

@@ -30,7 +30,7 @@ const (
 // Pieces counts the small writes to an image that may have shared blocks; see "Unsharing" in
 // CLONES.md. It makes no system call, and all that it holds may be forgotten.
 type Pieces struct {
-	image *plain.Image
+	streams
 	// reflinks counts the events that may have shared blocks of the image. Zero means that it has
 	// no shared blocks, and any change outdates all surveys.
 	reflinks *atomic.Uint64
@@ -44,7 +44,7 @@ type Pieces struct {
 
 // NewPieces returns the upkeep that the writes to a plain image trigger.
 func NewPieces(i *plain.Image) *Pieces {
-	return &Pieces{image: i, reflinks: &i.Entry.Reflinks, opened: time.Now()}
+	return &Pieces{streams: streams{image: i, runways: map[int64]runway{}}, reflinks: &i.Entry.Reflinks, opened: time.Now()}
 }
 
 type pieceCounter struct {
@@ -79,6 +79,7 @@ func (t *Pieces) with(w *block.IO, use func(*pieceCounter)) {
 
 // Count records a write that is about to be executed.
 func (t *Pieces) Count(w *block.IO) {
+	t.follow(w)
 	t.with(w, func(c *pieceCounter) {
 		if period := uint16(time.Since(t.opened) / countPeriod); c.period != period {
 			c.period, c.classes = period, 0

@@ -219,7 +219,7 @@ func (pa *Preallocator) writePiece(m datafile.SpaceMap) error {
 		}
 	}
 	if empty := m.Holes.Union(m.Unwritten); len(empty) > 0 {
-		if err := pa.Index.WithoutWrites(m.Range, func() error { return pa.rewrite(empty, zerosIn) }); err != nil {
+		if err := pa.Index.WithoutWrites(m.Range, func() error { return rewrite(pa.Image, empty, zerosIn) }); err != nil {
 			return err
 		}
 	}
@@ -232,17 +232,17 @@ func (pa *Preallocator) writePiece(m datafile.SpaceMap) error {
 
 // rewrite reads ranges of a piece, and writes back the blocks that pick returns. No write to them
 // may run.
-func (pa *Preallocator) rewrite(set grid.Ranges, pick func(p []byte, off int64) grid.Ranges) error {
-	buf := pa.Disk.Buffers.Get()
-	defer pa.Disk.Buffers.Put(buf)
+func rewrite(i *plain.Image, set grid.Ranges, pick func(p []byte, off int64) grid.Ranges) error {
+	buf := i.Disk.Buffers.Get()
+	defer i.Disk.Buffers.Put(buf)
 	for _, r := range set {
 		p := (*buf)[:r.Len()]
-		if err := pa.ReadRaw(p, r.Off); err != nil {
+		if err := i.ReadRaw(p, r.Off); err != nil {
 			return err
 		}
 		for _, picked := range pick(p, r.Off) {
-			if err := pa.Data.WriteData(p[picked.Off-r.Off:picked.End-r.Off], picked.Off); err != nil {
-				return pa.Disk.FailUnlessFull(err)
+			if err := i.Data.WriteData(p[picked.Off-r.Off:picked.End-r.Off], picked.Off); err != nil {
+				return i.Disk.FailUnlessFull(err)
 			}
 		}
 	}
@@ -257,7 +257,7 @@ func (pa *Preallocator) rewriteShared(r grid.Range) error {
 	if err != nil {
 		return err
 	}
-	return pa.rewrite(m.Shared, func(p []byte, off int64) grid.Ranges { return grid.Ranges{grid.WholeBlocks(off, int64(len(p)))} })
+	return rewrite(pa.Image, m.Shared, func(p []byte, off int64) grid.Ranges { return grid.Ranges{grid.WholeBlocks(off, int64(len(p)))} })
 }
 
 // zerosIn returns the blocks of zeros in p, which was read at off.

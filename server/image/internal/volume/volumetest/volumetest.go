@@ -144,3 +144,4 @@ func (Idle) ExamineShared(_ grid.Range, count *atomic.Uint64) { count.Add(1) }
 func (Idle) Count(*block.IO)                                  {}
 func (Idle) Due(*block.IO) bool                               { return false }
 func (Idle) BeforeTransfer(*block.IO)                         {}
+func (Idle) Rest(bool) error                                  { return nil }

@@ -1,0 +1,152 @@
+package upkeep
+
+import (
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	fillmark "github.com/gabion-storage/gabion/internal/fill"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
+	"github.com/gabion-storage/gabion/server/image/internal/index"
+	"github.com/gabion-storage/gabion/server/image/internal/plain"
+)
+
+// This file writes zeros ahead of a growing log; see "Growing logs" in IO.md.
+
+const (
+	// streamCommits is how often a stream must grow within a piece, each time after a sync.
+	streamCommits = 3
+	// smallCommit is the longest write that counts for that, in bytes. Longer ones would write the piece
+	// twice to save a few flushes.
+	smallCommit = 64 << 10
+	// maxRunways bounds the unused zeros of an image, in pieces.
+	maxRunways = 8
+)
+
+// streams finds the logs among the writes to a thin image.
+type streams struct {
+	image *plain.Image
+
+	mu         sync.Mutex
+	candidates [32]stream       // by piece; a further piece replaces another
+	runways    map[int64]runway // by the start of their piece
+}
+
+// stream is writes to one piece, of which each has continued the one before.
+type stream struct {
+	end     int64
+	syncs   uint64 // the image's, at the last write
+	commits int
+}
+
+// runway is the zeros ahead of a stream.
+type runway struct {
+	grid.Range
+	idle bool // its piece has had no write since the last Rest
+}
+
+// follow notes a write, and has zeros written ahead of it if that is due. It does not block.
+func (t *streams) follow(w *block.IO) {
+	if w.Op != block.OpWrite || t.image.Preallocated.Load() {
+		return
+	}
+	end, syncs := w.Offset+w.Length, t.image.Syncs.Load()
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	switch r, ok := t.runways[pieceStart(w.Offset)]; {
+	case ok && w.Offset < r.End && r.End <= end: // the stream has used it up
+		delete(t.runways, pieceStart(w.Offset))
+	case ok:
+		t.runways[pieceStart(w.Offset)] = runway{Range: r.Range}
+	}
+	s := &t.candidates[(end-1)/pieceSize%int64(len(t.candidates))]
+	switch {
+	case w.Offset > s.end || end < s.end:
+		s.commits = 0
+	case end > s.end && syncs != s.syncs && w.Length <= smallCommit:
+		if s.commits++; s.commits == streamCommits && len(t.runways) < maxRunways {
+			t.image.Disk.Spawn(func() { t.extend(grid.Range{Off: grid.Up(end), End: pieceStart(end-1) + pieceSize}) })
+		}
+	}
+	s.end, s.syncs = end, syncs
+}
+
+// extend writes zeros to the unwritten blocks of a range. A failure costs only speed, unless it ends the
+// disk's instance.
+func (t *streams) extend(ahead grid.Range) {
+	i := t.image
+	if ahead = ahead.Clip(i.Index.RangeOf(i.Index.ExtentAt(ahead.Off))).Clip(grid.Range{End: i.Size()}); ahead.Len() <= 0 {
+		return
+	}
+	_ = i.Do(func() error {
+		m, err := i.Data.MapSpace(ahead)
+		empty, space := m.Holes.Union(m.Unwritten), m.Holes.Size()
+		if err != nil || len(empty) == 0 || !i.Disk.Space.TakeBelow(space, fillmark.HighWater) {
+			return err
+		}
+		defer i.Disk.Space.Give(space, true)
+		return t.exclusively(ahead, func() error {
+			if i.Entry.Written.Add(space); space > 0 {
+				t.mu.Lock()
+				t.runways[pieceStart(ahead.Off)] = runway{Range: m.Holes.Bounds()}
+				t.mu.Unlock()
+			}
+			return rewrite(i, empty, zerosIn)
+		})
+	})
+}
+
+// exclusively calls change while no write runs in a range, unless the image has lost its extent.
+func (t *streams) exclusively(r grid.Range, change func() error) error {
+	x := t.image.Index
+	return x.HoldExtents(func() error {
+		if !x.Present(x.ExtentAt(r.Off)) {
+			return nil
+		}
+		return x.WithoutWrites(r, change)
+	})
+}
+
+// Rest frees the zeros of the streams that have not written since the previous call, or of all streams.
+func (t *streams) Rest(all bool) error {
+	var stopped []grid.Range
+	t.mu.Lock()
+	for _, piece := range slices.Sorted(maps.Keys(t.runways)) {
+		r := t.runways[piece]
+		if t.runways[piece] = (runway{r.Range, true}); r.idle || all {
+			stopped = append(stopped, r.Range)
+		}
+	}
+	t.mu.Unlock()
+	for _, r := range stopped {
+		err := t.exclusively(r, func() error { return t.punchZeros(r) })
+		if errors.Is(err, index.ErrBusy) {
+			continue
+		}
+		t.mu.Lock()
+		delete(t.runways, pieceStart(r.Off))
+		t.mu.Unlock()
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// punchZeros frees the blocks of a range that read as zeros. It leaves a range that it cannot read.
+func (t *streams) punchZeros(r grid.Range) error {
+	i := t.image
+	buf := i.Disk.Buffers.Get()
+	defer i.Disk.Buffers.Put(buf)
+	if i.Preallocated.Load() || i.ReadRaw((*buf)[:r.Len()], r.Off) != nil {
+		return nil
+	}
+	for _, zeros := range zerosIn((*buf)[:r.Len()], r.Off) {
+		if err := i.Data.Trim(zeros.Off, zeros.Len()); errors.Is(err, block.ErrIO) {
+			return i.Disk.FailUnlessFull(err)
+		}
+	}
+	return nil
+}
