@@ -223,6 +223,9 @@ func (d *draft) findClone(v *volume, text string) (*volume, error) {
 	return made, nil
 }
 
+// omissionLevel is the feature level from which a clone can finish without a disk that keeps failing.
+const omissionLevel = 13
+
 func (d *draft) finishClone(v *volume, c *metapb.FinishClone) error {
 	made, err := d.findClone(v, c.VolumeId)
 	if err != nil || made == nil || !slices.Contains(v.PendingClones, made.Id) {
@@ -237,13 +240,20 @@ func (d *draft) finishClone(v *volume, c *metapb.FinishClone) error {
 	if err := d.checkClonedDisks(v, made); err != nil {
 		return err
 	}
+	next := made.changed()
+	if disk := cmp.Or(c.FullDiskId, c.FailedDiskId); disk != "" {
+		if err := d.markOut(next, &metapb.MarkOut{DiskId: disk, Full: c.FullDiskId != ""}); err != nil {
+			return err
+		}
+		g := next.grant.Generation // like a disk that was out for the clone, it was never in sync
+		next.setReplica(&metapb.Replica{DiskId: disk, State: metapb.Replica_OUT, AdmittedGeneration: g, MovedGeneration: g})
+	}
 	if made.group() != nil {
-		return d.finishMember(v, made)
+		return d.finishMember(v, next)
 	}
 	if made.reverting() {
-		return d.finishRevert(v, made, c.FullDiskId)
+		return d.finishRevert(v, next)
 	}
-	next := made.changed()
 	next.Source.Pending = false
 	v.PendingClones = without(v.PendingClones, made.Id)
 	d.store(next)

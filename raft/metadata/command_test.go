@@ -168,7 +168,7 @@ func (s *script) fenced(verb string, a args) *metapb.FencedCommand {
 	case "take-cut":
 		f.Kind = &metapb.FencedCommand_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: a.id(1), Generation: uint64(a.num("as", 1)), Attempt: uint64(a.num("attempt", 0))}}
 	case "finish-cut":
-		f.Kind = &metapb.FencedCommand_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: a.id(1), FullDiskId: id(a.str("full", ""))}}
+		f.Kind = &metapb.FencedCommand_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: a.id(1), FullDiskId: id(a.str("full", "")), FailedDiskId: id(a.str("failed", ""))}}
 	case "leave":
 		f.Kind = &metapb.FencedCommand_MarkOut{MarkOut: &metapb.MarkOut{DiskId: a.id(1), Restarted: a.flag("restarted"), Full: a.flag("full"), Least: uint32(a.num("least", 0))}}
 	case "join":

@@ -131,8 +131,7 @@ func (d *draft) memberName(group string, source *volume, id string) string {
 }
 
 // finishMember records that a member's replicas are complete. The caller stores its source.
-func (d *draft) finishMember(source, member *volume) error {
-	next := member.changed()
+func (d *draft) finishMember(source, next *volume) error {
 	next.group().Finished = true
 	d.store(next)
 	return d.completeGroup(next.group().Name, source)

@@ -94,6 +94,7 @@ var features = []feature{
 	{RepositoryLevel, "known backup repositories", func(c *metapb.Command) bool { return c.GetRecordRepository() != nil }},
 	{RepositoryLevel, "the replacement of lost backups", func(c *metapb.Command) bool { return c.GetSchedule().GetReplace() != nil }},
 	{13, "failing disks", namesFailingDisk},
+	{omissionLevel, "snapshots without a failing disk", func(c *metapb.Command) bool { return c.GetFenced().GetFinishClone().GetFailedDiskId() != "" }},
 	{BaselineLevel, "backups without a kept snapshot", func(c *metapb.Command) bool { return c.GetCreateVolume().GetBackupSeries() != "" }},
 }
 

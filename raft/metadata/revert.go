@@ -130,21 +130,13 @@ func (d *draft) endRevert(v *volume) {
 
 // finishRevert is finishClone for a reverting volume, which has no extent groups until an attempt has
 // started.
-func (d *draft) finishRevert(snapshot, v *volume, fullDisk string) error {
+func (d *draft) finishRevert(snapshot, v *volume) error {
 	if v.extentGroups.Len() == 0 {
 		return fmt.Errorf("%w: cloning has not started for volume %q", block.ErrPrecondition, v.Name)
 	}
-	next := v.changed()
-	if fullDisk != "" {
-		if err := d.markOut(next, &metapb.MarkOut{DiskId: fullDisk, Full: true}); err != nil {
-			return err
-		}
-		g := next.grant.Generation // like a disk that has missed the revert, it was never in sync
-		next.setReplica(&metapb.Replica{DiskId: fullDisk, State: metapb.Replica_OUT, AdmittedGeneration: g, MovedGeneration: g})
-	}
 	snapshot.PendingClones = without(snapshot.PendingClones, v.Id)
-	d.endRevert(next)
-	d.store(next)
+	d.endRevert(v)
+	d.store(v)
 	return nil
 }
 

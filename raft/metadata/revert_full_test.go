@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"fmt"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -20,4 +21,16 @@ func TestRevertMarksAFullDiskOutOnlyIfTwoReplicasRemain(t *testing.T) {
 	if v.reverting() || isOut(v.records[0]) || !isOut(v.records[1]) || v.records[1].Incarnation != nil {
 		t.Errorf("the revert is %v, with the members %v", v.Revert, v.records)
 	}
+}
+
+func TestSnapshotFinishesWithoutAFailingDisk(t *testing.T) {
+	l := newRevertLab(t)
+	l.do("cut v5 of=v1 name=s snapshot", "take-cut v1 v5")
+	l.refuses(fmt.Sprint("finish-cut v1 v5 failed=d2 level=", OldestLevel), block.ErrUnavailable, "feature level")
+	l.do("finish-cut v1 v5 failed=d2")
+	if !l.edit("v5").record(id("d2")).Missed() || isOut(l.db().record(id("d2"))) {
+		t.Errorf("the snapshot has the replicas %v, and its source %v", l.edit("v5").records, l.db().records)
+	}
+	l.do("leave v1 d2", "cut v6 of=v1 name=t snapshot", "take-cut v1 v6")
+	l.refuses("finish-cut v1 v6 failed=d1", block.ErrPrecondition, "0 of the 1 in-sync replicas")
 }

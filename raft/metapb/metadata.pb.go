@@ -4368,9 +4368,10 @@ func (x *VolumeMap) GetLacksExtentGroups() bool {
 type PendingClone struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Volume        *Volume                `protobuf:"bytes,1,opt,name=volume,proto3" json:"volume,omitempty"`
-	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`                     // of the last attempt; 0: there was none
-	MayMarkOut    bool                   `protobuf:"varint,3,opt,name=may_mark_out,json=mayMarkOut,proto3" json:"may_mark_out,omitempty"` // its FinishClone may name a full disk
-	Baselines     []string               `protobuf:"bytes,4,rep,name=baselines,proto3" json:"baselines,omitempty"`                        // for a backup's snapshot: the snapshot ids of all baselines to keep, and its own
+	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`                              // of the last attempt; 0: there was none
+	MayMarkOut    bool                   `protobuf:"varint,3,opt,name=may_mark_out,json=mayMarkOut,proto3" json:"may_mark_out,omitempty"`          // its FinishClone may name a full disk
+	Baselines     []string               `protobuf:"bytes,4,rep,name=baselines,proto3" json:"baselines,omitempty"`                                 // for a backup's snapshot: the snapshot ids of all baselines to keep, and its own
+	MayOmitFailed bool                   `protobuf:"varint,5,opt,name=may_omit_failed,json=mayOmitFailed,proto3" json:"may_omit_failed,omitempty"` // its FinishClone may name a failed disk
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4431,6 +4432,13 @@ func (x *PendingClone) GetBaselines() []string {
 		return x.Baselines
 	}
 	return nil
+}
+
+func (x *PendingClone) GetMayOmitFailed() bool {
+	if x != nil {
+		return x.MayOmitFailed
+	}
+	return false
 }
 
 type PlaceRunsRequest struct {
@@ -5548,7 +5556,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\tchecksums\x18\n" +
 	" \x01(\bR\tchecksums\x12\x16\n" +
 	"\x06stamps\x18\v \x01(\bR\x06stamps\x12.\n" +
-	"\x13lacks_extent_groups\x18\f \x01(\bR\x11lacksExtentGroups\"\x99\x01\n" +
+	"\x13lacks_extent_groups\x18\f \x01(\bR\x11lacksExtentGroups\"\xc1\x01\n" +
 	"\fPendingClone\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x1e\n" +
 	"\n" +
@@ -5556,7 +5564,8 @@ const file_metadata_proto_rawDesc = "" +
 	"generation\x12 \n" +
 	"\fmay_mark_out\x18\x03 \x01(\bR\n" +
 	"mayMarkOut\x12\x1c\n" +
-	"\tbaselines\x18\x04 \x03(\tR\tbaselines\"t\n" +
+	"\tbaselines\x18\x04 \x03(\tR\tbaselines\x12&\n" +
+	"\x0fmay_omit_failed\x18\x05 \x01(\bR\rmayOmitFailed\"t\n" +
 	"\x10PlaceRunsRequest\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
 	"\n" +

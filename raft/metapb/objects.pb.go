@@ -3356,7 +3356,8 @@ func (x *TakeClone) GetAttempt() uint64 {
 type FinishClone struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
-	FullDiskId    string                 `protobuf:"bytes,2,opt,name=full_disk_id,json=fullDiskId,proto3" json:"full_disk_id,omitempty"` // had no room for a revert, and is marked out
+	FullDiskId    string                 `protobuf:"bytes,2,opt,name=full_disk_id,json=fullDiskId,proto3" json:"full_disk_id,omitempty"`       // had no room for a revert, and is marked out
+	FailedDiskId  string                 `protobuf:"bytes,3,opt,name=failed_disk_id,json=failedDiskId,proto3" json:"failed_disk_id,omitempty"` // keeps failing to create the new image, and is marked out
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3401,6 +3402,13 @@ func (x *FinishClone) GetVolumeId() string {
 func (x *FinishClone) GetFullDiskId() string {
 	if x != nil {
 		return x.FullDiskId
+	}
+	return ""
+}
+
+func (x *FinishClone) GetFailedDiskId() string {
+	if x != nil {
+		return x.FailedDiskId
 	}
 	return ""
 }
@@ -3851,11 +3859,12 @@ const file_objects_proto_rawDesc = "" +
 	"generation\x12\x10\n" +
 	"\x03age\x18\x03 \x01(\x03R\x03age\x12\x1c\n" +
 	"\tidentical\x18\x04 \x01(\bR\tidentical\x12\x18\n" +
-	"\aattempt\x18\x05 \x01(\x04R\aattempt\"L\n" +
+	"\aattempt\x18\x05 \x01(\x04R\aattempt\"r\n" +
 	"\vFinishClone\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12 \n" +
 	"\ffull_disk_id\x18\x02 \x01(\tR\n" +
-	"fullDiskId\"!\n" +
+	"fullDiskId\x12$\n" +
+	"\x0efailed_disk_id\x18\x03 \x01(\tR\ffailedDiskId\"!\n" +
 	"\vConfirmSize\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\x03R\x04size\"4\n" +
 	"\rConfirmDetach\x12#\n" +

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metadata"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary/core"
 	"github.com/gabion-storage/gabion/server/replica/replicaio"
@@ -27,7 +28,7 @@ type ledger struct {
 	records map[*disk]durableRecord
 	cut     block.Generation // of the attempt that created a clone; earlier ones have other content
 	stamps  map[*disk]uint64 // the highest that each replica may have stored
-	// excused means that a disk has lost or given up its record, so some groups may be unproven.
+	// excused means that a disk has lost, given up or never created its record, so some groups may be unproven.
 	excused bool
 }
 
@@ -150,12 +151,17 @@ func (n *network) noteCommand(before, after *metadata.View) {
 			for r := range after.ExtentGroups(id) {
 				l.written[block.GroupIndex(r.Index)], l.flushed[block.GroupIndex(r.Index)] = n.now, true
 			}
-			l.excused = n.ledger(volumeID(source.VolumeId)).excused
+			omitted := func(m *metapb.Replica) bool { return m.Missed() && holdsAnyInSync(before, id, m.DiskId) }
+			l.excused = n.ledger(volumeID(source.VolumeId)).excused || slices.ContainsFunc(after.Replicas(id), omitted)
 			l.cut = block.Generation(after.Grant(id).GetGeneration())
 			clear(l.records)
 			n.judgeLayouts(id)
 		}
 	}
+}
+
+func holdsAnyInSync(v *metadata.View, id block.VolumeID, disk string) bool {
+	return slices.ContainsFunc(v.Replicas(id), func(m *metapb.Replica) bool { return m.DiskId == disk && m.State == metapb.Replica_IN })
 }
 
 // evidence returns the durable records of a volume on all disks, the oldest first.

@@ -40,6 +40,31 @@ func TestLivenessWithASickDisk(t *testing.T) {
 	})
 }
 
+// The volume's own replica keeps working, so nothing marks it out.
+func TestLivenessOfClonesBesideARefusingDisk(t *testing.T) {
+	eachSeed(t, 8, func(t *testing.T, seed uint64) {
+		s := start(t, seed, setup{nodes: 4, replicas: 2 + int(seed%2), size: 2 * groupSize, patient: true, direct: seed%8 < 6})
+		s.keepRebuilding(20 * time.Second)
+		o := newOwner(s)
+		s.allocate(o.dev, 0, []*disk{s.on(0), s.on(1), s.on(2)}[:s.replicas]...)
+		sick := s.on(s.rand.IntN(s.replicas))
+		sick.sick.refuses = true
+		o.work(s.now + s.between(5*time.Second, 30*time.Second))
+		made := s.clone("made", seed%4 < 2)
+		s.within(20*time.Second, "the snapshot or clone is ready", func() bool { return !made.pending() })
+		s.run(30 * time.Second)
+		s.settle(o)
+		s.converge()
+		if made.hasGroups(sick.id.String()) {
+			s.failf("disk %d still has a replica of the new volume", sick.n)
+		}
+		sick.sick = sickness{}
+		made.judgeClone()
+		made.provenAtRest()
+		s.verify(o.dev)
+	})
+}
+
 // makeSick puts the first extent group on three nodes, of which one has a sick disk.
 func (s *sim) makeSick(dev *device, kind uint64) *disk {
 	d := s.on(s.rand.IntN(3))

@@ -18,7 +18,7 @@ type clone struct {
 	phase     clonePhase
 	next      PendingClone  // the current clone, with this attempt's generation
 	parts     []part        // the participating replicas
-	full      block.DiskID  // the replica that has left this attempt for lack of space
+	finish    FinishClone   // names the replica that has left this attempt, if any
 	at        time.Duration // the last Tick before the point in time
 	version   block.Version // this volume's version at that point
 	identical bool          // the replicas had the same content at that point
@@ -58,6 +58,7 @@ const (
 	clonePauseTicks   = 5 // 1 s: the longest pause of mutations in the first attempt
 	maxPauseDoublings = 3 // how often further attempts double that limit
 	cloneBackoff      = time.Second
+	attemptsWithAll   = 2 // that must have failed before an attempt omits a failing replica
 	// Syncs per replica beforehand, so later writes need not wait for writeback.
 	cloneSyncs = 2
 )
@@ -93,7 +94,7 @@ func (k *clone) choose() PendingClone {
 
 // begin makes a pending clone the current one, in a new generation.
 func (k *clone) begin(p PendingClone) {
-	k.next, k.attempt, k.offered, k.full = p, 0, false, block.DiskID{}
+	k.next, k.attempt, k.offered, k.finish = p, 0, false, FinishClone{Volume: p.Volume}
 	k.next.Generation++
 }
 
@@ -248,8 +249,8 @@ func (k *clone) partDone(c *Core, rep *Replica, err error) bool {
 	case errors.Is(err, block.ErrStale) && k.phase == cloneTaking:
 		c.depose(err)
 		return false
-	case errors.Is(err, block.ErrNoSpace) && k.mayGoWithout(c, rep):
-		k.full, k.parts = rep.Disk, slices.DeleteFunc(k.parts, func(p part) bool { return p.replica == rep })
+	case k.goWithout(c, rep, err):
+		k.parts = slices.DeleteFunc(k.parts, func(p part) bool { return p.replica == rep })
 	case err != nil && k.err == nil:
 		k.err = fmt.Errorf("disk %s: %w", rep.Disk, err)
 		rep.sync.diskChanged = true // perhaps its open instance has ended
@@ -258,14 +259,25 @@ func (k *clone) partDone(c *Core, rep *Replica, err error) bool {
 	return true
 }
 
-// mayGoWithout reports whether the attempt goes on without a replica that has no room. As for a
-// write, each of its extent groups must keep two others. The leader first gets time to reclaim space.
-func (k *clone) mayGoWithout(c *Core, rep *Replica) bool {
+// goWithout reports whether the attempt goes on without a replica that has returned an error. As for a
+// write, the extent groups of a full replica must keep two others, and the leader first gets time to
+// reclaim space. A disk that only refuses new files is never marked out, and would fail every attempt.
+func (k *clone) goWithout(c *Core, rep *Replica, err error) bool {
+	takesPart := func(o *Replica) bool {
+		return slices.ContainsFunc(k.parts, func(p part) bool { return p.replica == o })
+	}
 	waited := k.attempts > 0 && k.fullSince > 0 && c.clock.tick-k.fullSince >= remedyTimeout
-	return k.next.Revert && waited && k.full.IsZero() &&
-		c.groups.keepsTwoWithout(rep, func(o *Replica) bool {
-			return slices.ContainsFunc(k.parts, func(p part) bool { return p.replica == o })
-		})
+	switch {
+	case k.finish != FinishClone{Volume: k.next.Volume}:
+		return false
+	case errors.Is(err, block.ErrNoSpace) && k.next.Revert && waited && c.groups.keepsTwoWithout(rep, takesPart):
+		k.finish.Full = rep.Disk
+	case errors.Is(err, block.ErrIO) && k.next.MayOmitFailed && k.attempts >= attemptsWithAll && c.groups.coveredElsewhere(rep, takesPart):
+		k.finish.Failed, rep.sync.diskChanged = rep.Disk, true // perhaps its open instance has ended
+	default:
+		return false
+	}
+	return true
 }
 
 // command returns the command that the clone needs, if any, and whether all other commands must wait.
@@ -276,7 +288,7 @@ func (k *clone) command() (cmd Command, exclusive bool) {
 	case cloneTaken:
 		return TakeClone{Volume: k.next.Volume, Generation: k.next.Generation, Identical: k.identical, Attempt: k.attempt}, true
 	case cloneFinished:
-		return FinishClone{Volume: k.next.Volume, Full: k.full}, false
+		return k.finish, false
 	}
 	return nil, k.pausesWrites()
 }

@@ -165,6 +165,8 @@ type PendingClone struct {
 	Grouped bool
 	// Revert means that Volume is an existing volume, which is being reverted to this snapshot.
 	Revert bool
+	// MayOmitFailed means that the metadata service accepts FinishClone.Failed.
+	MayOmitFailed bool
 }
 
 // Attachment is one consumer's right to connect.
@@ -250,6 +252,7 @@ type TakeClone struct {
 type FinishClone struct {
 	Volume block.VolumeID
 	Full   block.DiskID // if set, this replica had no room, and is marked out; only in a revert
+	Failed block.DiskID // if set, this replica keeps failing, and is marked out
 }
 
 // ConfirmSize records that all in-sync replicas have grown to Size bytes.

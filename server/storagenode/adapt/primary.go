@@ -70,7 +70,7 @@ func Map(m *metapb.VolumeMap) (core.Map, error) {
 		}
 		x := core.PendingClone{
 			Volume: id, Name: c.Volume.Name, Size: c.Volume.Size, Generation: block.Generation(c.Generation), Snapshot: c.Volume.Snapshot, Description: c.Volume.Description(),
-			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(),
+			Grouped: c.Volume.GetSource().GetGroup() != nil, Revert: c.Volume.GetRevert().GetPending(), MayOmitFailed: c.MayOmitFailed,
 		}
 		for _, text := range c.Baselines {
 			if id, err = metapb.ParseVolumeID("pending_clone.baselines", text); err != nil {
@@ -161,6 +161,9 @@ func ProposeRequest(f core.Fence, c core.Command) *metapb.ProposeRequest {
 		req.Command = &metapb.ProposeRequest_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: c.Volume.String()}}
 		if !c.Full.IsZero() {
 			req.GetFinishClone().FullDiskId = c.Full.String()
+		}
+		if !c.Failed.IsZero() {
+			req.GetFinishClone().FailedDiskId = c.Failed.String()
 		}
 	default:
 		panic(fmt.Sprintf("a primary's command of type %T has no form in the metadata API", c))
