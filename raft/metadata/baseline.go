@@ -5,6 +5,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -58,4 +59,11 @@ func (v *View) baselinesFor(source, made *volume) (ids []string) {
 		}
 	}
 	return ids
+}
+
+// AwaitsUpload reports whether a disk has missed the snapshot of a running backup. That snapshot will soon
+// be deleted, so the replica is not worth a copy of the whole volume.
+func (v *View) AwaitsUpload(id block.VolumeID, disk string) bool {
+	s := v.lookup(id)
+	return s.GetSource().GetBaseline() != nil && s.record(disk).Missed() && (len(s.lastingUsers()) > 0 || v.backingUp(s))
 }

@@ -395,7 +395,7 @@ type ScheduledJob struct {
 	StartedAt  int64                  `protobuf:"varint,3,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
 	FinishedAt int64                  `protobuf:"varint,4,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
 	BackupId   string                 `protobuf:"bytes,5,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"` // of a finished backup, in its target
-	// Of the group that its snapshot was in, once a member has been reclaimed.
+	// Of the group that its snapshot was in, once that is a baseline or a member has been reclaimed.
 	GroupId       string   `protobuf:"bytes,6,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	GroupOmitted  []string `protobuf:"bytes,7,rep,name=group_omitted,json=groupOmitted,proto3" json:"group_omitted,omitempty"`
 	unknownFields protoimpl.UnknownFields

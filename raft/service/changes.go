@@ -153,7 +153,7 @@ func (d *diff) step(ctx context.Context, m *block.ChangeMap) {
 	off, end := m.Bounds()
 	old, now := d.inSync(d.base, off), d.inSync(d.snapshot, off)
 	if d.baseline != nil {
-		if d.markRecorded(ctx, m, now) {
+		if d.stepByRecords(ctx, m, now) {
 			return
 		}
 		m.Mark(off, end-off, block.ChangedToZero) // the rest of this function marks the data
@@ -186,23 +186,35 @@ func (d *diff) step(ctx context.Context, m *block.ChangeMap) {
 	d.markData(ctx, m, d.snapshot, now, data, block.AssumeChanged)
 }
 
-// markRecorded marks the changes since the baseline, and reports whether the replicas' records cover
-// them all. Unless the replicas are identical, the snapshot may get each block from any of them.
-func (d *diff) markRecorded(ctx context.Context, m *block.ChangeMap, replicas []*metapb.Replica) (complete bool) {
+// stepByRecords marks the changes since the baseline, and reports whether the replicas' records have
+// sufficed. Unless the replicas are identical, the snapshot may get each block from any of them.
+func (d *diff) stepByRecords(ctx context.Context, m *block.ChangeMap, replicas []*metapb.Replica) bool {
+	records := d.markRecorded(ctx, m, replicas)
+	if records > 0 && records < len(replicas) && !d.snapshot.GetSource().GetIdentical() {
+		d.markUnequal(ctx, m, d.snapshot, replicas, block.AssumeChanged)
+		records = d.markRecorded(ctx, m, replicas) // a reconciliation may have just cleared the dirty bits
+	}
+	return records > 0
+}
+
+// markRecorded marks what the replicas have recorded, and counts the records. Of identical replicas, it
+// takes only one.
+func (d *diff) markRecorded(ctx context.Context, m *block.ChangeMap, replicas []*metapb.Replica) (records int) {
 	identical := d.snapshot.GetSource().GetIdentical()
 	since := &metapb.ImageRef{VolumeId: d.baseline.GetSnapshotId(), AdmittedGeneration: d.baseline.GetGeneration()}
 	for _, replica := range replicas {
-		var ranges []*metapb.ChangedRange
-		ranges, complete = d.diffImage(ctx, m, d.snapshot, replica, &metapb.DiffImagesRequest{Base: since, Recorded: true})
+		ranges, ok := d.diffImage(ctx, m, d.snapshot, replica, &metapb.DiffImagesRequest{Base: since, Recorded: true})
 		for _, r := range ranges {
 			r.Zero = r.Zero && identical
 			m.Mark(r.GetOffset(), r.GetLength(), r.Change())
 		}
-		if identical && complete || !identical && !complete {
-			break
+		if ok {
+			if records++; identical {
+				break
+			}
 		}
 	}
-	return complete
+	return records
 }
 
 // inSync returns the in-sync replicas that hold a snapshot's extent group at off. An allocated group

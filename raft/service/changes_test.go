@@ -172,16 +172,18 @@ func TestDiffFromABaseline(t *testing.T) {
 		"the second disk has crashed":        {true, [2][]*metapb.ChangedRange{dataAt(3, 1), nil}, "3+1:data"},
 		"both have crashed":                  {true, [2][]*metapb.ChangedRange{}, noRecord},
 		"replicas that may differ":           {false, [2][]*metapb.ChangedRange{zeros, dataAt(3, 1)}, "3+1:data 8+1:data"},
-		"the same, without the first record": {false, [2][]*metapb.ChangedRange{nil, dataAt(20, 1)}, noRecord},
-		"the same, without the second":       {false, [2][]*metapb.ChangedRange{dataAt(20, 1), nil}, noRecord},
+		"the same, without the first record": {false, [2][]*metapb.ChangedRange{nil, dataAt(3, 1)}, "3+1:data 12+2:assumed"},
+		"the same, without the second":       {false, [2][]*metapb.ChangedRange{dataAt(3, 1), nil}, "3+1:data 12+2:assumed"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := newBaselineLab(t, c.identical)
 			l.expect(c.want, func(in *metapb.DiffImagesRequest) ([]*metapb.ChangedRange, error) {
 				record := c.records[slices.IndexFunc(l.disks, func(d *metapb.Disk) bool { return d.Id == in.DiskId })]
 				switch {
-				case in.Offset > 0 || in.Dirty:
+				case in.Offset > 0:
 					return nil, nil
+				case in.Dirty:
+					return dataAt(12, 2), nil
 				case !in.Recorded:
 					return dataAt(20, 1), nil
 				case record == nil || in.Base.VolumeId != l.a || in.Base.AdmittedGeneration != 1:

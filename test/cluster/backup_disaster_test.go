@@ -25,8 +25,8 @@ func TestS3BackupSurvivesTheCluster(t *testing.T) {
 	backUpAndDestroy(t, vault{"--target", "s3://" + store.Bucket + "/prod", "--endpoint", store.Endpoint, "--credentials-file", store.CredentialsFile, "--key-file", key})
 }
 
-// backUpAndDestroy backs up a volume of a cluster with TLS twice while it is written. It destroys
-// the cluster, and restores the incremental backup into a file and into a new cluster.
+// backUpAndDestroy backs up a volume of a cluster with TLS twice while it is written, and once
+// afterwards. It destroys the cluster, and restores the last incremental backup into a file and into a new cluster.
 func backUpAndDestroy(t *testing.T, v vault) {
 	const size = 48 * mib
 	old := startWithVolume(t, "48MiB", rig.Spec{
@@ -64,11 +64,13 @@ func backUpAndDestroy(t *testing.T, v vault) {
 	}
 	stop.Store(true)
 	writer.Wait()
-	last := backups[1]
-	if kept := snapshotNames(t, at, "v"); len(kept) != 1 || kept[0] != last.SnapshotName {
-		t.Fatalf("the snapshots are %v, want only that of the newest backup, %s", kept, last.SnapshotName)
+	last, want := v.create(t, at, "v"), make([]byte, size)
+	for off := int64(0); off < size; off += mib {
+		testkit.Must(c.ReadAt(want[off:][:mib], off))
 	}
-	want := bytesOf(t, at, last.SnapshotName)
+	if kept := snapshotNames(t, at, "v"); len(kept) > 0 {
+		t.Fatalf("the backups have left the snapshots %v", kept)
+	}
 
 	for _, s := range old.Servers {
 		s.Kill()

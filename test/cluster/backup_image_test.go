@@ -107,7 +107,9 @@ func (r images) blockDevice(t *testing.T) {
 func (r images) lostBase(t *testing.T) {
 	v, _ := directoryVault(t)
 	cli(t, r.s, "volume", "create", "changing", "--from", "v")
-	cli(t, r.s, "snapshot", "delete", v.create(t, r.s, "changing").SnapshotName)
+	cli(t, r.s, "snapshot", "create", "changing", "unchanged")
+	v.create(t, r.s, "unchanged")
+	cli(t, r.s, "snapshot", "delete", "unchanged")
 	useVolume(t, r.s, "changing", func(c *client.Client) { testkit.Check(t, c.Trim(0, mib)) })
 	cli(t, r.s, "volume", "resize", "changing", "--size", "40MiB")
 	cli(t, r.s, v.command("restore", v.create(t, r.s, "changing").ID, "changed")...)
@@ -136,8 +138,8 @@ func (r images) concurrentBackups(t *testing.T) {
 			sameBytes(t, "backup "+b.ID, bytesOfFile(t, file), r.content)
 		}
 	}
-	if kept := snapshotNames(t, r.s, "v"); len(kept) != 2 || kept[1] != "mine" {
-		t.Errorf("the snapshots are %v, want the user's and one base", kept)
+	if kept := snapshotNames(t, r.s, "v"); !slices.Equal(kept, []string{"mine"}) {
+		t.Errorf("the snapshots are %v, want only the user's", kept)
 	}
 }
 

@@ -91,7 +91,7 @@ func TestDamageCostsOnlyTheDamagedRanges(t *testing.T) {
 		cli(t, s, v.command("delete", b.ID)...)
 	}
 	id = v.create(t, s, "db").ID
-	if list, left := v.list(t, s), snapshotNames(t, s, "db"); len(list) != 1 || len(left) != 1 {
+	if list, left := v.list(t, s), snapshotNames(t, s, "db"); len(list) != 1 || len(left) > 0 {
 		t.Fatalf("the backups are %+v, and the snapshots %v", list, left)
 	}
 	if out := cli(t, s, v.command("restore", id, "--file", file, "--allow-incomplete", "--force")...); !strings.Contains(out, "block size 512") {

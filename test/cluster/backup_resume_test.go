@@ -164,7 +164,7 @@ func (r *interruptions) killedBackup(t *testing.T) {
 		cli(t, r.s, v.command("restore", id, "--file", file)...)
 		sameBytes(t, "backup "+id, bytesOfFile(t, file), want)
 	}
-	if kept := snapshotNames(t, r.s, "saved"); len(kept) != 2 || !slices.Contains(kept, last.SnapshotName) || !slices.Contains(kept, "backup-of-my-own") {
+	if kept := snapshotNames(t, r.s, "saved"); !slices.Equal(kept, []string{"backup-of-my-own"}) {
 		t.Errorf("the snapshots are %v", kept)
 	}
 }
@@ -173,7 +173,8 @@ func (r *interruptions) killedBackup(t *testing.T) {
 func (r *interruptions) killedAndBaseDeleted(t *testing.T) {
 	cli(t, r.s, "volume", "create", "rebased", "--from", "source")
 	v, dir := directoryVault(t)
-	base, want := v.create(t, r.s, "rebased"), noise(1, 0, slowSize)
+	cli(t, r.s, "snapshot", "create", "rebased", "rebased-base")
+	base, want := v.create(t, r.s, "rebased-base"), noise(1, 0, slowSize)
 	clear(want[slowSize-mib:]) // the base has data here
 	useVolume(t, r.s, "rebased", func(c *client.Client) {
 		_, err := c.WriteAt(want[:slowSize-mib], 0)

@@ -112,9 +112,8 @@ func TestRestoreInPlaceOffersToDiscardWhatDoesNotFit(t *testing.T) {
 			target := map[bool]string{false: "offsite", true: c.dir}[preallocate]
 			cli(t, c.Server, "volume", "import", "bystander", imageFile(t, noise(9, 0, 4*mib)))
 			c.backUp(t)
-			cli(t, c.Server, "snapshot", "delete", snapshotNames(t, c.Server, "db")[0])
 			c.change(t, 2, mib, mib)
-			c.create(t, c.Server, "db") // its snapshot shares all blocks
+			keepSnapshot(t, c.Server, "db", "kept") // it shares all blocks
 			cli(t, c.Server, "volume", "delete", "bystander")
 
 			cli(t, c.Server, "snapshot", "create", "db", "mine")
@@ -185,6 +184,7 @@ func TestLoadThatDoesNotFitBlocksNoOtherVolume(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newCrampedVolume(t, "xfs", rig.SmallestXFS, 128*mib, "--on-full", "error")
 	c.backUp(t)
+	keepSnapshot(t, c.Server, "db", "kept")
 	for _, load := range [][]string{
 		{"backup", "restore", c.backupID, "second", "--target", "offsite"},
 		{"volume", "import", "second", imageFile(t, c.backedUp)},

@@ -161,6 +161,14 @@ func partlyLoaded(t *testing.T, s *cluster.Server, name string) func() bool {
 	}
 }
 
+// keepSnapshot takes a reclaimable snapshot, like the one that a backup keeps during an upgrade.
+func keepSnapshot(t *testing.T, s *cluster.Server, volume, name string) {
+	t.Helper()
+	service := api(t, s)
+	in := &metapb.CutVolumeRequest{Source: &metapb.VolumeRef{Name: volume}, Volume: &metapb.CreateVolumeRequest{Name: name}, Snapshot: true}
+	testkit.Must(service.ReleaseSnapshot(t.Context(), &metapb.ReleaseSnapshotRequest{SnapshotId: testkit.Must(service.CutVolume(t.Context(), in)).GetId()}))
+}
+
 // snapshotNames lists the snapshots of a volume, none of which may be attached.
 func snapshotNames(t *testing.T, s *cluster.Server, volume string) (names []string) {
 	t.Helper()

@@ -2,8 +2,6 @@ package cluster_test
 
 import (
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -171,23 +169,13 @@ func TestPreallocatedVolumeCanBeCreatedAgain(t *testing.T) {
 	c.awaitHealthy(t)
 }
 
-func TestBackupSnapshotYieldsToAPreallocatedVolume(t *testing.T) {
+func TestKeptSnapshotYieldsToAPreallocatedVolume(t *testing.T) {
 	t.Parallel()
-	targets := filepath.Join(tempDir(t), "targets.yaml")
-	testkit.Check(t, os.WriteFile(targets, fmt.Appendf(nil, "targets:\n  default: {url: %s/backups, init: true}\n", filepath.Dir(targets)), 0o600))
-	s := retainingSite(t, 1, "--backup-targets", targets, "--fault-injection").Servers[0]
+	s := retainingSite(t, 1).Servers[0]
 	r := connect(t, s, volume(t, s, "db", "32MiB", "--preallocate", "--on-full", "error"))
 	writeNoise(t, r, 1, 0, 32*mib)
 	awaitPreallocated(t, "db", s)
-	service := api(t, s)
-	backups := func() *metapb.ScheduleState {
-		return testkit.Must(service.GetVolume(t.Context(), &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: "db"}})).Volume.GetSchedules().GetBackup()
-	}
-	cli(t, s, "backup", "policy", "set", "--schedule", "3s")
-	testkit.Eventually(t, time.Minute, "a backup", func() bool { return backups().GetLast() != nil })
-	cli(t, s, "backup", "policy", "set", "--schedule", "30d")
-	testkit.Eventually(t, time.Minute, "no backup runs", func() bool { return backups().GetRunning() == nil })
-	mentions(t, cli(t, s, "snapshot", "list"), "db-backup-")
+	keepSnapshot(t, s, "db", "kept")
 	exhaust(t, s)
 	writeNoise(t, r, 2, 0, 32*mib)
 	verifyNoise(t, r, 2, 0, 32*mib)

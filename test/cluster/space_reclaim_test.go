@@ -52,8 +52,8 @@ func TestFullDisksFreeTheReplicasOfADeletedVolume(t *testing.T) {
 	cli(t, s, "volume", "create", "v", "--size", "96MiB", "--replicas", "3", "--rack", "r1", "--preallocate")
 	change(1, 24*mib)
 	awaitPreallocated(t, "v", c.Servers...)
-	target, _ := directoryVault(t)
-	base, old := target.create(t, s, "v").SnapshotName, slices.Clone(want)
+	base, old := "kept", slices.Clone(want)
+	keepSnapshot(t, s, "v", base)
 	change(2, 16*mib)
 
 	freeXFS, freeExt4 := exhaust(t, c.Servers[0]), exhaust(t, ext4)
@@ -85,7 +85,7 @@ func TestFullDisksFreeTheReplicasOfADeletedVolume(t *testing.T) {
 	sameBytes(t, "the snapshot", bytesOf(t, ext4, base, "--read-only"), old)
 }
 
-func TestBackupsContinueWithoutTheirReclaimedSnapshots(t *testing.T) {
+func TestBackupsCostNoSpaceBetweenThem(t *testing.T) {
 	t.Parallel()
 	c := startScheduled(t, "32MiB", rig.Spec{TLS: true, Disks: rig.XFS(rig.SmallestXFS)})
 	c.at = c.Servers[0]
@@ -104,12 +104,12 @@ func TestBackupsContinueWithoutTheirReclaimedSnapshots(t *testing.T) {
 	free := exhaust(t, c.Servers[1])
 	changeBoth(t, device, want, 2, 8*mib)
 	if left := snapshotNames(t, c.at, "v"); len(left) > 0 {
-		t.Fatalf("%v did not yield to the writes", left)
+		t.Fatalf("the backups have left %v", left)
 	}
 	free()
 	id, list := backUp(), target.list(t, c.at)
-	if b := list[slices.IndexFunc(list, func(b savedBackup) bool { return b.ID == id })]; b.Read != 32*mib || b.Uploaded > 9*mib {
-		t.Errorf("the next backup is %+v, want all read and 8 MiB uploaded", b)
+	if b := list[slices.IndexFunc(list, func(b savedBackup) bool { return b.ID == id })]; b.Read > 8*mib || b.Uploaded > 9*mib {
+		t.Errorf("the next backup is %+v, want at most 8 MiB read and uploaded", b)
 	}
 	cli(t, c.at, target.command("restore", id, "copy")...)
 	restored := filepath.Join(tempDir(t), "restored")

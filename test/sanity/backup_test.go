@@ -118,16 +118,10 @@ func TestSnapshotThatIsABackup(t *testing.T) {
 	if len(made) != 2 || made[0].Read == made[1].Read {
 		t.Fatalf("one backup must be an increment: %+v", made)
 	}
-	if again := r.backupSnapshot("first", source); again != first || r.localSnapshots() != made[1].SnapshotName || len(r.snapshots()) > 0 {
+	if again := r.backupSnapshot("first", source); again != first || r.localSnapshots() != "" || len(r.snapshots()) > 0 {
 		t.Errorf("%s became %s, and the local snapshots are %q", first, again, r.localSnapshots())
 	}
 	r.check(r.delete(source))
-	r.check(r.settled(func(ctx context.Context) error { // a slow target is pruned in the background
-		if r.localSnapshots() != "" && ctx.Err() == nil {
-			return status.Error(codes.Aborted, "a snapshot remains")
-		}
-		return ctx.Err()
-	}))
 
 	list := func(id string) (entries []*csispec.ListSnapshotsResponse_Entry, err error) {
 		err = other.settled(func(ctx context.Context) error {

@@ -199,9 +199,9 @@ func TestReturningDiskSkipsTheSnapshotOfABackup(t *testing.T) {
 	s.away(n1, out, 1)
 	snapshot := b.begin("hourly")
 	s.until("the snapshot is taken", func() bool { return !snapshot.pending() })
+	snapshot.do(snapshot.device("n2"), read(0, blockSize))
 	out.host.server.start()
 	s.joins(out)
-	snapshot.do(snapshot.device("n2"), read(0, blockSize))
 	s.run(time.Minute)
 	if snapshot.isIn(out) {
 		t.Error("the snapshot was resynced during its upload")

@@ -50,8 +50,7 @@ func inheritedAbsences(v *metadata.View) Absences {
 // Miss describes a replica that is out, or a disk that is absent as a whole.
 type Miss struct {
 	// Timed means that its clock runs. That of a replica does while its primary reports it, its disk
-	// is present, and its volume has a source. The snapshot of a backup is not worth the rebuild of a
-	// replica that it never had.
+	// is present, and its volume has a source. It stands still for a replica that awaits an upload.
 	Timed bool
 	Left  int64 // as in metapb.MissingReplica
 }
@@ -72,8 +71,7 @@ func (o *Observations) Missed(v *metadata.View, term uint64) map[query.Replica]M
 		for _, m := range v.Replicas(id) {
 			if replica := (query.Replica{Volume: id, Disk: m.GetDiskId()}); m.GetState() == metapb.Replica_OUT {
 				left, reported := o.slownessAt(v.Grant(id).GetNode()).missing[replica]
-				awaitsUpload := m.Missed() && vol.GetSource().GetBaseline() != nil
-				missing[replica] = Miss{Timed: reported && present[replica.Disk] && !o.Blocked(v, id) && !awaitsUpload, Left: left}
+				missing[replica] = Miss{Timed: reported && present[replica.Disk] && !o.Blocked(v, id) && !v.AwaitsUpload(id, replica.Disk), Left: left}
 			}
 		}
 	}

@@ -32,7 +32,7 @@ func (o BackupOptions) consumer(repo *backup.Repository) string {
 }
 
 // BackUpSnapshot backs up an existing snapshot, and neither takes nor deletes one. It reads only the
-// changes if the snapshot of an earlier backup still exists. Repeating the call resumes the backup,
+// changes if it can be compared with the snapshot or the baseline of an earlier backup. Repeating the call resumes the backup,
 // or returns the finished one.
 func (c Cluster) BackUpSnapshot(ctx context.Context, repo *backup.Repository, snapshotID string, o BackupOptions) (backup.Backup, error) {
 	d, err := c.open(ctx, snapshotID, o.consumer(repo), true)

@@ -2,6 +2,7 @@ package adapt
 
 import (
 	"errors"
+	"reflect"
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -39,7 +40,7 @@ func TestCuts(t *testing.T) {
 	}
 	got, err := Map(m)
 	want := core.PendingClone{Volume: id, Name: "snap", Size: 8192, Generation: 3, Description: m.PendingClones[0].Volume.Description()}
-	if err != nil || len(got.Clones) != 1 || got.Clones[0] != want || !got.Waits() {
+	if err != nil || len(got.Clones) != 1 || !reflect.DeepEqual(got.Clones[0], want) || !got.Waits() {
 		t.Errorf("%+v, %v", got.Clones, err)
 	}
 	m.PendingClones[0].Volume.Id = "nonsense"

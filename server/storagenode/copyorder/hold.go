@@ -66,7 +66,7 @@ func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 	if bytes < min(v.Geometry().ExtentSize, v.Volume(h.snapshot).GetSize()) {
 		return false
 	}
-	if h.awaitsUpload(v, now) {
+	if h.uploadUntil = cmp.Or(h.uploadUntil, now+maxUpload); now < h.uploadUntil && v.AwaitsUpload(h.snapshot, h.disk) {
 		return true
 	}
 	last, has := usableReplicas(v, h.snapshot) == 1, h.onDisk(v, h.snapshot)
@@ -93,13 +93,6 @@ func (h *Hold) HoldsResync(bytes int64, now time.Duration) bool {
 	}
 	h.order.watch(h, v, awaited)
 	return true
-}
-
-// awaitsUpload reports whether the disk has missed the snapshot of a backup, which will soon be deleted.
-// Without a reference, the resync would read the whole volume.
-func (h *Hold) awaitsUpload(v *metadata.View, now time.Duration) bool {
-	h.uploadUntil = cmp.Or(h.uploadUntil, now+maxUpload)
-	return v.Volume(h.snapshot).GetSource().GetBaseline() != nil && now < h.uploadUntil && !h.onDisk(v, h.snapshot) && h.reference(v).IsZero()
 }
 
 // reference returns the nearest older snapshot that the disk has, if it has missed this one. Even if the
@@ -152,6 +145,7 @@ func (h *Hold) ofReplica(v *metadata.View, id block.VolumeID) standing {
 	for _, m := range v.Replicas(id) {
 		switch {
 		case m.GetDiskId() != h.disk, v.Volume(id).GetSource().GetPending():
+		case id != h.snapshot && v.AwaitsUpload(id, h.disk):
 		case m.GetState() == metapb.Replica_IN:
 			return arrived
 		case !m.GetFull() && usableReplicas(v, id) > 0:

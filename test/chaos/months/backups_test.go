@@ -16,13 +16,13 @@ func (w *world) backUp(v *volume) *backup {
 	return b
 }
 
-// backupOf returns a backup that was made by hand, or the policy's newest if the volume was idle at
-// its moment. Without either, it makes one.
+// backupOf returns a backup that was made by hand, or the policy's newest if the volume was idle during
+// its job. Without either, it makes one.
 func (w *world) backupOf(v *volume) *backup {
 	choices := those(w.backups, func(b *backup) bool { return b.volume == v })
 	last := w.seen.find(v.id).GetSchedules().GetBackup().GetLast()
-	if taken := w.seen.find(last.GetSnapshotId()).GetSource().GetTakenAt(); taken != 0 {
-		if states := v.statesAt(time.Unix(0, taken)); len(states) == 1 {
+	if last != nil {
+		if states := v.statesBetween(time.Unix(0, last.GetStartedAt()), time.Unix(0, last.GetFinishedAt())); len(states) == 1 {
 			choices = append(choices, &backup{states[0], last.GetBackupId(), v})
 		}
 	}

@@ -124,13 +124,15 @@ func (v *volume) changed(next content, began time.Time) {
 }
 
 // statesAt returns the contents of which a snapshot of that time may be a mixture.
-func (v *volume) statesAt(t time.Time) (states []content) {
+func (v *volume) statesAt(t time.Time) []content { return v.statesBetween(t, t) }
+
+func (v *volume) statesBetween(from, to time.Time) (states []content) {
 	const doubt = 2 * time.Second
 	for _, s := range slices.Backward(v.history) {
-		if s.began.Before(t.Add(doubt)) {
+		if s.began.Before(to.Add(doubt)) {
 			states = append(states, s.content)
 		}
-		if !s.ended.IsZero() && s.ended.Before(t.Add(-doubt)) {
+		if !s.ended.IsZero() && s.ended.Before(from.Add(-doubt)) {
 			break
 		}
 	}

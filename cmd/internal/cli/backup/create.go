@@ -21,8 +21,7 @@ func createCommand(a *app.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "create NAME [--target TARGET]", Short: "Back up a volume or a snapshot, even while it is in use",
 		Long: `Back up a volume or a snapshot, even while it is in use. For a volume, the command
-takes a snapshot and keeps it, so that the next backup reads only what has
-changed.
+takes a temporary snapshot, and reads only what has changed since the last backup.
 
 After an interruption, repeat the command. It finishes the interrupted backup,
 and then backs up what has changed since.

@@ -86,15 +86,16 @@ func (r *Record) Name(cut *Interval, b block.Baseline) *Record {
 	return &Record{groupSize: r.groupSize, intervals: slices.Clone(r.intervals[:max(0, slices.Index(r.intervals, cut))])}
 }
 
-// Prune gives up the baselines of all other snapshots. It leaves the last interval alone.
+// Prune gives up the baselines of all other snapshots, and those of superseded attempts. It leaves the last interval alone.
 func (r *Record) Prune(keep []block.VolumeID) {
 	r.pruning.Lock()
 	defer r.pruning.Unlock()
 	all := r.copyIntervals()
 	closed := all[:max(0, len(all)-1)]
 	var kept []*Interval
-	for _, next := range closed {
-		if slices.Contains(keep, next.baseline.Snapshot) {
+	for n, next := range closed {
+		retried := slices.ContainsFunc(all[n+1:], func(later Interval) bool { return later.baseline.Snapshot == next.baseline.Snapshot })
+		if slices.Contains(keep, next.baseline.Snapshot) && !retried {
 			kept = append(kept, &next)
 		} else if len(kept) > 0 {
 			kept[len(kept)-1] = kept[len(kept)-1].followedBy(next)

@@ -74,9 +74,13 @@ func TestUnknownChanges(t *testing.T) {
 		change func(*Record)
 		since  block.Baseline
 	}{
-		"another attempt":           {func(*Record) {}, block.Baseline{Snapshot: baseline(1).Snapshot, Generation: 2}},
-		"an unfinished attempt":     {func(r *Record) { r.Cut(groups) }, block.Baseline{}},
-		"a pruned baseline":         {func(r *Record) { r.Cut(groups); r.Prune(nil) }, baseline(1)},
+		"another attempt":       {func(*Record) {}, block.Baseline{Snapshot: baseline(1).Snapshot, Generation: 2}},
+		"an unfinished attempt": {func(r *Record) { r.Cut(groups) }, block.Baseline{}},
+		"a pruned baseline":     {func(r *Record) { r.Cut(groups); r.Prune(nil) }, baseline(1)},
+		"a superseded attempt": {func(r *Record) {
+			r.Name(r.Cut(groups), block.Baseline{Snapshot: baseline(1).Snapshot, Generation: 2})
+			r.Prune([]block.VolumeID{baseline(1).Snapshot})
+		}, baseline(1)},
 		"a new extent group":        {func(r *Record) { r.Forget(1) }, baseline(1)},
 		"the same, before a cut":    {func(r *Record) { r.Forget(1); r.Cut(groups) }, baseline(1)},
 		"a group that missed a cut": {func(r *Record) { r.Cut(groups[:1]); r.Cut(groups); r.Prune([]block.VolumeID{baseline(1).Snapshot}) }, baseline(1)},

@@ -44,7 +44,7 @@ type stream struct {
 // runway is the zeros ahead of a stream.
 type runway struct {
 	grid.Range
-	idle bool // its piece has had no write since the last Rest
+	idle bool // the stream has not grown since the last Rest
 }
 
 // follow notes a write, and has zeros written ahead of it if that is due. It does not block.
@@ -52,49 +52,64 @@ func (t *streams) follow(w *block.IO) {
 	if w.Op != block.OpWrite || t.image.Preallocated.Load() {
 		return
 	}
-	end, syncs := w.Offset+w.Length, t.image.Syncs.Load()
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	switch r, ok := t.runways[pieceStart(w.Offset)]; {
-	case ok && w.Offset < r.End && r.End <= end: // the stream has used it up
-		delete(t.runways, pieceStart(w.Offset))
-	case ok:
-		t.runways[pieceStart(w.Offset)] = runway{Range: r.Range}
+	if ahead := t.note(grid.Range{Off: w.Offset, End: w.Offset + w.Length}); ahead.Len() > 0 {
+		t.image.Disk.Spawn(func() { t.extend(ahead) })
 	}
-	s := &t.candidates[(end-1)/pieceSize%int64(len(t.candidates))]
-	switch {
-	case w.Offset > s.end || end < s.end:
-		s.commits = 0
-	case end > s.end && syncs != s.syncs && w.Length <= smallCommit:
-		if s.commits++; s.commits == streamCommits && len(t.runways) < maxRunways {
-			t.image.Disk.Spawn(func() { t.extend(grid.Range{Off: grid.Up(end), End: pieceStart(end-1) + pieceSize}) })
-		}
-	}
-	s.end, s.syncs = end, syncs
 }
 
-// extend writes zeros to the unwritten blocks of a range. A failure costs only speed, unless it ends the
+// note returns the runway that a write has earned, which is usually empty.
+func (t *streams) note(w grid.Range) (ahead grid.Range) {
+	i := t.image
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if r, ok := t.runways[pieceStart(w.Off)]; ok && w.Off <= r.Off && r.Off < w.End {
+		t.setRunway(pieceStart(w.Off), grid.Range{Off: grid.Up(w.End), End: r.End})
+	}
+	s, syncs := &t.candidates[(w.End-1)/pieceSize%int64(len(t.candidates))], i.Syncs.Load()
+	switch {
+	case w.Off > s.end || w.End < s.end:
+		s.commits = 0
+	case w.End > s.end && syncs != s.syncs && w.Len() <= smallCommit:
+		if s.commits++; s.commits == streamCommits && len(t.runways) < maxRunways {
+			end := min(pieceStart(w.End-1)+pieceSize, i.Index.RangeOf(i.Index.ExtentAt(w.End-1)).End, i.Size())
+			ahead = grid.Range{Off: grid.Up(w.End), End: end}
+			t.setRunway(pieceStart(w.End-1), ahead)
+		}
+	}
+	s.end, s.syncs = w.End, syncs
+	return ahead
+}
+
+// setRunway replaces the runway of a piece, or removes it if the range is empty. Called with mu held.
+func (t *streams) setRunway(piece int64, r grid.Range) {
+	if t.runways[piece] = (runway{Range: r}); r.Len() <= 0 {
+		delete(t.runways, piece)
+	}
+}
+
+// forget removes a runway that has no zeros to free.
+func (t *streams) forget(r grid.Range) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.runways, pieceStart(r.Off))
+}
+
+// extend writes zeros to the unwritten blocks of a runway. A failure costs only speed, unless it ends the
 // disk's instance.
 func (t *streams) extend(ahead grid.Range) {
 	i := t.image
-	if ahead = ahead.Clip(i.Index.RangeOf(i.Index.ExtentAt(ahead.Off))).Clip(grid.Range{End: i.Size()}); ahead.Len() <= 0 {
-		return
-	}
 	_ = i.Do(func() error {
 		m, err := i.Data.MapSpace(ahead)
 		empty, space := m.Holes.Union(m.Unwritten), m.Holes.Size()
+		if space == 0 {
+			t.forget(ahead)
+		}
 		if err != nil || len(empty) == 0 || !i.Disk.Space.TakeBelow(space, fillmark.HighWater) {
 			return err
 		}
 		defer i.Disk.Space.Give(space, true)
-		return t.exclusively(ahead, func() error {
-			if i.Entry.Written.Add(space); space > 0 {
-				t.mu.Lock()
-				t.runways[pieceStart(ahead.Off)] = runway{Range: m.Holes.Bounds()}
-				t.mu.Unlock()
-			}
-			return rewrite(i, empty, zerosIn)
-		})
+		i.Entry.Written.Add(space)
+		return t.exclusively(ahead, func() error { return rewrite(i, empty, zerosIn) })
 	})
 }
 
@@ -109,7 +124,7 @@ func (t *streams) exclusively(r grid.Range, change func() error) error {
 	})
 }
 
-// Rest frees the zeros of the streams that have not written since the previous call, or of all streams.
+// Rest frees the zeros of the streams that have not grown since the previous call, or of all streams.
 func (t *streams) Rest(all bool) error {
 	var stopped []grid.Range
 	t.mu.Lock()
@@ -125,10 +140,7 @@ func (t *streams) Rest(all bool) error {
 		if errors.Is(err, index.ErrBusy) {
 			continue
 		}
-		t.mu.Lock()
-		delete(t.runways, pieceStart(r.Off))
-		t.mu.Unlock()
-		if err != nil {
+		if t.forget(r); err != nil {
 			return err
 		}
 	}
