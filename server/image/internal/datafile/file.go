@@ -85,8 +85,8 @@ func (f *File) WriteData(p []byte, off int64) error { return f.WriteOver(Edges{}
 
 // Edges is the blocks that a write covers in part, as far as the caller has read them.
 type Edges [2]struct {
-	Off     int64
-	Content []byte // nil: not read
+	Off  int64
+	Data []byte // nil: not read
 }
 
 // WriteOver is a WriteData that does not read the known edges again.
@@ -131,8 +131,8 @@ func (f *File) writeBlocks(known Edges, buf, p []byte, off int64) error {
 
 func (f *File) readEdge(known Edges, p []byte, off int64) error {
 	for _, e := range known {
-		if e.Content != nil && e.Off == off {
-			copy(p, e.Content)
+		if e.Data != nil && e.Off == off {
+			copy(p, e.Data)
 			return nil
 		}
 	}

@@ -120,8 +120,8 @@ func (op *writeOp) mergeEdges(buf []byte) (read datafile.Edges, err error) {
 	}
 	for n := 0; err == nil && n < len(op.edges); n++ {
 		if e := &op.edges[n]; e.partial && op.image.Sums.On() {
-			read[n].Off, read[n].Content = e.off, buf[n*grid.Grain:][:grid.Grain]
-			e.next, err = op.merged(read[n].Content, e.off)
+			read[n].Off, read[n].Data = e.off, buf[n*grid.Grain:][:grid.Grain]
+			e.next, err = op.merged(read[n].Data, e.off)
 		}
 	}
 	return read, err
