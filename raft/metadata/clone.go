@@ -242,7 +242,12 @@ func (d *draft) finishClone(v *volume, c *metapb.FinishClone) error {
 	}
 	next := made.changed()
 	if disk := cmp.Or(c.FullDiskId, c.FailedDiskId); disk != "" {
-		if err := d.markOut(next, &metapb.MarkOut{DiskId: disk, Full: c.FullDiskId != ""}); err != nil {
+		if c.FullDiskId != "" {
+			err = d.markOut(next, &metapb.MarkOut{DiskId: disk, Full: true})
+		} else {
+			err = d.leave(next, disk, 1, "the disk cannot create the image")
+		}
+		if err != nil {
 			return err
 		}
 		g := next.grant.Generation // like a disk that was out for the clone, it was never in sync

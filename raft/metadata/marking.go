@@ -16,16 +16,6 @@ func isOut(m *metapb.Replica) bool { return m.GetState() == metapb.Replica_OUT }
 // markOut marks a replica out for all extent groups on its disk at once, so a failure costs one
 // command per volume and disk.
 func (d *draft) markOut(v *volume, c *metapb.MarkOut) error {
-	m := v.record(c.DiskId)
-	if m == nil {
-		return noReplica(v, c.DiskId)
-	}
-	if m.State == metapb.Replica_OUT {
-		return nil
-	}
-	m = proto.CloneOf(m)
-	m.State, m.Chosen, m.RolledBack = metapb.Replica_OUT, false, false
-	v.setReplica(m)
 	least, why := 1, "the disk is unreachable"
 	switch {
 	case c.Full: // the replica is intact, so giving it up must leave redundancy
@@ -33,7 +23,22 @@ func (d *draft) markOut(v *volume, c *metapb.MarkOut) error {
 	case c.Restarted:
 		why = "the disk was reopened and may have lost unflushed writes"
 	}
-	if err := d.checkWithout(v, m.DiskId, max(int(c.Least), least)); err != nil {
+	return d.leave(v, c.DiskId, max(int(c.Least), least), why)
+}
+
+// leave marks a replica out, if its extent groups keep so many others in sync.
+func (d *draft) leave(v *volume, disk string, least int, why string) error {
+	m := v.record(disk)
+	if m == nil {
+		return noReplica(v, disk)
+	}
+	if m.State == metapb.Replica_OUT {
+		return nil
+	}
+	m = proto.CloneOf(m)
+	m.State, m.Chosen, m.RolledBack = metapb.Replica_OUT, false, false
+	v.setReplica(m)
+	if err := d.checkWithout(v, m.DiskId, least); err != nil {
 		return err
 	}
 	d.emitReplica(MemberLeft, v, m, why)

@@ -79,6 +79,7 @@ func TestZerosAheadAreFreedWhenTheLogStops(t *testing.T) {
 	l.takes("a log that has stopped", 8)
 
 	l.append(pagesPerPiece, 5, 1, true)
+	l.append(pagesPerPiece, 5, 1, true) // it is found a second time
 	l.takes("another log", 8+grown)
 	l.disk.IdleImages()
 	testkit.Check(t, l.image.CloseIfIdle())

@@ -147,12 +147,14 @@ func (n *network) noteCommand(before, after *metadata.View) {
 	for id, vol := range volumesOf(after) {
 		l := n.ledger(id)
 		maps.DeleteFunc(l.lacking, func(h holding, _ bool) bool { return holdsInSync(after, id, h.group, h.disk) })
+		omitted := func(m *metapb.Replica) bool { return m.Missed() && holdsAnyInSync(before, id, m.DiskId) }
+		sameAttempt := before.Grant(id).GetGeneration() == after.Grant(id).GetGeneration()
+		l.excused = l.excused || sameAttempt && slices.ContainsFunc(after.Replicas(id), omitted)
 		if source := before.Volume(id).GetSource(); source.GetPending() && !vol.GetSource().GetPending() {
 			for r := range after.ExtentGroups(id) {
 				l.written[block.GroupIndex(r.Index)], l.flushed[block.GroupIndex(r.Index)] = n.now, true
 			}
-			omitted := func(m *metapb.Replica) bool { return m.Missed() && holdsAnyInSync(before, id, m.DiskId) }
-			l.excused = n.ledger(volumeID(source.VolumeId)).excused || slices.ContainsFunc(after.Replicas(id), omitted)
+			l.excused = l.excused || n.ledger(volumeID(source.VolumeId)).excused
 			l.cut = block.Generation(after.Grant(id).GetGeneration())
 			clear(l.records)
 			n.judgeLayouts(id)

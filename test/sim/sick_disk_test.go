@@ -65,6 +65,23 @@ func TestLivenessOfClonesBesideARefusingDisk(t *testing.T) {
 	})
 }
 
+// The sources have met the disk's fault unequally often, and must still finish one attempt together.
+func TestGroupSnapshotBesideARefusingDisk(t *testing.T) {
+	s, _ := onThree(t, 1)
+	other := s.another("log")
+	other.allocate(other.device("n2"), 0, s.on(0), s.on(1), s.on(2))
+	s.on(2).sick.refuses = true
+	single := s.clone("single", true)
+	s.until("a snapshot of one source is ready", func() bool { return !single.pending() })
+	members := snapshotGroup("group", s, other)
+	s.within(time.Minute, "the group is ready", func() bool { return !members[0].pending() })
+	for _, m := range members {
+		if m.isIn(s.on(2)) {
+			t.Errorf("%s is in sync on the disk that refuses it", m.volume().Name)
+		}
+	}
+}
+
 // makeSick puts the first extent group on three nodes, of which one has a sick disk.
 func (s *sim) makeSick(dev *device, kind uint64) *disk {
 	d := s.on(s.rand.IntN(3))

@@ -58,7 +58,7 @@ const (
 	clonePauseTicks   = 5 // 1 s: the longest pause of mutations in the first attempt
 	maxPauseDoublings = 3 // how often further attempts double that limit
 	cloneBackoff      = time.Second
-	attemptsWithAll   = 2 // that must have failed before an attempt omits a failing replica
+	attemptsWithAll   = 2 // that a replica must have failed in a row, before an attempt omits it
 	// Syncs per replica beforehand, so later writes need not wait for writeback.
 	cloneSyncs = 2
 )
@@ -238,11 +238,18 @@ func (k *clone) taken(c *Core) {
 }
 
 // CloneAwaited takes the result of AwaitClone.
-func (c *Core) CloneAwaited(a AwaitClone, err error) { c.cloning.partDone(c, a.Replica, err) }
+func (c *Core) CloneAwaited(a AwaitClone, err error) {
+	if c.cloning.partDone(c, a.Replica, err); err == nil {
+		a.Replica.cloneFailures = 0
+	}
+}
 
 // partDone records a replica's result. It returns false if the core has ended.
 func (k *clone) partDone(c *Core, rep *Replica, err error) bool {
 	k.left--
+	if errors.Is(err, block.ErrIO) {
+		rep.cloneFailures++
+	}
 	switch {
 	case c.over != nil:
 		return false
@@ -264,7 +271,7 @@ func (k *clone) partDone(c *Core, rep *Replica, err error) bool {
 // reclaim space. A disk that only refuses new files is never marked out, and would fail every attempt.
 func (k *clone) goWithout(c *Core, rep *Replica, err error) bool {
 	takesPart := func(o *Replica) bool {
-		return slices.ContainsFunc(k.parts, func(p part) bool { return p.replica == o })
+		return isComplete(o) && slices.ContainsFunc(k.parts, func(p part) bool { return p.replica == o })
 	}
 	waited := k.attempts > 0 && k.fullSince > 0 && c.clock.tick-k.fullSince >= remedyTimeout
 	switch {
@@ -272,7 +279,7 @@ func (k *clone) goWithout(c *Core, rep *Replica, err error) bool {
 		return false
 	case errors.Is(err, block.ErrNoSpace) && k.next.Revert && waited && c.groups.keepsTwoWithout(rep, takesPart):
 		k.finish.Full = rep.Disk
-	case errors.Is(err, block.ErrIO) && k.next.MayOmitFailed && k.attempts >= attemptsWithAll && c.groups.coveredElsewhere(rep, takesPart):
+	case errors.Is(err, block.ErrIO) && k.next.MayOmitFailed && rep.cloneFailures > attemptsWithAll && c.groups.coveredElsewhere(rep, takesPart):
 		k.finish.Failed, rep.sync.diskChanged = rep.Disk, true // perhaps its open instance has ended
 	default:
 		return false

@@ -84,6 +84,8 @@ type Replica struct {
 
 	cleared    progress // of the last ClearDirtyBits
 	clearedAll bool     // the last ClearDirtyBits included the "behind" bits
+
+	cloneFailures int // I/O errors since it last completed a snapshot or clone
 }
 
 // sealState is the last seal of a replica, and the conditions for the next.

@@ -70,7 +70,8 @@ func (t *streams) note(w grid.Range) (ahead grid.Range) {
 	case w.Off > s.end || w.End < s.end:
 		s.commits = 0
 	case w.End > s.end && syncs != s.syncs && w.Len() <= smallCommit:
-		if s.commits++; s.commits == streamCommits && len(t.runways) < maxRunways {
+		_, has := t.runways[pieceStart(w.End-1)]
+		if s.commits++; s.commits == streamCommits && !has && len(t.runways) < maxRunways {
 			end := min(pieceStart(w.End-1)+pieceSize, i.Index.RangeOf(i.Index.ExtentAt(w.End-1)).End, i.Size())
 			ahead = grid.Range{Off: grid.Up(w.End), End: end}
 			t.setRunway(pieceStart(w.End-1), ahead)
@@ -101,15 +102,18 @@ func (t *streams) extend(ahead grid.Range) {
 	_ = i.Do(func() error {
 		m, err := i.Data.MapSpace(ahead)
 		empty, space := m.Holes.Union(m.Unwritten), m.Holes.Size()
-		if space == 0 {
+		fits := err == nil && len(empty) > 0 && i.Disk.Space.TakeBelow(space, fillmark.HighWater)
+		if !fits || space == 0 {
 			t.forget(ahead)
 		}
-		if err != nil || len(empty) == 0 || !i.Disk.Space.TakeBelow(space, fillmark.HighWater) {
+		if !fits {
 			return err
 		}
 		defer i.Disk.Space.Give(space, true)
-		i.Entry.Written.Add(space)
-		return t.exclusively(ahead, func() error { return rewrite(i, empty, zerosIn) })
+		return t.exclusively(ahead, func() error {
+			i.Entry.Written.Add(space)
+			return rewrite(i, empty, zerosIn)
+		})
 	})
 }
 
