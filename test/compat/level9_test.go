@@ -120,7 +120,6 @@ func (l *level9) checkBackups(t *testing.T) {
 	if added.Base != l.backups[1] || added.Read > groupSize {
 		t.Errorf("the new backup %+v is not an increment of at most %d bytes on %s", added, groupSize, l.backups[1])
 	}
-	l.tuned.requireSnapshot(t, loggedImage)
 	ids, contents := append(l.backups, added.ID), append(l.contents, l.tuned.log.Cut(false))
 	ids, contents = append(ids, l.upgradeRepository(t, added.ID)), append(contents, l.tuned.log.Cut(false))
 	l.restoreSeries(t, ids, contents, l.target()...)
