@@ -168,9 +168,13 @@ func (i *Image) syncAll() error {
 	return i.BetweenSyncs(func() error { return cmp.Or(i.flush(i.Data.Raw.Sync), i.Disk.Err()) })
 }
 
-func (i *Image) flush(sync func() error) error {
+func (i *Image) countSync() {
 	i.Syncs.Add(1)
 	i.Disk.Syncs.Add(1)
+}
+
+func (i *Image) flush(sync func() error) error {
+	i.countSync()
 	if err := i.Disk.SyncData(sync); err != nil {
 		return i.Disk.SyncFailed(err)
 	}

@@ -28,8 +28,7 @@ func (p *posted) postDurable() bool {
 // endDurable ends the instance if the sync has failed. Repeating the write then reports that.
 func (p *posted) endDurable(err error) {
 	d := p.op.image.Disk
-	p.op.image.Syncs.Add(1)
-	d.Syncs.Add(1)
+	p.op.image.countSync()
 	if d.EndSync(err == nil); err != nil && !errors.Is(err, vfs.ErrWouldBlock) {
 		_ = d.SyncFailed(err)
 	}
