@@ -64,7 +64,10 @@ func (s *scan) covers(r Range) bool { return r.end() > s.from && r.Offset < s.to
 func (s *scan) addShard(ctx context.Context, work *pipeline, shard uint32, at ref) error {
 	within := shardAt(s.Size, shard)
 	x, readErr := s.readShard(ctx, shard, at)
-	err := work.add(nil, func() error { return s.check(readErr, Range(within)) })
+	if readErr != nil { // damage is reported in order
+		return work.add(nil, func() error { return s.check(readErr, Range(within)) })
+	}
+	err := s.check(nil)
 	chunkAt := func(slot uint32) Range {
 		offset := within.Offset + int64(slot)*chunkSize
 		return Range{offset, min(chunkSize, s.Size-offset)}

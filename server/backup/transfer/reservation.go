@@ -48,6 +48,10 @@ type reservation struct {
 	sized     bool          // its size was known in advance
 	prepaid   bool          // a preallocation has reserved the space
 
+	// turns orders the writes to each extent group. First writes to different groups run at once, so
+	// that the primary allocates those groups in one batch.
+	turns [64]sync.Mutex
+
 	mu       sync.Mutex
 	left     map[int64]int64 // by extent group
 	loose    bool            // left is only an upper bound
@@ -195,26 +199,39 @@ func (r *reservation) spend(ctx context.Context, offset, bytes int64, write func
 	if r.groupSize == 0 || bytes == 0 {
 		return write()
 	}
-	r.mu.Lock()
-	unlock, group := sync.OnceFunc(r.mu.Unlock), offset/r.groupSize
+	group := offset / r.groupSize
+	turn := &r.turns[group%int64(len(r.turns))]
+	turn.Lock()
+	unlock := sync.OnceFunc(turn.Unlock)
 	defer unlock()
+	placed, err := r.take(ctx, group, bytes)
+	if err != nil {
+		return err
+	}
+	if placed { // otherwise this write chooses the disks, which the group's next write must know
+		unlock()
+	}
+	return write()
+}
+
+// take waits for room in an extent group and counts the bytes. It reports whether the group has disks.
+func (r *reservation) take(ctx context.Context, group, bytes int64) (placed bool, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	if time.Since(r.freeAt) >= freeLasts {
 		r.free, r.freeAt = map[int64]int64{}, time.Now()
 	}
 	if !r.fits(bytes, r.free[group]) {
 		delete(r.free, group)
 		if err := r.await(ctx, group, bytes); err != nil {
-			return err
+			return false, err
 		}
 	}
 	if r.left[group] > 0 {
 		r.left[group] -= bytes
 	}
 	r.recent, r.lagging, r.spent = append(r.recent, spending{time.Now(), bytes}), r.lagging+bytes, r.spent+bytes
-	if r.free[group] > 0 { // otherwise this write chooses the disks, which the next one must know
-		unlock()
-	}
-	return write()
+	return r.free[group] > 0, nil
 }
 
 // renewing returns a ProgressFunc that also renews the reservation.
