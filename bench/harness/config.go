@@ -44,7 +44,7 @@ type config struct {
 
 	rebuild, drain, scrub, group bool
 	backup, trim, preallocate    bool
-	limits, neighbour            bool
+	limits, neighbour, database  bool
 	durability                   string
 	plots                        string
 	reports                      []string // the saved files to plot
@@ -90,6 +90,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.BoolVar(&c.group, "group", false, "measure instead the pause of a group snapshot against that of a single snapshot")
 	f.BoolVar(&c.scrub, "scrub", false, "measure instead a scrub of scattered blocks against one of adjacent blocks, and a due scrub beside a client against an idle one")
 	f.BoolVar(&c.backup, "backup", false, "measure instead a full backup and its restore against restic's")
+	f.BoolVar(&c.database, "database", false, "measure instead PostgreSQL between backups against PostgreSQL without backups")
 	f.BoolVar(&c.trim, "trim", false, "measure instead reads beside the trim of a fragmented range against reads alone")
 	f.BoolVar(&c.preallocate, "preallocate", false, "measure instead first writes to a preallocated volume against overwrites of a filled one")
 	f.BoolVar(&c.limits, "limits", false, "measure instead how closely volumes follow their rate limits over 30 s")
@@ -104,7 +105,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 }
 
 func (c config) validate() error {
-	special := len(slices.DeleteFunc([]bool{c.rebuild, c.drain, c.scrub, c.trim, c.preallocate, c.group, c.backup, c.limits || c.neighbour}, func(set bool) bool { return !set }))
+	special := len(slices.DeleteFunc([]bool{c.rebuild, c.drain, c.scrub, c.trim, c.preallocate, c.group, c.backup, c.database, c.limits || c.neighbour}, func(set bool) bool { return !set }))
 	switch {
 	case (c.plots == "") != (len(c.reports) == 0):
 		return errors.New("-plot needs saved files as arguments, and nothing else takes arguments")
@@ -123,9 +124,9 @@ func (c config) validate() error {
 	case (c.flushTime > 0 || c.noCache) && (c.diskKind() != memoryDisks || c.limits || c.neighbour):
 		return errors.New("-flush-time and -no-write-cache need disks in memory: run as root, without -dir, -limits and -neighbour")
 	case (c.tls || c.selectsMixed()) && special > 0:
-		return errors.New("-rebuild, -drain, -scrub, -trim, -preallocate, -group, -backup, -limits and -neighbour do not support -tls or the case mixed")
+		return errors.New("-rebuild, -drain, -scrub, -trim, -preallocate, -group, -backup, -database, -limits and -neighbour do not support -tls or the case mixed")
 	case special > 1:
-		return errors.New("-rebuild, -drain, -scrub, -trim, -preallocate, -group and -backup cannot be combined with each other, or with -limits or -neighbour")
+		return errors.New("-rebuild, -drain, -scrub, -trim, -preallocate, -group, -backup and -database cannot be combined with each other, or with -limits or -neighbour")
 	case c.cases == agedCase && special == 0:
 		return c.validateAged()
 	case c.age != 0, c.writes != "", c.quick:

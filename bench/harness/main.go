@@ -74,6 +74,9 @@ func run(ctx context.Context, c config, out io.Writer) (err error) {
 	if c.backup {
 		return errors.Join(runBackup(ctx, c, s, out), context.Cause(ctx))
 	}
+	if c.database {
+		return errors.Join(runDatabase(ctx, c, s, out), context.Cause(ctx))
+	}
 	if c.group {
 		return errors.Join(runGroup(ctx, c, s, out), context.Cause(ctx))
 	}
