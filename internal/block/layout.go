@@ -21,10 +21,19 @@ type Layout struct {
 
 	Replicas     []LayoutReplica // in no particular order
 	ExtentGroups []LayoutGroup   // the allocated extent groups, in order of Index
-	// Target is the disk of a migration that may be committed, or zero. It is one of Replicas, and
-	// may then be in sync for TargetGroup although ExtentGroups does not say so.
-	Target      DiskID
-	TargetGroup GroupIndex
+	Target       LayoutTarget
+}
+
+// LayoutTarget announces a migration that may be committed, unless it is zero. The disk is one of the
+// layout's replicas. It may be in sync for any extent group from First to Last, although the layout's
+// placements do not say so.
+type LayoutTarget struct {
+	Disk        DiskID
+	First, Last GroupIndex
+}
+
+func (t LayoutTarget) covers(group GroupIndex) bool {
+	return !t.Disk.IsZero() && t.First <= group && group <= t.Last
 }
 
 // LayoutLabel is the part of a Layout that says what the volume is, rather than where it is.

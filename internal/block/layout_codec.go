@@ -19,7 +19,7 @@ const (
 // pages.
 const (
 	layoutMagic    = "GABIONLY"
-	layoutVersion  = 1
+	layoutVersion  = 2
 	layoutPrefix   = 20 // magic, length, CRC, version
 	layoutHead     = layoutPrefix + 76
 	replicaSize    = 25
@@ -55,7 +55,8 @@ func (l *Layout) Encode() ([]byte, error) {
 	for i, m := range l.Replicas {
 		numbers[m.Disk] = uint16(i + 1)
 	}
-	if len(numbers) < len(l.Replicas) || !l.Target.IsZero() && numbers[l.Target] == 0 || ValidateSize(l.Size) != nil {
+	further := uint32(l.Target.Last - l.Target.First)
+	if len(numbers) < len(l.Replicas) || !l.Target.Disk.IsZero() && numbers[l.Target.Disk] == 0 || further >= maxGroups || ValidateSize(l.Size) != nil {
 		return nil, fmt.Errorf("layout record: %w: a replica is repeated, the target is no replica, or the size is impossible", ErrInvalid)
 	}
 	p, err := appendChunks(make([]byte, layoutHead), l.ExtentGroups, numbers)
@@ -71,7 +72,7 @@ func (l *Layout) Encode() ([]byte, error) {
 	}
 	copy(p, layoutMagic)
 	le.PutUint32(p[8:], uint32(len(p)))
-	le.PutUint32(p[16:], layoutVersion)
+	le.PutUint32(p[16:], 1+min(further, 1)) // only a batch needs version 2, which 0.5.0 cannot read
 	copy(p[20:], l.Volume.UUID[:])
 	le.PutUint64(p[36:], uint64(l.Generation))
 	le.PutUint64(p[44:], l.Serial)
@@ -79,12 +80,12 @@ func (l *Layout) Encode() ([]byte, error) {
 	le.PutUint64(p[60:], uint64(l.CacheEpoch))
 	le.PutUint64(p[68:], uint64(l.Size))
 	le.PutUint32(p[76:], uint32(chunks))
-	le.PutUint32(p[80:], uint32(l.TargetGroup))
-	le.PutUint16(p[84:], numbers[l.Target])
+	le.PutUint32(p[80:], uint32(l.Target.First))
+	le.PutUint16(p[84:], numbers[l.Target.Disk])
 	le.PutUint16(p[86:], uint16(len(l.Replicas)))
 	le.PutUint16(p[88:], uint16(len(l.Name)))
 	le.PutUint16(p[90:], uint16(len(l.Description)))
-	p[92] = flagBits(l.Snapshot, l.Encrypted)
+	le.PutUint32(p[92:], further<<8|uint32(flagBits(l.Snapshot, l.Encrypted)))
 	le.PutUint32(p[12:], layoutChecksum(p))
 	return p, nil
 }
@@ -127,7 +128,7 @@ func DecodeLayout(p []byte) (*Layout, error) {
 	if n < layoutPrefix || n > int64(min(len(p), MaxLayoutSize)) || le.Uint32(p[12:]) != layoutChecksum(p[:n]) {
 		return nil, fmt.Errorf("layout record: %w: its checksum does not match", ErrCorrupt)
 	}
-	if v := le.Uint32(p[16:]); v != layoutVersion {
+	if v := le.Uint32(p[16:]); v == 0 || v > layoutVersion {
 		return nil, fmt.Errorf("layout record: %w: version %d, but this server supports %d; use a newer server", ErrFormat, v, layoutVersion)
 	}
 	if n < layoutHead {
@@ -136,13 +137,16 @@ func DecodeLayout(p []byte) (*Layout, error) {
 	l := &Layout{
 		Volume: VolumeID{UUID(p[20:36])}, Generation: Generation(le.Uint64(p[36:])), Serial: le.Uint64(p[44:]),
 		Version: Version(le.Uint64(p[52:])), CacheEpoch: CacheEpoch(le.Uint64(p[60:])), Size: int64(le.Uint64(p[68:])),
-		TargetGroup: GroupIndex(le.Uint32(p[80:])), LayoutLabel: LayoutLabel{Snapshot: p[92]&1 != 0, Encrypted: p[92]&2 != 0},
+		LayoutLabel: LayoutLabel{Snapshot: p[92]&1 != 0, Encrypted: p[92]&2 != 0},
 	}
+	further := GroupIndex(le.Uint32(p[92:]) >> 8)
+	l.Target.First = GroupIndex(le.Uint32(p[80:]))
+	l.Target.Last = l.Target.First + further
 	replicas := layoutHead + int64(le.Uint32(p[76:]))*chunkSize
 	name := replicas + int64(le.Uint16(p[86:]))*replicaSize
 	description := name + int64(le.Uint16(p[88:]))
 	if description+int64(le.Uint16(p[90:])) != n || description-name > maxLayoutName || n-description > MaxLayoutDescription ||
-		ValidateSize(l.Size) != nil {
+		further >= maxGroups || ValidateSize(l.Size) != nil {
 		return nil, errLayoutMalformed
 	}
 	l.Name, l.Description = string(p[name:description]), string(p[description:n])
@@ -168,7 +172,7 @@ func (l *Layout) decodeReplicas(p []byte, target int) (ok bool) {
 		return false
 	}
 	if target > 0 {
-		l.Target = l.Replicas[target-1].Disk
+		l.Target.Disk = l.Replicas[target-1].Disk
 	}
 	return true
 }

@@ -36,7 +36,7 @@ func richLayout() *Layout {
 	l := layoutOf(9, "c", "abc", "d", "ba")
 	l.Generation, l.Version, l.CacheEpoch = 1<<40, 1<<41, 3
 	l.LayoutLabel = LayoutLabel{Name: "db", Snapshot: true, Encrypted: true, Description: "\x00\xff"}
-	l.Replicas[2].Resyncing, l.ExtentGroups[2].Index, l.Target, l.TargetGroup = true, maxGroups-1, disks("a")[0], 1
+	l.Replicas[2].Resyncing, l.ExtentGroups[2].Index, l.Target = true, maxGroups-1, LayoutTarget{disks("a")[0], 1, maxGroups - 1}
 	return l
 }
 
@@ -67,6 +67,16 @@ func TestLayoutEncoding(t *testing.T) {
 	binary.LittleEndian.PutUint32(p[12:], layoutChecksum(p))
 	if _, err := DecodeLayout(p); !errors.Is(err, ErrFormat) {
 		t.Errorf("a newer version: %v", err)
+	}
+}
+
+// Servers of 0.5.0 store the records of a newer primary during an upgrade, when no batch migrates.
+func TestOnlyABatchNeedsVersion2(t *testing.T) {
+	l := richLayout()
+	batch := encoded(t, l)[16]
+	l.Target.Last = l.Target.First
+	if single := encoded(t, l)[16]; single != 1 || batch != 2 {
+		t.Errorf("one group has version %d, and a batch %d", single, batch)
 	}
 }
 

@@ -79,7 +79,7 @@ func Prove(found []Evidence) Proof {
 	p := Proof{Layout: l, ExtentGroups: make([]GroupProof, len(l.ExtentGroups)), Complete: len(l.ExtentGroups) > 0}
 	p.Complete = p.Complete && !slices.ContainsFunc(found, l.contradictedBy)
 	for i, r := range l.ExtentGroups {
-		if i > 0 && slices.Equal(r.Disks, l.ExtentGroups[i-1].Disks) && r.Index != l.TargetGroup && l.ExtentGroups[i-1].Index != l.TargetGroup {
+		if i > 0 && slices.Equal(r.Disks, l.ExtentGroups[i-1].Disks) && l.Target.covers(r.Index) == l.Target.covers(l.ExtentGroups[i-1].Index) {
 			p.ExtentGroups[i] = p.ExtentGroups[i-1]
 			p.ExtentGroups[i].Index = r.Index
 			continue
@@ -127,8 +127,8 @@ func proveGroup(l *Layout, r LayoutGroup, found []Evidence) GroupProof {
 			p.Needs = append(p.Needs, d)
 		}
 	}
-	if !l.Target.IsZero() && l.TargetGroup == r.Index && !testifies(l.Replica(l.Target), found) {
-		p.Needs = append(p.Needs, l.Target)
+	if to := l.Target.Disk; l.Target.covers(r.Index) && !slices.Contains(p.Needs, to) && !testifies(l.Replica(to), found) {
+		p.Needs = append(p.Needs, to)
 	}
 	if len(p.InSync)+len(p.Needs) == 0 { // no primary writes such a layout
 		p.Needs = r.Disks

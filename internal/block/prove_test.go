@@ -39,8 +39,10 @@ func TestProve(t *testing.T) {
 	all, left, spread := layoutOf(1, "", "abc"), layoutOf(2, "c", "abc"), layoutOf(1, "", "ab", "cd")
 	joining, moving := layoutOf(3, "c", "abc"), layoutOf(2, "", "a", "a", "a")
 	joining.Replicas[2].Resyncing = true
-	moving.Target, moving.TargetGroup = disks("b")[0], 1
-	moving.Replicas = append(moving.Replicas, LayoutReplica{Disk: moving.Target})
+	moving.Target = LayoutTarget{disks("b")[0], 1, 1}
+	moving.Replicas = append(moving.Replicas, LayoutReplica{Disk: moving.Target.Disk})
+	batch := *moving
+	batch.Target.Last++
 	reopened := layoutOf(1, "a", "abc")
 	reopened.Generation++
 	c := disks("c")[0]
@@ -60,6 +62,7 @@ func TestProve(t *testing.T) {
 		"c may have joined":        {holding(joining, "ab"), "unproven ab//c; complete false"},
 		"c has not carried on":     {holding(joining, "abc"), "proven ab/c/; complete true"},
 		"a group may have moved":   {holding(moving, "a"), "proven a//; unproven a//b; proven a//; complete false"},
+		"a batch may have moved":   {holding(&batch, "a"), "proven a//; unproven a//b; unproven a//b; complete false"},
 		"it has not moved on":      {holding(moving, "ab"), "proven a//; proven a//; proven a//; complete true"},
 		"a group has no disk":      {holding(spread, "ab"), "proven ab//; missing //cd; complete false"},
 		"generation before serial": {slices.Concat(holding(left, "a"), holding(reopened, "bc")), "proven bc/a/; complete true"},

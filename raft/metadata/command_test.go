@@ -160,7 +160,7 @@ func (s *script) fenced(verb string, a args) *metapb.FencedCommand {
 	case "commit":
 		f.Kind = &metapb.FencedCommand_CommitExtentGroups{CommitExtentGroups: &metapb.CommitExtentGroups{ExtentGroups: a.extentGroups("runs"), Replicas: a.replicas("sealed", generation)}}
 	case "move":
-		f.Kind = &metapb.FencedCommand_MoveExtentGroup{MoveExtentGroup: &metapb.MoveExtentGroup{ExtentGroup: a.extentGroups("run")[0], Replicas: a.replicas("sealed", generation)}}
+		f.Kind = &metapb.FencedCommand_MoveExtentGroup{MoveExtentGroup: &metapb.MoveExtentGroup{ExtentGroup: a.extentGroups("run")[0], FurtherGroups: a.indexes("further"), Replicas: a.replicas("sealed", generation)}}
 	case "drop":
 		f.Kind = &metapb.FencedCommand_DropReplica{DropReplica: &metapb.DropReplica{DiskId: a.id(1), ExtentGroups: a.indexes("runs")}}
 	case "confirm-write-through":

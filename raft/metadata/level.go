@@ -95,6 +95,7 @@ var features = []feature{
 	{RepositoryLevel, "the replacement of lost backups", func(c *metapb.Command) bool { return c.GetSchedule().GetReplace() != nil }},
 	{13, "failing disks", namesFailingDisk},
 	{omissionLevel, "snapshots without a failing disk", func(c *metapb.Command) bool { return c.GetFenced().GetFinishClone().GetFailedDiskId() != "" }},
+	{batchLevel, "moves of several extent groups", func(c *metapb.Command) bool { return len(c.GetFenced().GetMoveExtentGroup().GetFurtherGroups()) > 0 }},
 	{BaselineLevel, "backups without a kept snapshot", func(c *metapb.Command) bool { return c.GetCreateVolume().GetBackupSeries() != "" }},
 }
 

@@ -60,10 +60,25 @@ func KeepUnreported(old, reported *metapb.Disk) {
 	reported.AssignedType, reported.Corruption, reported.Errors = old.GetAssignedType(), old.GetCorruption(), nil
 }
 
+// batchLevel is the feature level from which one command can move several extent groups.
+const batchLevel = 13
+
+// moveExtentGroups gives one or more extent groups the same new placement.
+func (d *draft) moveExtentGroups(v *volume, c *metapb.MoveExtentGroup) error {
+	if n := 1 + len(c.FurtherGroups); n > maxExtentGroups {
+		return fmt.Errorf("%w: %d extent groups of volume %q in one command; at most %d are allowed", block.ErrTooLarge, n, v.Name, maxExtentGroups)
+	}
+	for _, index := range append([]uint32{c.GetExtentGroup().GetIndex()}, c.FurtherGroups...) {
+		if err := d.moveExtentGroup(v, block.GroupIndex(index), c); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // moveExtentGroup replaces one disk of an extent group, or adds one. The new disk is admitted in the current
 // generation, so redundancy never drops, whether or not the volume's move ordered this.
-func (d *draft) moveExtentGroup(v *volume, c *metapb.MoveExtentGroup) error {
-	index := block.GroupIndex(c.GetExtentGroup().GetIndex())
+func (d *draft) moveExtentGroup(v *volume, index block.GroupIndex, c *metapb.MoveExtentGroup) error {
 	was, allocated := v.extentGroups.Get(index)
 	if !allocated {
 		return fmt.Errorf("%w: extent group %d of volume %q is not allocated, so it cannot move", block.ErrPrecondition, index, v.Name)

@@ -86,7 +86,7 @@ func (d *draft) applyFenced(c *metapb.FencedCommand) (*metapb.Volume, error) {
 	case *metapb.FencedCommand_MarkIn:
 		err = d.markIn(next, k.MarkIn.GetReplica())
 	case *metapb.FencedCommand_MoveExtentGroup:
-		err = d.moveExtentGroup(next, k.MoveExtentGroup)
+		err = d.moveExtentGroups(next, k.MoveExtentGroup)
 	case *metapb.FencedCommand_TakeClone:
 		err = d.takeClone(next, k.TakeClone)
 	case *metapb.FencedCommand_FinishClone:

@@ -332,7 +332,8 @@ func (v *View) mapWith(id block.VolumeID, listed []*metapb.ExtentGroup) *metapb.
 	}
 	m := &metapb.VolumeMap{Index: v.index, Volume: vol.Volume, Grant: vol.grant, Replicas: v.flaggedReplicas(vol), Move: v.activeMove(vol)}
 	m.Checksums, m.ExtentGroups, m.LacksExtentGroups = vol.Policy.WantsChecksums(), listed, v.lacksExtentGroups(vol)
-	m.Planned, m.Stamps = true, true // a primary of 0.5.0 reads them
+	m.MovesBatches = m.Move != nil && v.StoredLevel() >= batchLevel // unlike Level, it cannot fall before the commit
+	m.Planned, m.Stamps = true, true                                // a primary of 0.5.0 reads them
 	for _, a := range vol.attachments {
 		m.Attachments = append(m.Attachments, WithoutToken(a))
 	}

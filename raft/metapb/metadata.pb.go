@@ -4246,6 +4246,7 @@ type VolumeMap struct {
 	Checksums         bool                   `protobuf:"varint,10,opt,name=checksums,proto3" json:"checksums,omitempty"`                                            // the policy wants them
 	Stamps            bool                   `protobuf:"varint,11,opt,name=stamps,proto3" json:"stamps,omitempty"`                                                  // always true: every server keeps stamps
 	LacksExtentGroups bool                   `protobuf:"varint,12,opt,name=lacks_extent_groups,json=lacksExtentGroups,proto3" json:"lacks_extent_groups,omitempty"` // it is preallocated and written, and has extent groups left to allocate
+	MovesBatches      bool                   `protobuf:"varint,13,opt,name=moves_batches,json=movesBatches,proto3" json:"moves_batches,omitempty"`                  // its MoveExtentGroup may have further groups
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -4360,6 +4361,13 @@ func (x *VolumeMap) GetStamps() bool {
 func (x *VolumeMap) GetLacksExtentGroups() bool {
 	if x != nil {
 		return x.LacksExtentGroups
+	}
+	return false
+}
+
+func (x *VolumeMap) GetMovesBatches() bool {
+	if x != nil {
+		return x.MovesBatches
 	}
 	return false
 }
@@ -5542,7 +5550,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04LIVE\x10\x01\x12\r\n" +
 	"\tTOMBSTONE\x10\x02\x12\v\n" +
-	"\aUNKNOWN\x10\x03\"\xff\x03\n" +
+	"\aUNKNOWN\x10\x03\"\xa4\x04\n" +
 	"\tVolumeMap\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12)\n" +
 	"\x06volume\x18\x02 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12&\n" +
@@ -5556,7 +5564,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\tchecksums\x18\n" +
 	" \x01(\bR\tchecksums\x12\x16\n" +
 	"\x06stamps\x18\v \x01(\bR\x06stamps\x12.\n" +
-	"\x13lacks_extent_groups\x18\f \x01(\bR\x11lacksExtentGroups\"\xc1\x01\n" +
+	"\x13lacks_extent_groups\x18\f \x01(\bR\x11lacksExtentGroups\x12#\n" +
+	"\rmoves_batches\x18\r \x01(\bR\fmovesBatches\"\xc1\x01\n" +
 	"\fPendingClone\x12)\n" +
 	"\x06volume\x18\x01 \x01(\v2\x11.gabion.v1.VolumeR\x06volume\x12\x1e\n" +
 	"\n" +

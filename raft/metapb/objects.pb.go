@@ -3126,8 +3126,9 @@ type MoveExtentGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new placement: one disk replaced in its position, or one appended.
 	ExtentGroup   *ExtentGroup `protobuf:"bytes,1,opt,name=extent_group,json=extentGroup,proto3" json:"extent_group,omitempty"`
-	Replicas      []*Replica   `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"` // the newly sealed replica, if the disk had no extent group yet
-	Stamp         uint64       `protobuf:"varint,3,opt,name=stamp,proto3" json:"stamp,omitempty"`      // stored by the new disk after it had the whole group
+	Replicas      []*Replica   `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"`                                        // the newly sealed replica, if the disk had no extent group yet
+	Stamp         uint64       `protobuf:"varint,3,opt,name=stamp,proto3" json:"stamp,omitempty"`                                             // stored by the new disk after it had the whole group
+	FurtherGroups []uint32     `protobuf:"varint,4,rep,packed,name=further_groups,json=furtherGroups,proto3" json:"further_groups,omitempty"` // they get the same placement; level 13
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3181,6 +3182,13 @@ func (x *MoveExtentGroup) GetStamp() uint64 {
 		return x.Stamp
 	}
 	return 0
+}
+
+func (x *MoveExtentGroup) GetFurtherGroups() []uint32 {
+	if x != nil {
+		return x.FurtherGroups
+	}
+	return nil
 }
 
 // Removes a disk from extent groups that have more replicas than the volume wants. Their other
@@ -3843,11 +3851,12 @@ const file_objects_proto_rawDesc = "" +
 	"\x05least\x18\x03 \x01(\rR\x05least\x12\x12\n" +
 	"\x04full\x18\x04 \x01(\bR\x04full\"6\n" +
 	"\x06MarkIn\x12,\n" +
-	"\areplica\x18\x01 \x01(\v2\x12.gabion.v1.ReplicaR\areplica\"\x92\x01\n" +
+	"\areplica\x18\x01 \x01(\v2\x12.gabion.v1.ReplicaR\areplica\"\xb9\x01\n" +
 	"\x0fMoveExtentGroup\x129\n" +
 	"\fextent_group\x18\x01 \x01(\v2\x16.gabion.v1.ExtentGroupR\vextentGroup\x12.\n" +
 	"\breplicas\x18\x02 \x03(\v2\x12.gabion.v1.ReplicaR\breplicas\x12\x14\n" +
-	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\"K\n" +
+	"\x05stamp\x18\x03 \x01(\x04R\x05stamp\x12%\n" +
+	"\x0efurther_groups\x18\x04 \x03(\rR\rfurtherGroups\"K\n" +
 	"\vDropReplica\x12\x17\n" +
 	"\adisk_id\x18\x01 \x01(\tR\x06diskId\x12#\n" +
 	"\rextent_groups\x18\x02 \x03(\rR\fextentGroups\"\x15\n" +

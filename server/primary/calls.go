@@ -41,7 +41,7 @@ func (v *volume) call(a core.Action) {
 	case core.RestoreGroups:
 		err := a.Replica.Handle.Restore(v.ctx, v.core.Generation(), a.ExtentGroups)
 		v.event(func(c *core.Core) { c.Restored(a.Replica, err) })
-	case core.ArriveGroup:
+	case core.ArriveGroups:
 		v.arrive(a)
 	case core.SettleGroups:
 		v.cleanUp(a)
@@ -118,10 +118,10 @@ func (v *volume) storeLayout(a core.StoreLayout) {
 	v.event(func(c *core.Core) { c.LayoutStored(a, err) })
 }
 
-func (v *volume) arrive(a core.ArriveGroup) {
+func (v *volume) arrive(a core.ArriveGroups) {
 	err := v.hit(faultpoint.PrimaryArrive)
 	if err == nil {
-		err = a.Replica.Handle.Arrive(v.ctx, v.core.Generation(), []block.GroupIndex{a.ExtentGroup})
+		err = a.Replica.Handle.Arrive(v.ctx, v.core.Generation(), a.ExtentGroups)
 	}
 	v.event(func(c *core.Core) {
 		if a.Replica.Tag == nil {

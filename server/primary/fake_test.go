@@ -750,7 +750,9 @@ func (s *memMetadata) Propose(_ context.Context, f core.Fence, c core.Command) (
 		i := slices.IndexFunc(s.m.Replicas, func(m core.ReplicaRecord) bool { return m.Disk == c.Replica.Disk })
 		s.m.Replicas[i] = c.Replica
 	case core.MoveExtentGroup:
-		s.moveGroup(c.ExtentGroup)
+		for _, group := range c.ExtentGroups {
+			s.moveGroup(core.ExtentGroup{Index: group, Disks: c.Disks})
+		}
 		s.m.Replicas = append(s.m.Replicas, c.Replicas...)
 	case core.DropReplica:
 		for _, r := range s.m.ExtentGroups {

@@ -70,9 +70,9 @@ func (s *script) answerPlan(a core.Action) {
 		group, err := s.meta.ReplaceDisk(context.Background(), s.meta.m.Volume.ID, c.Generation(), a.ExtentGroup)
 		s.printf("replace %d:%s: %s", a.ExtentGroup, diskNames(group.Disks), errorName(err))
 		c.Replaced(group, err)
-	case core.ArriveGroup:
+	case core.ArriveGroups:
 		err := s.next("fail arrive")
-		s.printf("arrive %d on %s: %s", a.ExtentGroup, diskName(a.Replica.Disk), errorName(err))
+		s.printf("arrive %d on %s: %s", a.ExtentGroups[0], diskName(a.Replica.Disk), errorName(err))
 		c.Arrived(a.Replica, err)
 	case core.SettleGroups:
 		s.printf("settle %s keep %v delete %v", diskName(a.Replica.Disk), a.Here, a.Gone)

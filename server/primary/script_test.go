@@ -571,7 +571,7 @@ func kind(a core.Action) string {
 		return "place"
 	case core.Replace:
 		return "replace"
-	case core.ArriveGroup:
+	case core.ArriveGroups:
 		return "arrive"
 	case core.SettleGroups:
 		return "settle"
@@ -781,7 +781,7 @@ func describeCommand(c core.Command) string {
 	case core.MarkIn:
 		return "join " + diskName(c.Replica.Disk)
 	case core.MoveExtentGroup:
-		return fmt.Sprintf("move %d:%s", c.ExtentGroup.Index, diskNames(c.ExtentGroup.Disks))
+		return fmt.Sprintf("move %d:%s", c.ExtentGroups[0], diskNames(c.Disks))
 	case core.DropReplica:
 		return fmt.Sprintf("drop %s from %v", diskName(c.Disk), c.ExtentGroups)
 	case core.ConfirmWriteThrough:

@@ -207,7 +207,8 @@ func (f *faults) orderScrub() {
 // target returns a block that is mostly in use, and the victim's disk that holds it, or nil.
 func (f *faults) target() (*disk, int64) {
 	off := oneOf(f.rand, f.hot...) + blockSize*oneOf[int64](f.rand, 0, 0, 1, 2)
-	if f.chance(10) {
+	// A scrub skips the ranges of a preallocated image that were never written.
+	if f.chance(10) && f.volume().GetPolicy().Preallocate == nil {
 		off = f.rand.Int64N(f.size/blockSize) * blockSize
 	}
 	return f.victimAt(off), off

@@ -68,6 +68,23 @@ func TestWorkFollowsTheData(t *testing.T) {
 	}
 }
 
+// A client writes to the holes of all extent groups while they move in one batch.
+func TestBatchGetsWritesToItsHoles(t *testing.T) {
+	for _, fault := range []func(*sim){func(*sim) {}, func(s *sim) { s.on(3).host.server.cutPower(); s.on(3).host.server.start() }} {
+		s, dev := sparse(t, setup{replicas: 3, nodes: 4})
+		from := s.on(2)
+		s.drain(from)
+		s.until("a batch arrives", func() bool { return s.transitions["migration: batch"] > 0 })
+		fault(s)
+		for n := int64(0); n < 100 && s.hasGroups(from.id.String()); n++ {
+			s.do(dev, write((sparseGroups-1-n%sparseGroups)*groupSize+(n/sparseGroups+1)*groupSize/32, blockSize))
+		}
+		s.emptied(from)
+		s.unbroken(dev, 1)
+		s.settled()
+	}
+}
+
 // A scrub visits a block that is a hole on some or all replicas, or that should be one.
 func TestScrubSkipsNoDamage(t *testing.T) {
 	const at = groupSize + sparseAt

@@ -25,7 +25,7 @@ var rows = []string{
 	"moved: replace for policy", "moved: add for policy", "moved: drop for policy",
 	"moved: replace in a snapshot", "moved: add in a snapshot", "moved: drop in a snapshot",
 	"moved: replace in a clone", "moved: add in a clone", "moved: drop in a clone",
-	"moved: during a pause",
+	"moved: during a pause", "migration: batch",
 	"event: BlocksRepaired", "event: ChecksumsRebuilt",
 }
 

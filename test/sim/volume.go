@@ -193,13 +193,18 @@ func (v *volume) do(a core.Action) {
 			v.tracef("disk %d: restore %v: %s", diskOf(m), a.ExtentGroups, outcome(err))
 			return err
 		}, func(err error) { v.event(func(c *core.Core) { c.Restored(a.Replica, err) }) })
-	case core.ArriveGroup:
+	case core.ArriveGroups:
 		m := a.Replica.Handle
 		v.call(allocations, m, func() error {
 			handleOf(m).disk.posted.finish()
-			err := m.Arrive(ctx, g, []block.GroupIndex{a.ExtentGroup})
-			v.noteErased(m, err, a.ExtentGroup)
-			v.tracef("disk %d: run %d arrives: %s", diskOf(m), a.ExtentGroup, outcome(err))
+			err := m.Arrive(ctx, g, a.ExtentGroups)
+			v.noteErased(m, err, a.ExtentGroups...)
+			if len(a.ExtentGroups) > 1 {
+				v.count("migration: batch")
+			}
+			for _, group := range a.ExtentGroups {
+				v.tracef("disk %d: run %d arrives: %s", diskOf(m), group, outcome(err))
+			}
 			return err
 		}, func(err error) { v.event(func(c *core.Core) { c.Arrived(a.Replica, err) }) })
 	case core.SettleGroups:

@@ -142,8 +142,8 @@ func (a *assessor) missing() []block.DiskID {
 			disks[d] = true
 		}
 	}
-	if !a.base.Target.IsZero() {
-		disks[a.base.Target] = true
+	if !a.base.Target.Disk.IsZero() {
+		disks[a.base.Target.Disk] = true
 	}
 	if len(a.base.ExtentGroups) == 0 {
 		for _, d := range a.view.Disks() {

@@ -133,16 +133,16 @@ func (m *Mover) Committed(before *metadata.View, f *metapb.FencedCommand) {
 	if err != nil || before.Move(id) == nil {
 		return
 	}
-	if f.GetMoveExtentGroup() != nil {
-		m.copied(query.Replica{Volume: id, Disk: before.Move(id).GetToDisk()})
+	if move := f.GetMoveExtentGroup(); move != nil {
+		m.copied(query.Replica{Volume: id, Disk: before.Move(id).GetToDisk()}, 1+len(move.GetFurtherGroups()))
 	}
 	if m.View().Move(id) == nil {
 		m.Wake()
 	}
 }
 
-// copied records that an extent group has reached a target.
-func (m *Mover) copied(target query.Replica) {
+// copied records that some extent groups have reached a target.
+func (m *Mover) copied(target query.Replica, groups int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	delete(m.attempts, target)
@@ -152,7 +152,7 @@ func (m *Mover) copied(target query.Replica) {
 	}
 	for _, work := range m.last.Active {
 		if work.Volume == target.Volume {
-			m.bytesDone += work.Bytes / int64(max(work.ExtentGroups, 1))
+			m.bytesDone += work.Bytes / int64(max(work.ExtentGroups, groups)) * int64(groups)
 		}
 	}
 }

@@ -236,10 +236,10 @@ func checkLoad(old, now *volume) error {
 }
 
 // checkMoves checks that changes to existing extent groups never lower redundancy: one command moves or
-// adds at most one replica, on a disk that is admitted in the current generation, or drops surplus ones.
-// A deleted volume needs only one.
+// adds at most one replica of each group, on one disk that is admitted in the current generation, or drops
+// surplus ones. A deleted volume needs only one.
 func checkMoves(old, now *volume) error {
-	moves := 0
+	var placement []string // of the first group that has changed
 	for _, index := range slices.Sorted(maps.Keys(old.extentGroups)) {
 		was := old.extentGroups[index]
 		is, allocated := now.extentGroups[index]
@@ -247,7 +247,10 @@ func checkMoves(old, now *volume) error {
 			continue
 		}
 		target, dropped := newDisk(was, is), droppedOne(was, is)
-		if moves++; !allocated || now.Version == old.Version || !dropped && (moves > 1 || target == "") {
+		if placement == nil {
+			placement = is
+		}
+		if !allocated || now.Version == old.Version || !dropped && (!slices.Equal(is, placement) || target == "") {
 			return broken("extent group %d of volume %q is no longer allocated, or more than one disk changed", index, old.Name)
 		}
 		for _, disk := range was {

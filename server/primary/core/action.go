@@ -55,10 +55,10 @@ type RestoreGroups struct {
 	ExtentGroups []block.GroupIndex
 }
 
-// ArriveGroup allocates a migration's target with Handle.Arrive. The result goes to Arrived.
-type ArriveGroup struct {
-	Replica     *Replica
-	ExtentGroup block.GroupIndex
+// ArriveGroups allocates a migration's target with Handle.Arrive. The result goes to Arrived.
+type ArriveGroups struct {
+	Replica      *Replica
+	ExtentGroups []block.GroupIndex
 }
 
 // SettleGroups cleans up after migrations with Handle.Settle. The result goes to Settled.
@@ -165,7 +165,7 @@ func (AllocateGroups) action() {}
 func (GrowReplica) action()    {}
 func (ClearDirtyBits) action() {}
 func (RestoreGroups) action()  {}
-func (ArriveGroup) action()    {}
+func (ArriveGroups) action()   {}
 func (SettleGroups) action()   {}
 func (StartClone) action()     {}
 func (AwaitClone) action()     {}

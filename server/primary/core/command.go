@@ -220,9 +220,9 @@ func (k *command) in(m Map) bool {
 		return !slices.ContainsFunc(m.Replicas, func(rec ReplicaRecord) bool { return rec.Disk == cmd.Disk && rec.In })
 	case MarkIn:
 		return m.has(cmd.Replica) && !slices.ContainsFunc(m.Replicas, func(rec ReplicaRecord) bool { return rec.Disk == cmd.Replica.Disk && rec.Moved > 0 })
-	case MoveExtentGroup:
-		return m.places(cmd.ExtentGroup)
-	case DropReplica: // it applies to all its extent groups or to none
+	case MoveExtentGroup: // like DropReplica, it applies to all its extent groups or to none
+		return slices.Equal(m.disksOf(cmd.ExtentGroups[0]), cmd.Disks)
+	case DropReplica:
 		return !slices.Contains(m.disksOf(cmd.ExtentGroups[0]), cmd.Disk)
 	case ConfirmWriteThrough:
 		return m.Volume.WriteThrough

@@ -97,7 +97,7 @@ func (l *layouts) apply(cmd Command) {
 		}
 		l.changeGroups(groups, true)
 	case MoveExtentGroup:
-		l.changeGroups([]block.GroupIndex{cmd.ExtentGroup.Index}, false)
+		l.changeGroups(cmd.ExtentGroups, false)
 	case DropReplica:
 		l.changeGroups(cmd.ExtentGroups, false)
 	}
@@ -144,10 +144,11 @@ func (l *layouts) build(c *Core) *block.Layout {
 		CacheEpoch: c.info.CacheEpoch, Size: c.info.Size, LayoutLabel: l.label,
 	}
 	if to := c.migration.to; to != nil && to.layout.intent > 0 {
-		record.Target, record.TargetGroup = to.Disk, c.migration.group.Index
+		groups := c.migration.batch.groups
+		record.Target = block.LayoutTarget{Disk: to.Disk, First: groups[0], Last: groups[len(groups)-1]}
 	}
 	for _, rep := range c.replicas {
-		if rep.host == nil && (rep.recorded || rep.Disk == record.Target) {
+		if rep.host == nil && (rep.recorded || rep.Disk == record.Target.Disk) {
 			record.Replicas = append(record.Replicas,
 				block.LayoutReplica{Disk: rep.Disk, In: rep.inSync(), Resyncing: rep.layout.intent > 0, Admitted: rep.record.Admitted})
 		}

@@ -93,6 +93,7 @@ type Move struct {
 	Urgent       bool               // a write waits for it, perhaps of another volume
 	// Balances means that the move only evens out the use of space, so it yields to clients.
 	Balances bool
+	Batches  bool // the metadata service accepts several extent groups in one MoveExtentGroup
 }
 
 // Waits reports whether the volume has work that only a primary can finish: a growth, a clone, a
@@ -217,13 +218,14 @@ type MarkOut struct {
 // MarkIn marks a resynced replica in, with the incarnation that its seal returned.
 type MarkIn struct{ Replica ReplicaRecord }
 
-// MoveExtentGroup commits a migration. The new disk holds the whole extent group durably and receives
+// MoveExtentGroup commits a migration. The new disk holds the extent groups durably and receives
 // every write. The old disk's ReplicaRecord.Moved is set to this generation until a MarkIn confirms
-// that the group was deleted there.
+// that the groups were deleted there.
 type MoveExtentGroup struct {
-	ExtentGroup ExtentGroup     // the new placement, with one disk replaced or appended
-	Replicas    []ReplicaRecord // the target as sealed, if it is new to the volume
-	Stamp       block.Stamp     // stored by the target after it had the whole extent group
+	ExtentGroups []block.GroupIndex
+	Disks        []block.DiskID  // their new placement, with one disk replaced or appended
+	Replicas     []ReplicaRecord // the target as sealed, if it is new to the volume
+	Stamp        block.Stamp     // stored by the target after it had all of their data
 }
 
 // DropReplica removes a disk from extent groups whose other replicas are in sync, identical and

@@ -14,10 +14,9 @@ import (
 // and the target disk deletes its partial data.
 type migration struct {
 	phase migrationPhase
-	group ExtentGroup // the new placement
-	was   ExtentGroup // the current placement
-	from  *Replica    // the replica being replaced or dropped; nil if one is added
-	to    *Replica    // the guest on the new disk
+	batch batch
+	from  *Replica // the replica being replaced or dropped; nil if one is added
+	to    *Replica // the guest on the new disk
 
 	cancelled bool // the plan no longer includes this migration
 
@@ -27,6 +26,7 @@ type migration struct {
 	notBefore   time.Duration // earliest start of the next attempt
 	abandonedAt time.Duration // when a migration last left a partial extent group on its target
 	attempts    int           // consecutive failures
+	alone       int           // how many further migrations take no batch, because one was abandoned
 	lastFailure string        // why the last attempt failed
 }
 
@@ -35,7 +35,7 @@ type migrationPhase uint8
 const (
 	migrationIdle       migrationPhase = iota
 	migrationPlacing                   // ReplaceDisk is under way
-	migrationSealing                   // the target disk is being sealed
+	migrationSealing                   // the target disk is being sealed, and the batch gathered
 	migrationAllocating                // Arrive is under way
 	migrationCopying                   // the guest resyncs, or MoveExtentGroup is pending
 	migrationVerifying                 // the replicas that a drop keeps are being checked
@@ -94,11 +94,7 @@ func (c *Core) startMigration() {
 		m.notBefore = c.clock.tick + resyncBackoff
 		return
 	}
-	m.was = ExtentGroup{Index: best}
-	for _, rep := range c.groups.set(c.groups.at(best)).replicas {
-		m.was.Disks = append(m.was.Disks, rep.Disk)
-	}
-	m.phase = migrationPlacing
+	m.batch, m.phase = c.newBatch(best), migrationPlacing
 	c.act(Replace{ExtentGroup: best})
 }
 
@@ -113,9 +109,10 @@ func (c *Core) Replaced(group ExtentGroup, err error) {
 		c.migrationFailed(err.Error())
 		return
 	}
-	from, to, ok := change(m.was, group)
-	if !ok {
-		c.migrationFailed(fmt.Sprintf("the new placement of extent group %d does not replace or add exactly one disk", m.was.Index))
+	m.batch.next = group.Disks
+	from, to, ok := m.batch.change()
+	if first := m.batch.groups[0]; !ok || group.Index != first {
+		c.migrationFailed(fmt.Sprintf("the new placement of extent group %d does not replace or add exactly one disk", first))
 		return
 	}
 	// The extent group no longer needs to migrate, or the plan has changed.
@@ -131,32 +128,13 @@ func (c *Core) Replaced(group ExtentGroup, err error) {
 		host.guest = &Replica{Disk: host.Disk, host: host, life: 1}
 		c.replicas = append(c.replicas, host.guest)
 	}
-	m.group, m.to, m.phase = group, host.guest, migrationSealing
+	m.to, m.phase = host.guest, migrationSealing
 	if !from.IsZero() {
 		m.from = c.replicaOn(from)
 	}
 }
 
-// change returns the disk that a new placement removes and the one that it adds. Either may be
-// zero. ok is false if the placements differ in more than that.
-func change(was, next ExtentGroup) (from, to block.DiskID, ok bool) {
-	removed, added := difference(was.Disks, next.Disks), difference(next.Disks, was.Disks)
-	if len(removed) > 0 {
-		from = removed[0]
-	}
-	if len(added) > 0 {
-		to = added[0]
-	}
-	return from, to, next.Index == was.Index && len(removed) <= 1 && len(added) <= 1 &&
-		len(next.Disks) == len(was.Disks)-len(removed)+len(added)
-}
-
-// difference returns the disks that are in a but not in b.
-func difference(a, b []block.DiskID) []block.DiskID {
-	return slices.DeleteFunc(slices.Clone(a), func(d block.DiskID) bool { return slices.Contains(b, d) })
-}
-
-// allocateTarget allocates the extent group on the target disk as soon as that disk is ready.
+// allocateTarget allocates the batch on the target disk as soon as that disk is ready.
 func (c *Core) allocateTarget() {
 	to := c.migration.to
 	switch why := to.host.unfitToHost(); {
@@ -164,12 +142,12 @@ func (c *Core) allocateTarget() {
 		c.endMigration()
 	case why != "":
 		c.migrationFailed(why)
-	case to.mayArrive():
+	case c.migration.batch.gather(c) && to.mayArrive():
 		to.arrive()
 		to.allocate = call{running: true, life: to.life}
 		to.busy++
 		c.migration.phase = migrationAllocating
-		c.act(ArriveGroup{Replica: to, ExtentGroup: c.migration.group.Index})
+		c.act(ArriveGroups{Replica: to, ExtentGroups: c.migration.batch.groups})
 	}
 }
 
@@ -197,7 +175,7 @@ func (rep *Replica) arrive() {
 	rep.seal.Incarnation, host.migration.hosted = host.seal.Incarnation, true
 }
 
-// Arrived takes the result of ArriveGroup. From now on the guest receives new writes and resyncs the
+// Arrived takes the result of ArriveGroups. From now on the guest receives new writes and resyncs the
 // older data.
 func (c *Core) Arrived(rep *Replica, err error) {
 	m := &c.migration
@@ -212,31 +190,34 @@ func (c *Core) Arrived(rep *Replica, err error) {
 		}
 		return
 	}
-	replicas := slices.Clone(c.groups.set(c.groups.at(m.was.Index)).replicas)
-	c.groups.put(m.was.Index, c.groups.setOf(append(replicas, rep)))
+	withGuest := c.groups.setOf(append(slices.Clone(c.groups.committed(m.batch.groups[0]).replicas), rep))
+	for _, group := range m.batch.groups {
+		c.groups.put(group, withGuest)
+	}
 	rep.resync = new(resync)
 	c.mirror(rep)
 }
 
-// allRegions returns every region of the migrating extent group. The target has none of its data,
+// allRegions returns every region of the migrating extent groups. The target has none of their data,
 // whatever its dirty bits say.
 func (c *Core) allRegions() (dirtyBits []block.DirtyExtent) {
-	first := c.migration.group.Index.First()
-	for x := first; x < first+block.ExtentsPerGroup && int64(x)*c.geometry.ExtentSize < c.info.Size; x++ {
-		dirtyBits = append(dirtyBits, block.DirtyExtent{Extent: x, Regions: ^uint64(0)})
+	for _, group := range c.migration.batch.groups {
+		for x := group.First(); x.GroupOf() == group && int64(x)*c.geometry.ExtentSize < c.info.Size; x++ {
+			dirtyBits = append(dirtyBits, block.DirtyExtent{Extent: x, Regions: ^uint64(0)})
+		}
 	}
 	return dirtyBits
 }
 
 // copiesLater reports whether a replica is a guest that has not begun to copy any part of a range.
-// It needs no write there: the repair will queue behind the write, and copy its data. During the
-// survey it is not yet known which regions get a repair.
+// It needs no write there: the repair will queue behind the write, and copy its data. Until an
+// extent group's survey has ended, it is not known which of its regions get a repair.
 func (c *Core) copiesLater(rep *Replica, off, end int64) bool {
-	if rep.host == nil || rep.state != replicaResyncing || rep.resync.phase != resyncComparing || rep.resync.surveying() {
+	if rep.host == nil || rep.state != replicaResyncing || rep.resync.phase != resyncComparing {
 		return false
 	}
 	x := c.geometry.Extent(off)
-	return x == c.geometry.Extent(end-1) && slices.ContainsFunc(rep.resync.dirtyBits, func(left block.DirtyExtent) bool {
+	return x == c.geometry.Extent(end-1) && rep.resync.surveyed(x.GroupOf()) && slices.ContainsFunc(rep.resync.dirtyBits, func(left block.DirtyExtent) bool {
 		return left.Extent == x && c.geometry.Regions(x, off, end-off)&^left.Regions == 0
 	})
 }
@@ -253,14 +234,15 @@ func (c *Core) mayDiffer(guest *Replica, set *replicaSet, off, end int64) bool {
 
 // migrationCommand builds the command that commits the migration.
 func (c *Core) migrationCommand() MoveExtentGroup {
-	cmd, host := MoveExtentGroup{ExtentGroup: c.migration.group, Stamp: c.migration.to.host.stamp.stored}, c.migration.to.host
+	b, host := &c.migration.batch, c.migration.to.host
+	cmd := MoveExtentGroup{ExtentGroups: b.groups, Disks: b.next, Stamp: host.stamp.stored}
 	if !host.recorded {
 		cmd.Replicas = []ReplicaRecord{{Disk: host.Disk, In: true, Incarnation: host.seal.Incarnation, Admitted: c.generation}}
 	}
 	return cmd
 }
 
-// migrated applies a committed MoveExtentGroup: the host adopts the guest's extent group.
+// migrated applies a committed MoveExtentGroup: the host adopts the guest's extent groups.
 func (c *Core) migrated(cmd MoveExtentGroup) {
 	m := &c.migration
 	to, from := m.to, m.from
@@ -268,9 +250,11 @@ func (c *Core) migrated(cmd MoveExtentGroup) {
 	for _, rec := range cmd.Replicas {
 		c.addReplica(host, rec)
 	}
-	c.commitGroup(cmd.ExtentGroup)
-	delete(c.damage.unreadable, cmd.ExtentGroup.Index)
-	host.migration.unsettled = append(host.migration.unsettled, cmd.ExtentGroup.Index)
+	m.batch.place(c, cmd.Disks)
+	for _, group := range cmd.ExtentGroups {
+		delete(c.damage.unreadable, group)
+	}
+	host.migration.unsettled = append(host.migration.unsettled, cmd.ExtentGroups...)
 	if to.state == replicaResyncing {
 		to.migration.adopted, to.migration.hostLife = to.life, host.life
 	} else {
@@ -280,25 +264,32 @@ func (c *Core) migrated(cmd MoveExtentGroup) {
 		c.reseal(host)
 	}
 	if from != nil {
-		c.vacate(from, cmd.ExtentGroup.Index)
+		c.vacate(from, cmd.ExtentGroups...)
 	}
 	c.endMigration()
 	c.strikeOff()
 }
 
-// migrationFailed abandons a migration and keeps the extent group's old placement.
+// migrationFailed abandons a migration and keeps the extent groups' old placement.
 func (c *Core) migrationFailed(why string) {
 	m := &c.migration
 	if m.phase == migrationCopying {
-		c.commitGroup(m.was)
+		m.batch.place(c, m.batch.was)
 		m.abandonedAt = c.clock.tick
 		if host := m.to.host; host.state >= replicaSealed {
-			host.migration.unsettled, host.migration.since = append(host.migration.unsettled, m.was.Index), c.epochs.current
+			host.migration.unsettled, host.migration.since = append(host.migration.unsettled, m.batch.groups...), c.epochs.current
 		}
+	}
+	// Any group of a batch may be the cause, so each is tried alone before a failure counts.
+	batched := m.phase == migrationCopying && len(m.batch.groups) > 1
+	if batched {
+		m.alone = len(m.batch.groups)
 	}
 	if !m.cancelled {
 		m.lastFailure, m.notBefore = why, c.clock.tick+resyncBackoff<<min(m.attempts, maxBackoffDoublings)
-		m.attempts++
+		if !batched {
+			m.attempts++
+		}
 	}
 	c.endMigration()
 }

@@ -27,6 +27,7 @@ type handled struct {
 	remote     byte
 	hungUp     bool
 	askedGroup block.GroupIndex
+	sparse     []block.GroupIndex // they have one region with data, and the others are full
 }
 
 // stub stands for a replica. The core only asks where it is.
@@ -104,7 +105,7 @@ func (m *handled) answer(a Action) {
 		c.Grown(a.Replica, m.err(a.Replica))
 	case ClearDirtyBits:
 		c.Cleared(a.Replica, m.err(a.Replica))
-	case ArriveGroup:
+	case ArriveGroups:
 		m.say("arrive %d", a.Replica.Disk.UUID[0])
 		c.Arrived(a.Replica, m.err(a.Replica))
 	case SettleGroups:
@@ -134,7 +135,7 @@ func (m *handled) answer(a Action) {
 		c.Checked(a, r)
 	case Survey:
 		for _, rep := range a.Of {
-			c.Surveyed(a, rep, allData())
+			c.Surveyed(a, rep, m.data(block.GroupIndex(a.Offset>>c.groups.shift)))
 		}
 	case AskTurn:
 		c.TurnCame(a, false)
@@ -158,6 +159,13 @@ func (m *handled) answer(a Action) {
 		m.version++
 		c.Proposed(m.version, nil)
 	}
+}
+
+func (m *handled) data(group block.GroupIndex) Regions {
+	if slices.Contains(m.sparse, group) {
+		return Regions{1}
+	}
+	return allData()
 }
 
 func allData() (all Regions) {

@@ -82,15 +82,16 @@ func (c *Core) pause(rep *Replica) {
 }
 
 // keepProgress takes a seal before the replica's state has it, and returns the extent groups to settle.
-// Progress lasts as long as the disk's open instance, and a paused guest keeps its group.
+// Progress lasts as long as the disk's open instance, and a paused guest keeps its groups.
 func (c *Core) keepProgress(rep *Replica, s block.Sealed) (unsettled []block.GroupIndex) {
 	continuous := s.Incarnation == rep.seal.Incarnation
 	if !continuous {
 		rep.catchUp.forget()
 	}
 	if guest := rep.guest; guest != nil && guest.catchUp.paused {
-		if i := slices.Index(s.Unsettled, c.migration.group.Index); i >= 0 && continuous {
-			return slices.Delete(slices.Clone(s.Unsettled), i, i+1)
+		b := &c.migration.batch
+		if others := slices.DeleteFunc(slices.Clone(s.Unsettled), b.has); len(others) == len(s.Unsettled)-len(b.groups) && continuous {
+			return others
 		}
 		guest.catchUp.forget()
 	}

@@ -29,8 +29,8 @@ func (c *Core) adoptPlan(mp Map) {
 	case migrationVerifying, migrationDropping:
 		m.cancelled = !next.orders(m.from.Disk, block.DiskID{}, c.drops.groups...)
 	default:
-		from, to, _ := change(m.was, m.group)
-		m.cancelled = !next.orders(from, to, m.group.Index)
+		from, to, _ := m.batch.change()
+		m.cancelled = !next.orders(from, to, m.batch.groups...)
 	}
 }
 

@@ -48,7 +48,7 @@ type Replica struct {
 	catchUp        catchUp
 	// restored lists, in order, the extent groups in which it has lacked extents since it was last in sync.
 	restored []block.GroupIndex
-	// The target of a migration is a guest: a separate Replica that resyncs the one extent group. It
+	// The target of a migration is a guest: a separate Replica that resyncs the migrating groups. It
 	// uses the Handle of its host, the Replica that keeps serving the disk's other groups.
 	guest, host *Replica
 	// commitPending means that the replica has caught up and the command that marks it in may be

@@ -101,8 +101,10 @@ func (c *Core) nextData(s *survey, off int64) (start, stop int64) {
 	return start, stop
 }
 
-// surveying reports whether a resync's list may still have regions that it will skip as holes.
-func (j *resync) surveying() bool { return j.survey != nil && !j.survey.applied }
+// surveyed reports whether a resync has reached an extent group, and removed its holes from the list.
+func (j *resync) surveyed(group block.GroupIndex) bool {
+	return j.survey != nil && j.survey.group == group && j.survey.applied
+}
 
 // skipHoles removes the regions without data from the next extent of a resync or migration, and from
 // the rest of its extent group. It returns false while it waits for the survey. Only a group with a
@@ -114,6 +116,10 @@ func (c *Core) skipHoles(rep *Replica) bool {
 	if j.survey == nil || j.survey.group != group {
 		if left[0].Regions != ^uint64(0) && rep.host == nil {
 			return true
+		}
+		// A note needs the results of all steps of the previous group.
+		if rep.host != nil && j.survey != nil && j.survey.relation != nil && (j.running > 0 || c.leavingNote(j.survey)) {
+			return false
 		}
 		j.survey = c.surveyFor(rep, group)
 	}

@@ -23,3 +23,14 @@ func TestGuestGetsWritesUntilHolesAreSkipped(t *testing.T) {
 		t.Error("afterwards, exactly the regions with data must be copied later")
 	}
 }
+
+// The survey of a later extent group of the batch could miss a write that is in flight.
+func TestGuestGetsWritesToGroupsThatAreNotSurveyed(t *testing.T) {
+	c := &Core{geometry: block.Geometry{ExtentSize: 64 << 20}}
+	guest := &Replica{host: new(Replica), state: replicaResyncing, resync: &resync{
+		phase: resyncComparing, survey: &survey{applied: true}, dirtyBits: []block.DirtyExtent{{Extent: block.ExtentsPerGroup, Regions: ^uint64(0)}},
+	}}
+	if off := c.geometry.GroupSize(); c.copiesLater(guest, off, off+4096) {
+		t.Error("the write bypasses the guest")
+	}
+}

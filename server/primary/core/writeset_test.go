@@ -215,6 +215,7 @@ func TestWriteSetReplacesDirtyBits(t *testing.T) {
 		"it also lacked extents":   {func(c *Core, rep *Replica) { suspect(c, rep); rep.restored = []block.GroupIndex{0} }, 1, block.ExtentsPerGroup, 1, 0},
 		"it is a move's target": {func(c *Core, rep *Replica) {
 			rep.host, rep.resync.survey = c.replicas[3], &survey{data: allData()}
+			c.migration.batch.groups = []block.GroupIndex{0}
 		}, 0, block.ExtentsPerGroup, 0, 0},
 		"it is lost meanwhile": {func(c *Core, rep *Replica) { c.info.Snapshot, rep.state = true, replicaUnreachable }, 3, 0, 0, 0},
 	} {

@@ -42,6 +42,7 @@ func Map(m *metapb.VolumeMap) (core.Map, error) {
 	if out.Move, err = moveFrom(m.Move); err != nil {
 		return core.Map{}, err
 	}
+	out.Move.Batches = m.MovesBatches
 	if out.ExtentGroups, err = ExtentGroups(m.ExtentGroups); err != nil {
 		return core.Map{}, err
 	}
@@ -149,7 +150,10 @@ func ProposeRequest(f core.Fence, c core.Command) *metapb.ProposeRequest {
 	case core.MarkIn:
 		req.Command = &metapb.ProposeRequest_MarkIn{MarkIn: &metapb.MarkIn{Replica: replicaTo(c.Replica)}}
 	case core.MoveExtentGroup:
-		move := &metapb.MoveExtentGroup{ExtentGroup: groupTo(c.ExtentGroup), Replicas: view.All(replicaTo, c.Replicas), Stamp: uint64(c.Stamp)}
+		move := &metapb.MoveExtentGroup{
+			ExtentGroup: groupTo(core.ExtentGroup{Index: c.ExtentGroups[0], Disks: c.Disks}), FurtherGroups: groupIndexesTo(c.ExtentGroups[1:]),
+			Replicas: view.All(replicaTo, c.Replicas), Stamp: uint64(c.Stamp),
+		}
 		req.Command = &metapb.ProposeRequest_MoveExtentGroup{MoveExtentGroup: move}
 	case core.DropReplica:
 		req.Command = &metapb.ProposeRequest_DropReplica{DropReplica: &metapb.DropReplica{DiskId: c.Disk.String(), ExtentGroups: groupIndexesTo(c.ExtentGroups)}}

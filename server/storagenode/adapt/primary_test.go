@@ -21,12 +21,12 @@ func TestMoves(t *testing.T) {
 	if err != nil || len(m.Replicas) != 1 || m.Replicas[0] != want {
 		t.Fatalf("%+v, %v", m.Replicas, err)
 	}
-	move := core.MoveExtentGroup{ExtentGroup: core.ExtentGroup{Index: 3, Disks: []block.DiskID{disk}}, Replicas: m.Replicas}
+	move := core.MoveExtentGroup{ExtentGroups: []block.GroupIndex{3, 5}, Disks: []block.DiskID{disk}, Replicas: m.Replicas}
 	c := ProposeRequest(core.Fence{}, move).GetMoveExtentGroup()
 	if got := c.Replicas[0]; got.AdmittedGeneration != 7 || got.MovedGeneration != 0 || got.Leaving || got.Leftover {
 		t.Errorf("the command has %v", got)
 	}
-	if c.ExtentGroup.Index != 3 || len(c.ExtentGroup.Disks) != 1 || c.ExtentGroup.Disks[0] != disk.String() {
+	if c.ExtentGroup.Index != 3 || len(c.FurtherGroups) != 1 || c.FurtherGroups[0] != 5 || len(c.ExtentGroup.Disks) != 1 || c.ExtentGroup.Disks[0] != disk.String() {
 		t.Errorf("the command moves %v", c.ExtentGroup)
 	}
 }

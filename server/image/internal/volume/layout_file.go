@@ -86,7 +86,7 @@ func onlyAdds(l, next *block.Layout) bool {
 	sameState := func(a, b block.LayoutReplica) bool {
 		return a.Disk == b.Disk && a.In == b.In && a.Resyncing == b.Resyncing
 	}
-	if l.Target != next.Target || l.TargetGroup != next.TargetGroup || !slices.EqualFunc(l.Replicas, next.Replicas, sameState) {
+	if l.Target != next.Target || !slices.EqualFunc(l.Replicas, next.Replicas, sameState) {
 		return false
 	}
 	left := l.ExtentGroups
