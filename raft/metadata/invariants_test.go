@@ -161,7 +161,7 @@ func TestCheckTransitionSeesWrongMoves(t *testing.T) {
 	s.must(move) // checked, and right
 	good, _ := s.View().volumes.Get(volumeID("v1"))
 	for name, change := range map[string]func(v *volume){
-		"two at once":               func(v *volume) { v.extentGroups = v.extentGroups.Set(1, replicas{3, 2}) },
+		"two placements at once":    func(v *volume) { v.extentGroups = v.extentGroups.Set(1, replicas{1, 3}) },
 		"two disks at once":         func(v *volume) { v.extentGroups = v.extentGroups.Set(0, replicas{3, 1}) },
 		"nothing left over":         func(v *volume) { v.records[0].MovedGeneration = 0 },
 		"to one that is out":        func(v *volume) { v.records[2].State = metapb.Replica_OUT },
