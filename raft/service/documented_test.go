@@ -29,7 +29,7 @@ const (
 	firstHandoverWait = 2 * time.Second
 	grantsAtOnce      = 8
 	abandonedAfter    = time.Hour
-	stallAttempts     = 3
+	stallAttempts     = 4
 	freshPlanVolumes  = 200
 	scrubStuckAfter   = 15 * time.Minute
 	restAfterCancel   = time.Hour

@@ -33,7 +33,7 @@ type diskReport struct {
 
 const (
 	planEvery     = time.Second
-	stallAttempts = 3 // after which the planner looks for another target
+	stallAttempts = 4 // after which the planner looks for another target
 )
 
 // elect starts a term. A PlanMoves of the previous leader may still be applied.

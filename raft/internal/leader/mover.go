@@ -20,8 +20,9 @@ const (
 	// WaitingFor is how long a write counts as waiting; its primary reports twice a second.
 	WaitingFor = 2 * time.Second
 	// stallAttempts is how often a primary starts to copy to one target, without finishing an extent
-	// group, until the planner looks for another. Time says nothing, because of the rate limit.
-	stallAttempts = 3
+	// group, until the planner looks for another. Time says nothing, because of the rate limit. One
+	// unreadable group can use two attempts, in a batch and alone, and the next group must still get its turn.
+	stallAttempts = 4
 	// StalledFor is how long the planner then avoids that target for the volume.
 	StalledFor = time.Minute
 
