@@ -340,7 +340,7 @@ func (v *View) mapWith(id block.VolumeID, listed []*metapb.ExtentGroup) *metapb.
 	for made := range v.pendingClones(vol) {
 		m.PendingClones = append(m.PendingClones, &metapb.PendingClone{
 			Volume: made.Volume, Generation: made.grant.GetGeneration(), MayMarkOut: made.reverting(), Baselines: v.baselinesFor(vol, made),
-			MayOmitFailed: v.Level() >= omissionLevel,
+			MayOmitFailed: v.StoredLevel() >= omissionLevel,
 		})
 	}
 	return m
