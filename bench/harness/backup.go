@@ -13,6 +13,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/bench/internal/peer"
@@ -27,6 +28,19 @@ type backupBench struct {
 	digest     []byte // of the image
 	scratch    string // holds the repository and the restored image of one round
 }
+
+// repository is where a program stores its backups.
+type repository struct {
+	gabion []string // the flags
+	restic []string // the environment
+}
+
+func inDirectory(dir string) repository {
+	return repository{[]string{"--target", dir}, []string{"RESTIC_REPOSITORY=" + dir}}
+}
+
+// backupProgram makes a full backup of the image, and restores it to a file.
+type backupProgram func(ctx context.Context, to repository, restored string) (backupTimes, error)
 
 type backupTimes struct{ backup, restore float64 } // in seconds
 
@@ -45,6 +59,9 @@ func runBackup(ctx context.Context, c config, s *storage, out io.Writer) (err er
 		return err
 	}
 	fmt.Fprintln(out, peer.FirstLine("restic", "version"))
+	if c.bucketDelay > 0 {
+		return b.compareInBucket(ctx, c, out)
+	}
 	var backups, restores []float64
 	for i := range c.rounds {
 		ours, first := b.round(ctx, b.gabion)
@@ -94,13 +111,13 @@ func writeImage(w io.Writer, mebibytes int64) error {
 }
 
 // round runs one program's backup and restore, and checks the restored image.
-func (b *backupBench) round(ctx context.Context, program func(ctx context.Context, repository, restored string) (backupTimes, error)) (t backupTimes, err error) {
-	repository, restored := filepath.Join(b.scratch, "repository"), filepath.Join(b.scratch, "image")
-	if err := os.MkdirAll(repository, 0o700); err != nil {
+func (b *backupBench) round(ctx context.Context, program backupProgram) (t backupTimes, err error) {
+	dir, restored := filepath.Join(b.scratch, "repository"), filepath.Join(b.scratch, "image")
+	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return t, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(b.scratch)) }()
-	if t, err = program(ctx, repository, restored); err != nil {
+	if t, err = program(ctx, inDirectory(dir), restored); err != nil {
 		return t, err
 	}
 	f, err := os.Open(restored)
@@ -115,8 +132,8 @@ func (b *backupBench) round(ctx context.Context, program func(ctx context.Contex
 	return t, err
 }
 
-func (b *backupBench) gabion(ctx context.Context, repository, restored string) (t backupTimes, err error) {
-	target := []string{"--target", repository, "--key-file", b.key, "-o", "json"}
+func (b *backupBench) gabion(ctx context.Context, to repository, restored string) (t backupTimes, err error) {
+	target := append([]string{"--key-file", b.key, "-o", "json"}, to.gabion...)
 	began := time.Now()
 	answer, err := b.server.CLI(ctx, append([]string{"backup", "create", "image", "--init", "--full"}, target...)...)
 	if err != nil {
@@ -135,10 +152,10 @@ func (b *backupBench) gabion(ctx context.Context, repository, restored string) (
 	return t, err
 }
 
-func (b *backupBench) restic(ctx context.Context, repository, restored string) (t backupTimes, err error) {
+func (b *backupBench) restic(ctx context.Context, to repository, restored string) (t backupTimes, err error) {
 	restic := func(args ...string) (seconds float64, err error) {
 		began := time.Now()
-		err = b.runRestic(ctx, repository, args...)
+		err = b.runRestic(ctx, to, args...)
 		return time.Since(began).Seconds(), err
 	}
 	if _, err = restic("init"); err == nil {
@@ -150,8 +167,8 @@ func (b *backupBench) restic(ctx context.Context, repository, restored string) (
 	return t, err
 }
 
-func (b *backupBench) runRestic(ctx context.Context, repository string, args ...string) error {
-	// In the image's directory, restic stores the image under its base name.
-	common := []string{"--chdir", filepath.Dir(b.image), "restic", "--repo", repository, "--password-file", b.key, "--no-cache", "--quiet"}
-	return peer.Run(ctx, "env", append(common, args...)...)
+func (b *backupBench) runRestic(ctx context.Context, to repository, args ...string) error {
+	// In the image's directory, restic stores the image under its base name. It has as many connections as Gabion's widest window.
+	common := []string{"restic", "--password-file", b.key, "--no-cache", "--quiet", "--option", "s3.connections=64"}
+	return peer.Run(ctx, "env", slices.Concat([]string{"--chdir", filepath.Dir(b.image)}, to.restic, common, args)...)
 }

@@ -24,12 +24,12 @@ const (
 func (b *backupBench) scattered(ctx context.Context, out io.Writer) (err error) {
 	ours, theirs := filepath.Join(b.scratch, "gabion"), filepath.Join(b.scratch, "restic")
 	defer func() { err = errors.Join(err, os.RemoveAll(b.scratch)) }()
-	if err := errors.Join(os.MkdirAll(ours, 0o700), b.runRestic(ctx, theirs, "init")); err != nil {
+	if err := errors.Join(os.MkdirAll(ours, 0o700), b.runRestic(ctx, inDirectory(theirs), "init")); err != nil {
 		return err
 	}
 	backUp := func() (stored [2]int64, err error) {
 		_, failed := b.server.CLI(ctx, "backup", "create", "image", "--init", "--target", ours, "--key-file", b.key)
-		err = errors.Join(failed, b.runRestic(ctx, theirs, "backup", filepath.Base(b.image)))
+		err = errors.Join(failed, b.runRestic(ctx, inDirectory(theirs), "backup", filepath.Base(b.image)))
 		return stored, errors.Join(err, addSizes(ours, &stored[0]), addSizes(theirs, &stored[1]))
 	}
 	before, err := backUp()

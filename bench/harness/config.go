@@ -44,6 +44,7 @@ type config struct {
 
 	rebuild, drain, scrub, group bool
 	backup, trim, preallocate    bool
+	bucketDelay                  time.Duration
 	limits, neighbour, database  bool
 	durability                   string
 	plots                        string
@@ -90,6 +91,7 @@ func parseFlags(args []string, diagnostics io.Writer) (config, error) {
 	f.BoolVar(&c.group, "group", false, "measure instead the pause of a group snapshot against that of a single snapshot")
 	f.BoolVar(&c.scrub, "scrub", false, "measure instead a scrub of scattered blocks against one of adjacent blocks, and a due scrub beside a client against an idle one")
 	f.BoolVar(&c.backup, "backup", false, "measure instead a full backup and its restore against restic's")
+	f.DurationVar(&c.bucketDelay, "bucket-delay", 0, "with -backup: use a bucket of MinIO, and delay each request by this `time`")
 	f.BoolVar(&c.database, "database", false, "measure instead PostgreSQL between backups against PostgreSQL without backups")
 	f.BoolVar(&c.trim, "trim", false, "measure instead reads beside the trim of a fragmented range against reads alone")
 	f.BoolVar(&c.preallocate, "preallocate", false, "measure instead first writes to a preallocated volume against overwrites of a filled one")

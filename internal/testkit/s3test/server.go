@@ -17,7 +17,8 @@ import (
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
-	"github.com/gabion-storage/gabion/internal/testkit/loopback"
+	"github.com/gabion-storage/gabion/internal/daemon"
+	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 // Variable is the environment variable that names the MinIO binary.
@@ -32,32 +33,43 @@ type Server struct {
 	AccessKey, SecretKey string
 	CredentialsFile      string        // holds the two keys
 	Client               *minio.Client // for looking at objects, and damaging them
+	Stop                 func()
 }
 
 // Start starts a server that stops with the test. It skips the test if Variable is not set.
 func Start(t testing.TB) *Server {
 	t.Helper()
-	binary := os.Getenv(Variable)
-	if binary == "" {
+	if os.Getenv(Variable) == "" {
 		t.Skipf("%s does not name a MinIO binary; `make s3` runs this test", Variable)
 	}
-	s := &Server{Bucket: "backups", AccessKey: "gabion", SecretKey: rand.Text(), CredentialsFile: filepath.Join(t.TempDir(), "credentials")}
-	text := fmt.Sprintf("[default]\naws_access_key_id = %s\naws_secret_access_key = %s\n", s.AccessKey, s.SecretKey)
-	if err := os.WriteFile(s.CredentialsFile, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	var err error
-	for range 3 { // another process may take the port first
-		if err = s.start(t, binary); err == nil {
-			return s
-		}
-	}
-	t.Fatalf("starting %s: %v", binary, err)
-	return nil
+	s, err := Launch(t.TempDir())
+	testkit.Check(t, err)
+	t.Cleanup(s.Stop)
+	return s
 }
 
-func (s *Server) start(t testing.TB, binary string) error {
-	address, dir := loopback.Address(t), t.TempDir()
+// Launch starts the server that Variable names, with its files in a directory. The caller stops the server.
+func Launch(dir string) (*Server, error) {
+	s := &Server{Bucket: "backups", AccessKey: "gabion", SecretKey: rand.Text(), CredentialsFile: filepath.Join(dir, "credentials")}
+	text := fmt.Sprintf("[default]\naws_access_key_id = %s\naws_secret_access_key = %s\n", s.AccessKey, s.SecretKey)
+	err := os.WriteFile(s.CredentialsFile, []byte(text), 0o600)
+	if err != nil {
+		return nil, err
+	}
+	for range 3 { // another process may take the port first
+		if err = s.start(os.Getenv(Variable), dir); err == nil {
+			return s, nil
+		}
+	}
+	return nil, fmt.Errorf("starting the S3 server that %s names: %w", Variable, err)
+}
+
+func (s *Server) start(binary, dir string) error {
+	ports, err := daemon.FreePorts(1)
+	if err != nil {
+		return err
+	}
+	address := fmt.Sprint("127.0.0.1:", ports[0])
 	log, err := os.Create(filepath.Join(dir, "log"))
 	if err != nil {
 		return err
@@ -79,11 +91,12 @@ func (s *Server) start(t testing.TB, binary string) error {
 		defer exited()
 		_ = cmd.Wait() // it is killed, or its log says why it ended
 	}()
-	t.Cleanup(func() {
+	s.Stop = func() {
 		_ = cmd.Process.Kill() // fails only if it has exited
 		<-running.Done()
-	})
+	}
 	if err := s.makeBucket(running, address); err != nil {
+		s.Stop()
 		output, readErr := os.ReadFile(log.Name())
 		return errors.Join(fmt.Errorf("%w\n%s", err, output), readErr)
 	}
