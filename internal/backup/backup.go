@@ -30,6 +30,7 @@ type Snapshot struct {
 	Schedule       string    `json:"schedule,omitempty"`     // empty for a manual backup
 	ClaimNamespace string    `json:"claim_namespace,omitempty"`
 	ClaimName      string    `json:"claim_name,omitempty"`
+	Policy         Settings  `json:"policy,omitempty"` // of the volume
 	// Flushed means that the volume's consumers wrote out their caches before the snapshot.
 	Flushed bool `json:"flushed,omitempty"`
 	// These three describe the group snapshot that the snapshot is a member of.
@@ -78,6 +79,8 @@ type Backup struct {
 	Suspect bool   `json:"suspect,omitempty"`
 	Problem string `json:"problem,omitempty"` // why it is Unreadable
 	Missing Ranges `json:"missing,omitempty"` // what an Incomplete backup lacks
+	// DeletedAt is when the volume was deleted, if a cluster has recorded that beside this backup. Get omits it.
+	DeletedAt time.Time `json:"volume_deleted_at,omitzero"`
 }
 
 // Good reports whether a backup can be restored, as far as its records tell.

@@ -8,25 +8,19 @@ import (
 	"time"
 )
 
-// builder turns the base's index into the snapshot's, one shard at a time. Two processes may build
-// the same backup at once.
+// builder turns the base's index into the snapshot's. It works on several shards at once, but completes
+// its work in order, so its checkpoint is valid between any two tasks. Two processes may build the same
+// backup at once.
 type builder struct {
 	creation
 	checkpoint
 	backup   known
 	work     *pipeline
-	buffers  chan []byte // unused chunk buffers
-	savedAt  int64       // the value of read in the last checkpoint
+	indexes  *pipeline // uploads the indexes that the checkpoint's root already names
+	savedAt  int64     // the value of read in the last checkpoint
 	savedOn  time.Time
-	uploads  sync.Map // from digest to *sharedUpload, in the open shard
 	progress Progress
 	damaged  damageSet // the objects that the finished index must not use
-
-	// These serve a backup that may patch its base.
-	patching bool
-	touched  []Range      // the changes that may lie ahead
-	plan     *segmentPlan // of the segment whose steps are being collected, or nil
-	planEnd  int64        // the chunk after its last step
 }
 
 // sharedUpload stores the equal chunks of a shard, which have one name.
@@ -35,10 +29,14 @@ type sharedUpload struct {
 	err error
 }
 
+var chunkBuffers = sync.Pool{New: func() any { return new([chunkSize]byte) }}
+
 // build uploads the remaining chunks and the index, and returns the reference to its root.
 func (b *builder) build(ctx context.Context) (ref, error) {
-	b.buffers = make(chan []byte, b.r.workers)
-	b.work, b.savedOn = newPipeline(ctx, b.r.workers), time.Now()
+	b.work, b.indexes, b.savedOn = b.r.newPipeline(ctx), b.r.newPipeline(context.WithoutCancel(ctx)), time.Now()
+	defer b.indexes.stop()
+	// The last checkpoint of a canceled backup needs the indexes that are in flight.
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(cleanupTimeout, b.indexes.cancel) })()
 	err := b.applyChanges(ctx, b.backup.BaseSnapshotID, b.snapshot.Size)
 	if err == nil {
 		err = b.repair(ctx)
@@ -46,11 +44,16 @@ func (b *builder) build(ctx context.Context) (ref, error) {
 	b.work.stop()
 	var root ref
 	if err == nil {
-		root, err = b.writeIndex(ctx, rootPlace, b.root.encode())
+		content := b.root.encode()
+		root = ref{b.backup.id.owner, b.r.codec.digest(content)}
+		var size int64
+		size, err = b.r.write(ctx, b.backup.id.group.key(rootPlace, root), content)
+		b.uploaded += size
 	}
 	if err != nil && b.read > b.savedAt {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 		defer cancel()
+		context.AfterFunc(ctx, b.indexes.cancel)
 		_ = b.save(ctx) // otherwise the next attempt resumes from the previous checkpoint
 	}
 	return root, err
@@ -68,58 +71,32 @@ func (b *builder) applyChanges(ctx context.Context, since string, end int64) err
 			since = ""
 		}
 	}
-	p := planner{size: end, relative: since != "", next: b.next, do: func(s step) error { return b.apply(ctx, s) }}
-	if b.patching = p.relative && b.backup.mayPatch(); b.patching {
-		p.touch = b.touch
-	}
-	if from := b.next * chunkSize; from < p.size && since != b.snapshot.SnapshotID {
-		if err := p.run(b.source.Changes(ctx, since, from)); err != nil {
-			return err
+	return b.store(ctx, planner{size: end, relative: since != "", next: b.next}, func(p *planner) error {
+		if from := b.next * chunkSize; from < end && since != b.snapshot.SnapshotID {
+			return p.run(b.source.Changes(ctx, since, from))
 		}
-	}
-	if err := ctx.Err(); err != nil { // a canceled source may have ended its changes early
-		return err
-	}
-	return b.closeShard(ctx)
+		return nil
+	})
 }
 
-func (b *builder) apply(ctx context.Context, s step) error {
-	for s.first < s.end {
-		shard := uint32(s.first / shardChunks)
-		end := min(s.end, (int64(shard)+1)*shardChunks)
-		_, stored := b.root[shard]
-		if !s.zero || stored || b.isOpen(shard) {
-			if err := b.openShard(ctx, shard); err != nil {
-				return err
-			}
-			apply := b.applyInShard
-			if b.patching {
-				apply = b.collect
-			}
-			if err := apply(ctx, step{s.first, end, s.zero}); err != nil {
-				return err
-			}
-		}
-		s.first = end
-	}
-	return nil
-}
-
-func (b *builder) applyInShard(ctx context.Context, s step) error {
-	if s.zero {
+// addChunks starts the work on one step of a shard.
+func (b *builder) addChunks(ctx context.Context, s *shardBuild, st step) error {
+	if st.zero {
 		return b.work.add(nil, func() error {
-			for chunk := s.first; chunk < s.end; chunk++ {
-				b.open.setChunk(uint32(chunk%shardChunks), entry{})
+			for chunk := st.first; chunk < st.end; chunk++ {
+				s.setChunk(uint32(chunk%shardChunks), entry{})
 			}
-			b.next = max(b.next, s.end)
+			b.pass(s, st.end)
 			return nil
 		})
 	}
-	for chunk := s.first; chunk < s.end; chunk++ {
-		c := chunkUpload{chunk: chunk, entry: b.open.chunks[uint32(chunk%shardChunks)]}
-		err := b.work.add(
-			func(ctx context.Context) error { return b.upload(ctx, &c) },
-			func() error { return b.record(ctx, c) })
+	for chunk := st.first; chunk < st.end; chunk++ {
+		c := chunkUpload{chunk: chunk, entry: s.chunks[uint32(chunk%shardChunks)]}
+		err := b.work.add(func(ctx context.Context) error { return b.upload(ctx, s, &c) }, func() error {
+			s.setChunk(uint32(chunk%shardChunks), c.entry)
+			b.pass(s, chunk+1)
+			return b.advance(ctx, c.read, c.uploaded)
+		})
 		if err != nil {
 			return err
 		}
@@ -135,14 +112,9 @@ type chunkUpload struct {
 }
 
 // upload reads a chunk, and stores it unless it is zero or equals the base's. It runs concurrently.
-func (b *builder) upload(ctx context.Context, c *chunkUpload) (err error) {
-	var buffer []byte
-	select {
-	case buffer = <-b.buffers:
-	default:
-		buffer = make([]byte, chunkSize)
-	}
-	defer func() { b.buffers <- buffer }()
+func (b *builder) upload(ctx context.Context, s *shardBuild, c *chunkUpload) (err error) {
+	buffer := chunkBuffers.Get().(*[chunkSize]byte)
+	defer chunkBuffers.Put(buffer)
 
 	offset := c.chunk * chunkSize
 	c.read = min(chunkSize, b.snapshot.Size-offset)
@@ -154,9 +126,9 @@ func (b *builder) upload(ctx context.Context, c *chunkUpload) (err error) {
 		c.entry = entry{}
 		return nil
 	}
-	if hash := b.r.codec.digest(content); hash != c.entry.hash || b.isDamaged(uint32(c.chunk/shardChunks), c.entry.ref) {
+	if hash := b.r.codec.digest(content); hash != c.entry.hash || b.isDamaged(s.number, c.entry.ref) {
 		c.entry = entry{ref{b.backup.id.owner, hash}, uint32(len(content))}
-		c.uploaded, err = b.writeData(ctx, place(c.chunk/shardChunks), c.entry.ref, content)
+		c.uploaded, err = b.writeData(ctx, s, c.entry.ref, content)
 	}
 	return err
 }
@@ -170,10 +142,10 @@ func (b *builder) readAt(ctx context.Context, p []byte, offset int64) error {
 
 // writeData stores an object, or waits for the call that stores an equal one. Some services refuse
 // a second write to a name within a second.
-func (b *builder) writeData(ctx context.Context, p place, at ref, content []byte) (size int64, err error) {
-	found, _ := b.uploads.LoadOrStore(at.hash, new(sharedUpload))
+func (b *builder) writeData(ctx context.Context, s *shardBuild, at ref, content []byte) (size int64, err error) {
+	found, _ := s.uploads.LoadOrStore(at.hash, new(sharedUpload))
 	u := found.(*sharedUpload)
-	u.Do(func() { size, u.err = b.r.write(ctx, b.backup.id.group.key(p, at), content) })
+	u.Do(func() { size, u.err = b.r.write(ctx, b.backup.id.group.key(place(s.number), at), content) })
 	return size, u.err
 }
 
@@ -186,11 +158,10 @@ func trimZeros(data []byte) []byte {
 	return bytes.TrimRight(data, "\x00")
 }
 
-// record enters an uploaded chunk in the index.
-func (b *builder) record(ctx context.Context, c chunkUpload) error {
-	b.open.setChunk(uint32(c.chunk%shardChunks), c.entry)
-	b.next = max(b.next, c.chunk+1) // upkeep may rewrite a chunk that a resumed backup has passed
-	return b.advance(ctx, c.read, c.uploaded)
+// pass updates the checkpoint after a task has changed a shard's index, and has finished the chunks before next.
+func (b *builder) pass(s *shardBuild, next int64) {
+	b.shard, b.open = s.number, s.shardIndex
+	b.next = max(b.next, next) // upkeep may rewrite a chunk that a resumed backup has passed
 }
 
 // advance counts completed work, and saves it if that is due.
@@ -200,7 +171,7 @@ func (b *builder) advance(ctx context.Context, read, uploaded int64) error {
 	b.progress.Data += read
 	b.progress.Stored += uploaded
 	// A large volume has large checkpoints. They stay below 1 % of the data. After a kill, a backup
-	// rereads at most 24 MiB, or 5 KiB for each GiB of a volume with more than 3 TiB of data.
+	// rereads its window, and 16 MiB, or 5 KiB for each GiB of a volume with more than 3 TiB of data.
 	due := b.read-b.savedAt >= max(b.r.checkpointEvery, 100*entrySize*int64(len(b.root)))
 	if due && time.Since(b.savedOn) >= b.r.checkpointPause {
 		if err := b.save(ctx); err != nil {
@@ -212,6 +183,9 @@ func (b *builder) advance(ctx context.Context, read, uploaded int64) error {
 
 // save writes a checkpoint. It is also where a backup notices that it was deleted.
 func (b *builder) save(ctx context.Context) error {
+	if err := b.indexes.drain(); err != nil {
+		return err
+	}
 	if err := b.r.checkAlive(ctx, b.backup.id); err != nil {
 		return err
 	}
@@ -229,55 +203,15 @@ func (b *builder) report(offset int64) error {
 	return b.options.Progress.Report(b.progress)
 }
 
-func (b *builder) isOpen(shard uint32) bool { return b.open.chunks != nil && b.shard == shard }
-
-func (b *builder) openShard(ctx context.Context, shard uint32) (err error) {
-	if b.isOpen(shard) {
-		return nil
-	}
-	if err := b.closeShard(ctx); err != nil {
-		return err
-	}
-	x := shardIndex{chunks: table{}}
-	if e, ok := b.root[shard]; ok {
-		if x, err = b.scan().readShard(ctx, shard, e.ref); isDamage(err) && !b.isDamaged(shard, e.ref) { // or else it was rebuilt
-			if err := b.rebuildShard(ctx, shard); err != nil {
-				return err
-			}
-			return b.openShard(ctx, shard)
-		} else if err != nil {
-			return err
-		}
-	}
-	b.shard, b.open = shard, x
-	return nil
-}
-
-// closeShard completes the open shard's chunks, and stores its index if that changed.
-func (b *builder) closeShard(ctx context.Context) error {
-	if err := b.closeSegment(ctx); err != nil {
-		return err
-	}
-	if err := b.work.drain(); err != nil || b.open.chunks == nil {
-		return err
-	}
-	if content := b.open.encode(); len(content) == 0 {
-		delete(b.root, b.shard)
-	} else if b.r.codec.digest(content) != b.root[b.shard].hash {
-		at, err := b.writeIndex(ctx, place(b.shard), content)
-		if err != nil {
-			return err
-		}
-		b.root[b.shard] = entry{at, uint32(b.open.chunks.bytes())}
-	}
-	b.open = shardIndex{}
-	b.uploads.Clear()
-	return nil
-}
-
-func (b *builder) writeIndex(ctx context.Context, p place, content []byte) (ref, error) {
+// addIndex starts the upload of a shard's index.
+func (b *builder) addIndex(p place, content []byte) (ref, error) {
 	at := ref{b.backup.id.owner, b.r.codec.digest(content)}
-	size, err := b.r.write(ctx, b.backup.id.group.key(p, at), content)
-	b.uploaded += size
-	return at, err
+	var size int64
+	return at, b.indexes.add(func(ctx context.Context) (err error) {
+		size, err = b.r.write(ctx, b.backup.id.group.key(p, at), content)
+		return err
+	}, func() error {
+		b.uploaded += size
+		return nil
+	})
 }

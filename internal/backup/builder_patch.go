@@ -5,61 +5,53 @@ import (
 	"slices"
 )
 
-// This file has the builder's work on a base that it may patch. It collects the changes of a
-// segment, since the upkeep needs all of them to decide.
+// This file has the builder's work on a base that it may patch.
 
-// touch notes a changed range, before the planner's steps for it arrive.
-func (b *builder) touch(r Range) {
-	passed := b.next * chunkSize
-	if b.plan != nil {
-		passed = min(passed, b.plan.first*chunkSize)
-	}
-	for len(b.touched) > 0 && b.touched[0].end() <= passed {
-		b.touched = b.touched[1:]
-	}
-	b.touched = append(b.touched, r)
-}
-
-// collect adds a step of the open shard to the plans of its segments.
-func (b *builder) collect(ctx context.Context, s step) error {
-	for chunk := s.first; chunk < s.end; chunk++ {
-		if first := chunk - chunk%segmentChunks; b.plan == nil || b.plan.first != first {
-			if err := b.closeSegment(ctx); err != nil {
-				return err
+// addSegments starts the work on the steps of a shard. The upkeep needs all changes of a segment to decide.
+func (b *builder) addSegments(ctx context.Context, s *shardBuild) error {
+	var plans []*segmentPlan
+	for _, st := range s.steps {
+		for chunk := st.first; chunk < st.end; chunk++ {
+			if first := chunk - chunk%segmentChunks; len(plans) == 0 || plans[len(plans)-1].first != first {
+				plans = append(plans, &segmentPlan{first: first})
 			}
-			b.plan = &segmentPlan{first: first}
+			p := plans[len(plans)-1]
+			if p.fates[chunk%segmentChunks], p.end = changed, chunk+1; st.zero {
+				p.fates[chunk%segmentChunks] = zeroed
+			}
 		}
-		b.plan.fates[chunk%segmentChunks], b.planEnd = changed, chunk+1
-		if s.zero {
-			b.plan.fates[chunk%segmentChunks] = zeroed
+	}
+	for _, p := range plans {
+		if err := b.addSegment(ctx, s, p); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// closeSegment starts the work on the collected steps. The patches come first, so that the position
-// in a checkpoint never passes a change that is not stored.
-func (b *builder) closeSegment(ctx context.Context) error {
-	p, end := b.plan, b.planEnd
-	if p == nil {
-		return nil
-	}
-	b.plan, p.changes = nil, b.changedBlocks(p.first)
-	b.r.upkeep.decide(p, b.open)
+// addSegment starts the patches first, so that the position in a checkpoint never passes a change that
+// is not stored.
+func (b *builder) addSegment(ctx context.Context, s *shardBuild, p *segmentPlan) error {
+	p.changes = s.changedBlocks(p.first)
+	b.r.upkeep.decide(p, s.shardIndex)
 	for rest := p.patched; len(rest) > 0; {
-		u := patchUpload{patch: patch{blocks: slices.Clone(rest[:min(len(rest), maxPatchBlocks)])}, shard: b.shard, changes: p.changes}
+		u := patchUpload{patch: patch{blocks: slices.Clone(rest[:min(len(rest), maxPatchBlocks)])}, changes: p.changes}
 		rest = rest[len(u.blocks):]
-		u.next = min(end, p.firstPending(rest))
-		err := b.work.add(
-			func(ctx context.Context) error { return b.uploadPatch(ctx, &u) },
-			func() error { return b.recordPatch(ctx, u) })
+		next := min(p.end, p.firstPending(rest))
+		err := b.work.add(func(ctx context.Context) error { return b.uploadPatch(ctx, s, &u) }, func() error {
+			if len(u.blocks) > 0 {
+				s.addPatch(u.patch)
+			}
+			b.pass(s, next)
+			return b.advance(ctx, u.read, u.uploaded)
+		})
 		if err != nil {
 			return err
 		}
 	}
 	for i, f := range p.fates {
 		if chunk := p.first + int64(i); f != kept {
-			if err := b.applyInShard(ctx, step{chunk, chunk + 1, f == zeroed}); err != nil {
+			if err := b.addChunks(ctx, s, step{chunk, chunk + 1, f == zeroed}); err != nil {
 				return err
 			}
 		}
@@ -68,9 +60,9 @@ func (b *builder) closeSegment(ctx context.Context) error {
 }
 
 // changedBlocks returns the touched blocks of the segment that begins with a chunk.
-func (b *builder) changedBlocks(first int64) (blocks []uint32) {
+func (s *shardBuild) changedBlocks(first int64) (blocks []uint32) {
 	next, end := first*chunkBlocks, (first+segmentChunks)*chunkBlocks
-	for _, r := range b.touched {
+	for _, r := range s.touched {
 		for next = max(next, r.Offset/blockSize); next < end && next*blockSize < r.end(); next++ {
 			blocks = append(blocks, uint32(next%shardBlocks))
 		}
@@ -81,15 +73,13 @@ func (b *builder) changedBlocks(first int64) (blocks []uint32) {
 // patchUpload is the work on one patch.
 type patchUpload struct {
 	patch
-	shard          uint32
 	changes        []uint32 // its other blocks only move from older patches
-	next           int64    // the first chunk that has work left after it
 	read, uploaded int64
 }
 
 // uploadPatch reads the blocks of a patch from the snapshot, and stores them. It runs concurrently.
-func (b *builder) uploadPatch(ctx context.Context, u *patchUpload) (err error) {
-	within := shardAt(b.snapshot.Size, u.shard)
+func (b *builder) uploadPatch(ctx context.Context, s *shardBuild, u *patchUpload) (err error) {
+	within := shardAt(b.snapshot.Size, s.number)
 	data, stored := make([]byte, 0, len(u.blocks)*patchedSize), make([]uint32, 0, len(u.blocks))
 	for run := range runsOf(u.blocks) {
 		r, buffer := within.run(run), data[len(data):][:len(run)*blockSize]
@@ -114,14 +104,6 @@ func (b *builder) uploadPatch(ctx context.Context, u *patchUpload) (err error) {
 	}
 	content := sealPatch(data, stored)
 	u.entry = entry{ref{b.backup.id.owner, b.r.codec.digest(content)}, uint32(len(content))}
-	u.uploaded, err = b.writeData(ctx, place(u.shard), u.ref, content)
+	u.uploaded, err = b.writeData(ctx, s, u.ref, content)
 	return err
-}
-
-func (b *builder) recordPatch(ctx context.Context, u patchUpload) error {
-	if len(u.blocks) > 0 {
-		b.open.addPatch(u.patch)
-	}
-	b.next = max(b.next, u.next)
-	return b.advance(ctx, u.read, u.uploaded)
 }

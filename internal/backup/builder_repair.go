@@ -28,7 +28,6 @@ func (b *builder) repair(ctx context.Context) error {
 	if b.damaged[anyObject] {
 		return damaged(b.backup.id.group.data(), "has damage that no record lists")
 	}
-	b.patching = b.backup.mayPatch()
 	for _, shard := range b.damaged.shards(b.root) {
 		repair := b.repairShard
 		if b.isDamaged(shard, b.root[shard].ref) {
@@ -51,39 +50,45 @@ func (b *builder) isDamaged(shard uint32, at ref) bool {
 
 // repairShard treats the blocks of a shard's damaged chunks and patches as changed.
 func (b *builder) repairShard(ctx context.Context, shard uint32) error {
-	if err := b.openShard(ctx, shard); err != nil {
+	x, err := b.scan().readShard(ctx, shard, b.root[shard].ref)
+	if isDamage(err) {
+		return b.rebuildShard(ctx, shard)
+	} else if err != nil {
 		return err
 	}
 	within := shardAt(b.snapshot.Size, shard)
 	var lost Ranges
-	for slot, e := range b.open.chunks {
+	for slot, e := range x.chunks {
 		if b.isDamaged(shard, e.ref) {
 			lost.Add(Range{within.Offset + int64(slot)*chunkSize, chunkSize})
 		}
 	}
-	for _, p := range b.open.patches {
+	for _, p := range x.patches {
 		if b.isDamaged(shard, p.ref) {
 			lost.Add(within.ranges(p.blocks)...)
 		}
 	}
-	b.touched = nil
-	p := planner{size: b.snapshot.Size, relative: true, do: func(s step) error { return b.apply(ctx, s) }}
-	for _, r := range lost {
-		b.touch(r)
-		if err := p.change(r.Offset, min(r.end(), p.size), false); err != nil {
-			return err
-		}
-	}
-	return b.closeShard(ctx)
+	return b.store(ctx, planner{size: b.snapshot.Size, relative: true}, func(p *planner) error {
+		return p.run(func(yield func(Change, error) bool) {
+			for _, r := range lost {
+				if !yield(Change{Offset: r.Offset, Length: r.Length}, nil) {
+					return
+				}
+			}
+		})
+	})
 }
 
 // rebuildShard stores a shard as a full backup does, because its index is damaged. No checkpoint may
 // show a part of that work: the rest of the shard would count as zeros.
 func (b *builder) rebuildShard(ctx context.Context, shard uint32) error {
+	if err := b.work.drain(); err != nil { // its tasks read b.damaged
+		return err
+	}
 	b.damaged.add(b.backup.id.group.key(place(shard), b.root[shard].ref))
 	whole := &builder{
 		creation: b.creation, backup: b.backup, checkpoint: checkpoint{next: int64(shard) * shardChunks, root: table{}},
-		work: b.work, buffers: b.buffers, savedAt: math.MaxInt64, progress: b.progress,
+		work: b.work, indexes: b.indexes, savedAt: math.MaxInt64, progress: b.progress,
 	}
 	if err := whole.applyChanges(ctx, "", Range(shardAt(b.snapshot.Size, shard)).end()); err != nil {
 		return err

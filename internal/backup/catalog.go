@@ -35,6 +35,7 @@ type brief struct {
 	suspect        bool
 	volume, member unique.Handle[Snapshot]
 	takenAt        time.Time
+	deletedAt      time.Time
 	position       succession.Position
 }
 
@@ -45,13 +46,13 @@ func briefOf(k known) *brief {
 		Origin: b.Origin, Place: succession.Place{Follows: b.Follows, FormerClaim: b.FormerClaim},
 	}
 	member := Snapshot{GroupID: b.GroupID, GroupSize: b.GroupSize, GroupOmitted: b.GroupOmitted}
-	return &brief{b.ID, b.State, k.chain(), b.Suspect, unique.Make(volume), unique.Make(member), b.TakenAt, b.Position}
+	return &brief{b.ID, b.State, k.chain(), b.Suspect, unique.Make(volume), unique.Make(member), b.TakenAt, b.DeletedAt, b.Position}
 }
 
 func (b *brief) backup() Backup {
 	s, member := b.volume.Value(), b.member.Value()
 	s.TakenAt, s.Position, s.GroupID, s.GroupSize, s.GroupOmitted = b.takenAt, b.position, member.GroupID, member.GroupSize, member.GroupOmitted
-	return Backup{ID: b.id, State: b.state, Snapshot: s, Suspect: b.suspect}
+	return Backup{ID: b.id, State: b.state, Snapshot: s, Suspect: b.suspect, DeletedAt: b.deletedAt}
 }
 
 // catalogBatch bounds the whole records that Refresh holds at once.
@@ -72,7 +73,7 @@ func (c *Catalog) Refresh(ctx context.Context, r *Repository, progress func()) e
 	unread := slices.DeleteFunc(listed.started(), func(id backupID) bool {
 		b := c.briefs[id.String()]
 		if b == nil || b.state != Finished || c.repository != next.repository || !listed.has(id, manifestRecord) ||
-			b.suspect != listed.has(b.chain, suspectRecord) {
+			b.suspect != listed.has(b.chain, suspectRecord) || b.deletedAt.IsZero() == listed.has(id, deletedRecord) {
 			return false
 		}
 		next.briefs[b.id] = b
@@ -139,6 +140,12 @@ func (c *Catalog) History(claim string) []succession.Backup {
 		}
 	}
 	return History(c.list(slices.Collect(maps.Keys(needed))), claim)
+}
+
+// lacks reports whether a whole repository had no backup that may be of a claim, at the last Refresh.
+// c may be nil.
+func (c *Catalog) lacks(r *Repository, claim string) bool {
+	return c != nil && c.repository == r.ID() && c.VolumeID == "" && len(c.unreadable) == 0 && strings.Contains(claim, "/") && c.volumesOf[claim] == nil
 }
 
 // Clone returns a catalog that shares no mutable state with c.

@@ -137,7 +137,7 @@ func (c *collection) confirm(ctx context.Context, live []known, garbage []candid
 	for _, k := range live {
 		delete(owners, name{id: k.id, record: startRecord})
 	}
-	work := newPipeline(ctx, c.r.workers)
+	work := c.r.newPipeline(ctx)
 	defer work.stop()
 	for _, id := range owners.started() {
 		err := work.add(func(ctx context.Context) error {

@@ -58,7 +58,7 @@ func (r *Repository) check(ctx context.Context, k known, choose func([]uint32) [
 
 // findAbsent finds the objects of some shards that cannot be read, as far as listings tell.
 func (s *scan) findAbsent(ctx context.Context, root table, shards []uint32) error {
-	work := newPipeline(ctx, s.r.workers)
+	work := s.r.newPipeline(ctx)
 	defer work.stop()
 	for _, shard := range shards {
 		var absent []string

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
@@ -162,6 +164,7 @@ func TestDirectoryIsKnownByItsConfiguration(t *testing.T) {
 	top := t.TempDir()
 	root, old := filepath.Join(top, "share"), filepath.Join(top, "old")
 	r := testkit.Must(OpenOrCreate(t.Context(), Target{URL: root}))
+	r.workers, r.budget = 1, semaphore.NewWeighted(0) // no request may run while the test replaces the directory
 	b, err := r.Create(t.Context(), snapshotOf(0), sourceOf(0), CreateOptions{Progress: func(p Progress) error {
 		if p.Offset == testSize && p.Data > 0 && !IsRepository(old) {
 			testkit.Check(t, os.Rename(root, old))

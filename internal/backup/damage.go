@@ -124,7 +124,7 @@ func (s *scan) record(ctx context.Context) error {
 	if err := cmp.Or(s.r.checkConfig(ctx), s.r.checkAlive(ctx, s.id)); err != nil {
 		return err
 	}
-	work := newPipeline(ctx, s.r.workers)
+	work := s.r.newPipeline(ctx)
 	defer work.stop()
 	for seen := map[backupID]State{}; ; {
 		all, err := s.r.catalog(ctx, s.id.group.records())

@@ -195,7 +195,7 @@ func (c *collection) report() {
 }
 
 func (c *collection) sweep(ctx context.Context, garbage []candidate) error {
-	work := newPipeline(ctx, c.r.workers)
+	work := c.r.newPipeline(ctx)
 	defer work.stop()
 	for _, o := range garbage {
 		err := work.add(func(ctx context.Context) error { return c.r.store.remove(ctx, o.key) }, func() error {

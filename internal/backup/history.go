@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 
@@ -76,13 +77,37 @@ func History(list []Backup, claim string) (history []succession.Backup) {
 	groups := GroupsIn(list)
 	for _, b := range list {
 		if matches(b) || b.State == Unreadable {
-			h := b.inHistory()
+			h := groups.inHistory(b)
 			h.Unrelated = others[b.group()] && !ours[b.group()]
-			h.Grouped, h.PartialGroup, h.GroupOmits = b.GroupID != "", groups.Partial(b), b.GroupOmitted > 0
 			history = append(history, h)
 		}
 	}
 	return history
+}
+
+// Histories divides backups, the oldest first, by the last name of their volume. The name is empty for an
+// unreadable backup of an unknown volume. A volume keeps its name when it loses its claim, so the result
+// has no former claims.
+func Histories(list []Backup) map[string][]succession.Backup {
+	names, namesInGroup := map[string]string{}, map[group]string{}
+	for _, b := range list {
+		if b.State != Unreadable {
+			names[b.VolumeID], namesInGroup[b.group()] = b.VolumeName, b.VolumeName
+		}
+	}
+	histories, groups := map[string][]succession.Backup{}, GroupsIn(list)
+	for _, b := range list {
+		name := cmp.Or(names[b.VolumeID], namesInGroup[b.group()])
+		b.FormerClaim = ""
+		histories[name] = append(histories[name], groups.inHistory(b))
+	}
+	return histories
+}
+
+func (g Groups) inHistory(b Backup) succession.Backup {
+	h := b.inHistory()
+	h.Grouped, h.PartialGroup, h.GroupOmits = b.GroupID != "", g.Partial(b), b.GroupOmitted > 0
+	return h
 }
 
 func (b Backup) group() group {

@@ -82,6 +82,12 @@ func (r *Repository) listLinks(ctx context.Context, prefix string, keep func(bac
 // Search returns all backups of the volumes that have had a name, an id or a claim, and of the other
 // members of their group snapshots. The order is that of List. It may return other backups too.
 func (r *Repository) Search(ctx context.Context, name string) ([]Backup, error) {
+	return r.SearchWith(ctx, name, nil)
+}
+
+// SearchWith is Search, but a recent catalog saves it a full listing for a claim without backups. The
+// catalog may be nil.
+func (r *Repository) SearchWith(ctx context.Context, name string, recent *Catalog) ([]Backup, error) {
 	if !r.linked || name == "" {
 		return r.List(ctx, "")
 	}
@@ -98,9 +104,10 @@ func (r *Repository) Search(ctx context.Context, name string) ([]Backup, error) 
 	if err != nil {
 		return nil, err
 	}
-	// An absence may lead to an empty volume, so links alone must not prove it.
+	// An absence may lead to an empty volume, so links alone must not prove it: a rule may have
+	// expired old ones. They do prove it for the backups that are newer than the catalog.
 	named := func(k known) bool { return k.VolumeID == name || slices.Contains(k.terms(), nameTerm(name)) }
-	if !slices.ContainsFunc(s.found, named) {
+	if !slices.ContainsFunc(s.found, named) && !recent.lacks(r, name) {
 		return r.List(ctx, "")
 	}
 	sortKnown(s.found)

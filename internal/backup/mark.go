@@ -109,7 +109,7 @@ func (m *marking) markIndex(ctx context.Context, k known, unreadable unreadableF
 	if len(m.visited) > m.r.collectBatch {
 		clear(m.visited) // it only saves reads
 	}
-	work := newPipeline(ctx, m.r.workers)
+	work := m.r.newPipeline(ctx)
 	defer work.stop()
 	for _, shard := range root.slots() {
 		if at := (shardRef{shard, root[shard].ref}); m.places[place(shard)] && !m.visited[at] {
@@ -122,12 +122,9 @@ func (m *marking) markIndex(ctx context.Context, k known, unreadable unreadableF
 }
 
 func (m *marking) addShard(ctx context.Context, work *pipeline, k known, at shardRef, unreadable unreadableFunc) error {
-	var x shardIndex
-	var readErr error
-	return work.add(func(ctx context.Context) error {
-		x, readErr = m.r.readShard(ctx, m.group, at.shard, at.ref, k.Size)
-		return nil
-	}, func() error {
+	return work.fetch(func(ctx context.Context) (shardIndex, error) {
+		return m.r.readShard(ctx, m.group, at.shard, at.ref, k.Size)
+	}, func(x shardIndex, readErr error) error {
 		p := place(at.shard)
 		if readErr != nil {
 			keep, err := unreadable(ctx, k, readErr)

@@ -26,6 +26,7 @@ const (
 	incompleteRecord = "incomplete"
 	suspectRecord    = "suspect"
 	scrubRecord      = "scrub"
+	deletedRecord    = "deleted"
 )
 
 // group names the backups of one volume. Only backups of one group share objects. Volumes whose
@@ -102,7 +103,7 @@ func (g group) dir(p place) string {
 func (g group) key(p place, r ref) string { return fmt.Sprintf("%s%x-%x", g.dir(p), r.owner, r.hash) }
 
 var (
-	recordPattern = regexp.MustCompile(`^backups/([0-9a-f]{8})/([0-9a-f]{16})\.(start|checkpoint|manifest|incomplete|suspect|scrub)(~[0-9]+)?$`)
+	recordPattern = regexp.MustCompile(`^backups/([0-9a-f]{8})/([0-9a-f]{16})\.(start|checkpoint|manifest|incomplete|suspect|scrub|deleted)(~[0-9]+)?$`)
 	dataPattern   = regexp.MustCompile(`^data/([0-9a-f]{8})/(root|[0-9a-f]{5})/([0-9a-f]{16})-[0-9a-f]{64}(~[0-9]+)?$`)
 )
 

@@ -54,7 +54,7 @@ func (r *ref) UnmarshalText(text []byte) error {
 func (s Snapshot) validate() error {
 	text := s.ClusterID + s.VolumeID + s.VolumeName + s.SnapshotID + s.SnapshotName + s.FSType +
 		s.FormatState + s.Schedule + s.ClaimNamespace + s.ClaimName + s.GroupID + s.GroupName + s.RestoredFrom + s.ClonedFrom +
-		s.OverwrittenFrom + s.FormerClaim
+		s.OverwrittenFrom + s.FormerClaim + string(s.Policy)
 	switch {
 	case s.VolumeID == "" || s.SnapshotID == "":
 		return fmt.Errorf("%w: a backup needs the ids of a volume and a snapshot", block.ErrInvalid)
@@ -104,7 +104,9 @@ type known struct {
 	state   State
 	problem error // why it is Unreadable
 	suspect bool
-	salvage *salvage // of an Unfinished backup that has ended as an incomplete one
+	// deletedAt is when the volume was deleted. Only a listing reads it.
+	deletedAt time.Time
+	salvage   *salvage // of an Unfinished backup that has ended as an incomplete one
 	// copy is the entry of a Finished backup for the summary, if the catalog is of one group. copied
 	// means that the summary has it.
 	copy   summarized
@@ -124,7 +126,7 @@ func (k known) public() Backup {
 	b := Backup{
 		ID: k.id.String(), State: k.state, Snapshot: k.Snapshot, Format: k.Format, Base: k.Base, StartedAt: k.StartedAt,
 		FinishedAt: k.FinishedAt, Data: k.Data, Read: k.Read, Uploaded: k.Uploaded, Suspect: k.suspect,
-		Missing: k.missing(),
+		Missing: k.missing(), DeletedAt: k.deletedAt,
 	}
 	if k.problem != nil {
 		b.Problem = k.problem.Error()
@@ -266,7 +268,7 @@ func (r *Repository) describeAll(ctx context.Context, listed recordSet, ids []ba
 	if err := r.describeFromSummaries(ctx, listed, ids, all); err != nil {
 		return nil, err
 	}
-	work := newPipeline(ctx, r.workers)
+	work := r.newPipeline(ctx)
 	defer work.stop()
 	for i, id := range ids {
 		if all[i].copied {
@@ -295,7 +297,19 @@ func (r *Repository) describeAll(ctx context.Context, listed recordSet, ids []ba
 	}
 	all = slices.DeleteFunc(all, func(k known) bool { return k.state == "" })
 	for i, k := range all {
-		all[i].suspect = listed.has(k.chain(), suspectRecord)
+		if all[i].suspect = listed.has(k.chain(), suspectRecord); !listed.has(k.id, deletedRecord) {
+			continue
+		}
+		err := work.add(func(ctx context.Context) (err error) {
+			all[i].deletedAt, err = r.readDeletedAt(ctx, k.id)
+			return err
+		}, nil)
+		if err != nil {
+			return nil, err
+		}
+	}
+	if err := work.drain(); err != nil {
+		return nil, err
 	}
 	sortKnown(all)
 	return all, nil

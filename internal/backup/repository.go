@@ -6,12 +6,13 @@ import (
 	"fmt"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
 const (
-	defaultWorkers = 8  // requests in flight; each holds at most one object, in two forms, in memory
-	maxAttempts    = 20 // of a step that concurrent operations can force to start again
+	maxAttempts = 20 // of a step that concurrent operations can force to start again
 
 	// R2 and Google Cloud Storage allow one write per second to a name.
 	s3CheckpointPause = 5 * time.Second
@@ -33,9 +34,10 @@ type Repository struct {
 	upkeep          upkeep
 	now             func() time.Time // for information, never for safety
 	workers         int
-	checkpointEvery int64         // bytes read
-	checkpointPause time.Duration // the least time between two checkpoints
-	collectBatch    int           // objects that a collection considers at once
+	budget          *semaphore.Weighted // of the tasks beyond a pipeline's workers
+	checkpointEvery int64               // bytes read
+	checkpointPause time.Duration       // the least time between two checkpoints
+	collectBatch    int                 // objects that a collection considers at once
 }
 
 // Open opens an existing repository. It returns ErrNotFound if the target holds none, and
@@ -154,7 +156,7 @@ func openWith(s store, data, secret []byte) (*Repository, error) {
 	}
 	r := &Repository{
 		store: s, config: data, copyKey: c.copyKey(data), id: c.identify(data), format: c.Format, linked: c.allLinked(),
-		upkeep: defaultUpkeep(), now: time.Now, workers: defaultWorkers, checkpointEvery: 16 << 20, collectBatch: 50_000,
+		upkeep: defaultUpkeep(), now: time.Now, workers: defaultWorkers, budget: processBudget, checkpointEvery: 16 << 20, collectBatch: 50_000,
 	}
 	r.codec, err = newCodec(k)
 	return r, err

@@ -17,6 +17,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
@@ -149,6 +151,7 @@ func newRigOf(t *testing.T, secret []byte, format int) *rig {
 	r, err := open(t.Context(), memoryStore{memory: m}, secret, "")
 	testkit.Check(t, err)
 	r.workers, r.checkpointEvery, r.upkeep.leastWeight = 1, blockSize, 1
+	r.budget = semaphore.NewWeighted(0) // so that a process makes one request at a time
 	return &rig{m, t, *r}
 }
 

@@ -21,6 +21,7 @@ import (
 	"github.com/cenkalti/backoff/v7"
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/wait"
@@ -39,6 +40,8 @@ type s3Store struct {
 	bucket  string
 	prefix  string // empty, or ends in a slash
 	backoff time.Duration
+	// retries admits few repeated requests at once. On a slow link, a wide window's requests would all time out again.
+	retries *semaphore.Weighted
 }
 
 func openS3(t Target) (*s3Store, error) {
@@ -52,7 +55,7 @@ func openS3(t Target) (*s3Store, error) {
 		DialContext:           (&net.Dialer{Timeout: 10 * time.Second}).DialContext,
 		TLSHandshakeTimeout:   15 * time.Second,
 		ResponseHeaderTimeout: time.Minute,
-		MaxIdleConnsPerHost:   2 * defaultWorkers,
+		MaxIdleConnsPerHost:   2 * maxWindow,
 		IdleConnTimeout:       30 * time.Second,
 		DisableCompression:    true,
 	}
@@ -87,7 +90,7 @@ func newS3(t Target, keys accessKeys, transport http.RoundTripper) (*s3Store, er
 	}
 	// By default the client replaces an Amazon endpoint by another, which a proxy may not allow.
 	client.SetS3EnableDualstack(t.endpoint() == "" || strings.Contains(endpoint.Host, ".dualstack."))
-	return &s3Store{client: client, bucket: bucket, prefix: prefix, backoff: firstBackoff}, nil
+	return &s3Store{client: client, bucket: bucket, prefix: prefix, backoff: firstBackoff, retries: semaphore.NewWeighted(defaultWorkers)}, nil
 }
 
 // do repeats a request, with exponential backoff, while its error may be temporary.
@@ -96,9 +99,7 @@ func (s *s3Store) do(ctx context.Context, verb, key string, request func(context
 	delays.InitialInterval = s.backoff
 	what := fmt.Sprintf("%s s3://%s/%s%s", verb, s.bucket, s.prefix, key)
 	for try, began := 1, time.Now(); ctx.Err() == nil; try++ {
-		attempt, cancel := context.WithTimeout(ctx, requestTimeout)
-		err := request(attempt)
-		cancel()
+		err := s.attempt(ctx, try > 1, request)
 		if err == nil || isDamage(err) {
 			return err
 		}
@@ -113,6 +114,18 @@ func (s *s3Store) do(ctx context.Context, verb, key string, request func(context
 		}
 	}
 	return fmt.Errorf("%s: %w", what, ctx.Err())
+}
+
+func (s *s3Store) attempt(ctx context.Context, repeated bool, request func(context.Context) error) error {
+	if repeated {
+		if err := s.retries.Acquire(ctx, 1); err != nil {
+			return err
+		}
+		defer s.retries.Release(1)
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	return request(ctx)
 }
 
 func (s *s3Store) get(ctx context.Context, key string, limit int) (data []byte, err error) {

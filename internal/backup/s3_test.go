@@ -136,7 +136,7 @@ func TestS3BackupsSurviveErrorsAndLongListings(t *testing.T) {
 	expectError(t, err, block.ErrUnavailable)
 	proxy.every.Store(17)
 	first, err := r.Create(ctx, snapshotOf(0), source, CreateOptions{})
-	if testkit.Check(t, err); source.reads.Load() > 1100+16+2*defaultWorkers {
+	if testkit.Check(t, err); source.reads.Load() > 1100+16+maxWindow {
 		t.Errorf("the two attempts read %d chunks", source.reads.Load())
 	}
 	second, err := r.Create(ctx, snapshotOf(1), &sparseSource{history: snapshots, n: 1}, CreateOptions{})

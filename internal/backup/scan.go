@@ -44,16 +44,21 @@ func (s *scan) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	work := newPipeline(ctx, s.r.workers)
+	ahead, work := s.r.newPipeline(ctx), s.r.newPipeline(ctx)
+	defer ahead.stop()
 	defer work.stop()
 	for _, shard := range root.slots() {
-		if s.covers(Range(shardAt(s.Size, shard))) {
-			if err := s.addShard(ctx, work, shard, root[shard].ref); err != nil {
-				return err
-			}
+		if !s.covers(Range(shardAt(s.Size, shard))) {
+			continue
+		}
+		err := ahead.fetch(
+			func(ctx context.Context) (shardIndex, error) { return s.readShard(ctx, shard, root[shard].ref) },
+			func(x shardIndex, err error) error { return s.addShard(work, shard, x, err) })
+		if err != nil {
+			return err
 		}
 	}
-	if err := work.drain(); err != nil {
+	if err := drain(ahead, work); err != nil {
 		return err
 	}
 	return s.report(s.to)
@@ -61,9 +66,8 @@ func (s *scan) run(ctx context.Context) error {
 
 func (s *scan) covers(r Range) bool { return r.end() > s.from && r.Offset < s.to }
 
-func (s *scan) addShard(ctx context.Context, work *pipeline, shard uint32, at ref) error {
+func (s *scan) addShard(work *pipeline, shard uint32, x shardIndex, readErr error) error {
 	within := shardAt(s.Size, shard)
-	x, readErr := s.readShard(ctx, shard, at)
 	if readErr != nil { // damage is reported in order
 		return work.add(nil, func() error { return s.check(readErr, Range(within)) })
 	}

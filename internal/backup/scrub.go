@@ -160,7 +160,7 @@ func (c *comparison) compare(ctx context.Context, chunk []byte, offset int64) er
 // compareHoles reads the chunks that the source has allocated, and that the backup has as zeros.
 func (c *comparison) compareHoles(ctx context.Context) error {
 	s := c.scan
-	work, first := newPipeline(ctx, s.r.workers), s.from/chunkSize
+	work, first := s.r.newPipeline(ctx), s.from/chunkSize
 	defer work.stop()
 	p := planner{size: s.to, next: first, do: func(st step) (err error) {
 		for chunk := st.first; chunk < st.end && !st.zero && err == nil; chunk++ {

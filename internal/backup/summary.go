@@ -43,7 +43,7 @@ func parseSummary(data []byte, listed recordSet) map[backupID]known {
 
 // describeFromSummaries fills in all[i] for each ids[i] that a summary describes. The ids are sorted.
 func (r *Repository) describeFromSummaries(ctx context.Context, listed recordSet, ids []backupID, all []known) error {
-	work := newPipeline(ctx, r.workers)
+	work := r.newPipeline(ctx)
 	defer work.stop()
 	for first, end := 0, 0; first < len(ids) && r.hasSummaries(); first = end {
 		for end < len(ids) && ids[end].group == ids[first].group {

@@ -1,9 +1,12 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -60,7 +63,7 @@ func (r *Repository) update(ctx context.Context, id string, m Mirror, o UpdateOp
 	if k.state != Finished {
 		return fmt.Errorf("%w: backup %s is incomplete: it lacks %v", block.ErrCorrupt, id, k.missing())
 	}
-	u := &update{scan: scan{r: r, known: k, from: o.From, notify: o.Progress}, mirror: m, size: k.Size, estimate: e, work: newPipeline(ctx, r.workers)}
+	u := &update{scan: scan{r: r, known: k, from: o.From, notify: o.Progress}, mirror: m, size: k.Size, estimate: e, work: r.newPipeline(ctx)}
 	defer u.work.stop()
 	u.damage = func(d Damage, _ Ranges) error {
 		_ = u.record(ctx) // the credentials may be read-only
@@ -79,15 +82,17 @@ func (r *Repository) update(ctx context.Context, id string, m Mirror, o UpdateOp
 	if err := u.loadBase(ctx, o.Base); err != nil {
 		return err
 	}
+	ahead := r.newPipeline(ctx)
+	defer ahead.stop()
 	for shard := uint32(u.from / shardSize); int64(shard)*shardSize < u.size; shard++ {
-		if u.baseRoot != nil && u.baseRoot[shard].hash == root[shard].hash {
+		if (u.baseRoot != nil || m == nil) && u.baseRoot[shard].hash == root[shard].hash {
 			continue
 		}
-		if err := u.addShard(ctx, shard, root); err != nil {
+		if err := u.fetchShard(ahead, shard, root[shard]); err != nil {
 			return err
 		}
 	}
-	if err := u.work.drain(); err != nil {
+	if err := drain(ahead, u.work); err != nil {
 		return err
 	}
 	return u.report(u.Size)
@@ -107,15 +112,28 @@ func (u *update) loadBase(ctx context.Context, id string) (err error) {
 	return err
 }
 
-func (u *update) addShard(ctx context.Context, shard uint32, root table) (err error) {
-	var want shardIndex
-	if e, stored := root[shard]; stored {
-		want, err = u.readShard(ctx, shard, e.ref)
+// fetchShard starts to read what a shard must have, and what it has. e is empty for a shard of zeros.
+func (u *update) fetchShard(ahead *pipeline, shard uint32, e entry) error {
+	var have shardIndex
+	return ahead.fetch(func(ctx context.Context) (want shardIndex, err error) {
+		var other errgroup.Group
+		other.Go(func() (err error) {
+			have, err = u.present(ctx, shard)
+			return err
+		})
+		if e.bytes > 0 {
+			want, err = u.readShard(ctx, shard, e.ref)
+		}
+		return want, cmp.Or(err, other.Wait())
+	}, func(want shardIndex, err error) error {
 		if err := u.check(err, Range(shardAt(u.Size, shard))); err != nil {
 			return err
 		}
-	}
-	have, err := u.present(ctx, shard)
+		return u.addShard(shard, want, have)
+	})
+}
+
+func (u *update) addShard(shard uint32, want, have shardIndex) (err error) {
 	for segment := uint32(0); segment < shardSegments && err == nil; segment++ {
 		chunks, patches := u.differences(shard, segment, want, have)
 		err = u.addSegment(shard, chunks, patches)

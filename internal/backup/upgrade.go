@@ -66,7 +66,7 @@ func (r *Repository) linkGroup(ctx context.Context, g group, present map[string]
 	if err != nil {
 		return err
 	}
-	work := newPipeline(ctx, r.workers)
+	work := r.newPipeline(ctx)
 	defer work.stop()
 	for _, k := range all {
 		keys := slices.DeleteFunc(r.linksOf(k), func(key string) bool { return present[key] == k.id })

@@ -33,6 +33,7 @@ const (
 // segmentPlan is the work on one segment.
 type segmentPlan struct {
 	first   int64 // the number of its first chunk in the volume
+	end     int64 // the chunk after its last step
 	fates   [segmentChunks]fate
 	changes []uint32 // the changed blocks, ascending
 	patched []uint32 // the result: the blocks to store in new patches, ascending

@@ -431,3 +431,15 @@ func optionalBoolField(in func(*Policy) **bool) policyField {
 }
 
 func formatNumber(n uint32) string { return strconv.FormatUint(uint64(n), 10) }
+
+// Flags returns the values, by flag, that give a new volume this policy. It omits the defaults, so a
+// volume that gets another number of replicas also gets the durability that suits that number.
+func (x *Policy) Flags() map[string]string {
+	flags := map[string]string{"replicas": x.Text("replicas")}
+	for _, d := range x.Differences((&Policy{Replicas: x.GetReplicas()}).WithDefaults(nil)) {
+		if d.Flag != "" && d.Actual != "" {
+			flags[d.Flag] = d.Actual
+		}
+	}
+	return flags
+}

@@ -23,7 +23,7 @@ const aBackupID = "1a2b3c4d-0123456789abcdef"
 // timedArguments has the arguments that a command needs to reach the server. FILE does not exist.
 var timedArguments = map[string]string{
 	"attach": "db", "detach": "db", "support-bundle": "FILE", "metadata backup": "FILE", "top": "--once",
-	"backup create": "db --target cluster://t", "backup list": "--target cluster://t", "backup verify": aBackupID + " --target cluster://t",
+	"backup attach": "db --target cluster://t", "backup create": "db --target cluster://t", "backup list": "--target cluster://t", "backup verify": aBackupID + " --target cluster://t",
 	"backup delete": aBackupID + " --target cluster://t", "backup restore": aBackupID + " db --target cluster://t",
 	"credentials create": "admin:a --file FILE", "credentials revoke": "admin:a", "tls set": "--certificate-lifetime 30d",
 	"disk add": "n1 /d", "disk set": "n1:/d --type ssd", "rebalance limit": "none", "recovery accept-loss": "db",

@@ -1,6 +1,7 @@
 package succession
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -24,12 +25,16 @@ const (
 // refuses: the next backup of a stale or empty volume would become the newest.
 type Selection struct {
 	Target          string
-	Namespace, Name string    // of the claim
+	Namespace, Name string    // of the claim; without a namespace, of a volume
 	Before          time.Time // zero: no limit
 	Clusters        []string  // empty: the only one that has backups of the claim
 	Ignored         []string  // volumes whose backups do not count
 	OrEmpty         bool      // a claim without backups starts empty
+	// Spelling has the words that a refusal uses in place of a StorageClass's parameters. It may be nil.
+	Spelling map[string]string
 }
+
+func (s Selection) spell(key string) string { return cmp.Or(s.Spelling[key], key) }
 
 // Choose returns the backup to restore, or zero if the claim starts empty. Every error is a refusal.
 func (s Selection) Choose(history []Backup) (Backup, error) {
@@ -47,13 +52,13 @@ func (s Selection) Choose(history []Backup) (Backup, error) {
 	case !known:
 		return Backup{}, nil
 	case len(ended) == 0:
-		return Backup{}, s.refuse("has only backups that are unfinished or not older than %q: see %s", BeforeKey, s.listing())
+		return Backup{}, s.refuse("has only backups that are unfinished or not older than %q: see %s", s.spell(BeforeKey), s.listing())
 	}
 	chosen, err := s.among(ended)
 	for _, b := range history {
 		if err == nil && b.ended() && tooNew(b) && b.Cluster == chosen.Cluster && !b.Position.IsZero() && b.Position.Compare(chosen.Position) < 0 {
 			return Backup{}, s.refuse("has backup %s, which is older than %s but dated later, so a clock was wrong and %q cannot choose: set %q to an id from %s",
-				b.ID, chosen.ID, BeforeKey, BackupKey, s.listing())
+				b.ID, chosen.ID, s.spell(BeforeKey), s.spell(BackupKey), s.listing())
 		}
 	}
 	return chosen, err
@@ -99,13 +104,13 @@ func (s Selection) checkClusters(oldestFirst []Backup) error {
 	}
 	clusters := slices.Sorted(maps.Keys(last))
 	if len(clusters) == 0 {
-		return s.refuse("has only backups of the volumes in %q", IgnoreKey)
+		return s.refuse("has only backups of the volumes in %q", s.spell(IgnoreKey))
 	}
 	if !slices.ContainsFunc(clusters, s.isSource) || len(s.Clusters) == 0 && len(clusters) > 1 {
 		for i, id := range clusters {
 			clusters[i] = fmt.Sprintf("%s (newest %s)", id, stamp(last[id]))
 		}
-		return s.refuse("has backups of the clusters %s: set %q to the ids of those to restore from", strings.Join(clusters, ", "), ClusterKey)
+		return s.refuse("has backups of the clusters %s: set %q to the ids of those to restore from", strings.Join(clusters, ", "), s.spell(ClusterKey))
 	}
 	return nil
 }
@@ -115,11 +120,11 @@ func (s Selection) currentVolume(all Volumes) (Volume, error) {
 	candidates := all.Candidates(s.excludes)
 	if len(candidates) > 1 {
 		return Volume{}, s.refuse("has backups of %d volumes that may have its current data: add the ids of the wrong ones to %q: %s",
-			len(candidates), IgnoreKey, candidates)
+			len(candidates), s.spell(IgnoreKey), candidates)
 	}
 	bygone := all.where(func(v Volume) bool { return v.bygone() && !s.excludes(v) })
 	if len(candidates) == 0 || candidates[0].Lost || all.replacedBy(bygone...)[candidates[0].ID] {
-		return Volume{}, s.refuse("has passed to a volume that has no backup, or is in %q: for older data, set %q to an id from %s", IgnoreKey, BackupKey, s.listing())
+		return Volume{}, s.refuse("has passed to a volume that has no backup, or is in %q: for older data, set %q to an id from %s", s.spell(IgnoreKey), s.spell(BackupKey), s.listing())
 	}
 	return candidates[0], nil
 }
@@ -133,17 +138,17 @@ func (s Selection) newestUsable(oldestFirst []Backup) (Backup, error) {
 	}
 	if newest.PartialGroup && (at < 0 || !oldestFirst[at].Grouped) {
 		return Backup{}, s.refuse("has the newest backup %s, but other volumes of its group have none of that moment, and no whole group directly precedes it: choose a moment with %q",
-			newest.ID, BeforeKey)
+			newest.ID, s.spell(BeforeKey))
 	}
 	chosen := oldestFirst[at]
 	// The backups may have continued without another volume for weeks, so the user must choose.
 	if slices.ContainsFunc(oldestFirst[at+1:], func(b Backup) bool { return b.GroupOmits }) {
 		return Backup{}, s.refuse("has newer backups than an unavailable volume of its group: set %s: %q for the last whole group, or %s: %s for this claim's newest data",
-			BeforeKey, stamp(chosen.TakenAt.Add(time.Nanosecond)), BackupKey, newest.ID)
+			s.spell(BeforeKey), stamp(chosen.TakenAt.Add(time.Nanosecond)), s.spell(BackupKey), newest.ID)
 	}
 	if chosen.Incomplete {
 		return Backup{}, s.refuse("has the newest backup %s, which is incomplete: set %s: %q for an older one, or use `gabion backup restore %s NAME --allow-incomplete --target %s`",
-			chosen.ID, BeforeKey, stamp(chosen.TakenAt), chosen.ID, s.Target)
+			chosen.ID, s.spell(BeforeKey), stamp(chosen.TakenAt), chosen.ID, s.Target)
 	}
 	return chosen, nil
 }
@@ -163,18 +168,22 @@ func (s Selection) checkNotMoved(all Volumes, current Volume, chosen Backup, old
 		// Without any descent, dates are the only hint. They can add a refusal, but never end one.
 		if ofCurrent[id] || ofSources[id] && !ancestors[id] || first.TakenAt.After(chosen.TakenAt) {
 			return s.refuse("has later backups of cluster %s, which may have replaced %s: add it to %q, or add its volume %s to %q",
-				first.Cluster, chosen.Cluster, ClusterKey, id, IgnoreKey)
+				first.Cluster, chosen.Cluster, s.spell(ClusterKey), id, s.spell(IgnoreKey))
 		}
 	}
 	return nil
 }
 
 func (s Selection) refuse(format string, args ...any) error {
-	return fmt.Errorf("claim %s/%s %s", s.Namespace, s.Name, fmt.Sprintf(format, args...))
+	subject := "claim " + s.Namespace + "/" + s.Name
+	if s.Namespace == "" {
+		subject = "volume " + text.Quote(s.Name)
+	}
+	return fmt.Errorf("%s %s", subject, fmt.Sprintf(format, args...))
 }
 
 func (s Selection) listing() string {
-	return fmt.Sprintf("`gabion backup list --volume %s/%s --target %s`", s.Namespace, text.ShellWord(s.Name), s.Target)
+	return fmt.Sprintf("`gabion backup list --volume %s --target %s`", text.ShellWord(strings.TrimPrefix(s.Namespace+"/"+s.Name, "/")), s.Target)
 }
 
 // UnreadableError asks for the target's URL, because the servers delete no unreadable backup from a

@@ -22,7 +22,7 @@ func intoBlank(write content, size measure) filler {
 				if err := size(ctx, e, stayingAt(from, report)); err != nil {
 					return err
 				}
-				return to.subtractData(e)
+				return to.subtractData(ctx, e)
 			}
 		}
 		if err := to.reserve(ctx, estimate); err != nil {
@@ -61,18 +61,14 @@ func stayingAt(offset int64, report backup.ProgressFunc) backup.ProgressFunc {
 }
 
 // subtractData reduces an estimate by what earlier attempts have written.
-func (d *device) subtractData(e *backup.Estimate) error {
-	for r, err := range d.ranges(0) {
+func (d *device) subtractData(ctx context.Context, e *backup.Estimate) error {
+	for part := range e.Bytes {
+		written, err := mirror{d}.Allocated(ctx, backup.Range{Offset: part * e.Unit, Length: e.Unit})
 		if err != nil {
 			return err
 		}
-		for at, end := r.Offset, r.Offset+r.Length; at < end && !r.Zero; {
-			part := at / e.Unit
-			next := min(end, (part+1)*e.Unit)
-			if e.Bytes[part] > 0 {
-				e.Bytes[part] = max(0, e.Bytes[part]-(next-at))
-			}
-			at = next
+		for _, r := range written {
+			e.Bytes[part] = max(0, e.Bytes[part]-r.Length)
 		}
 	}
 	return nil

@@ -99,19 +99,18 @@ func (c Cluster) Fill(ctx context.Context, repo *backup.Repository, id string, v
 }
 
 // RestoreFile writes a backup as a raw image. It needs no cluster. Repeating the call resumes.
-func RestoreFile(ctx context.Context, repo *backup.Repository, id string, to Destination, o Options) (backup.Backup, Written, error) {
+func RestoreFile(ctx context.Context, repo *backup.Repository, id string, to Destination, o Options) (Written, error) {
 	b, err := Restorable(ctx, repo, id)
 	if err != nil && !o.accepts(b) {
-		return b, Written{}, err
+		return Written{}, err
 	}
 	out, err := to.openFor(o)
 	if err != nil {
-		return b, Written{}, err
+		return Written{}, err
 	}
 	defer out.release()
 	err = fillOutput(ctx, out, "backup "+b.ID, b.Size, contentOf(repo, b, o), o.Progress)
-	w, err := Written{to.Path, b.Size, b.BlockSize, b.TakenAt}.publish(out, err)
-	return b, w, err
+	return Written{to.Path, b.Size, b.BlockSize, b.TakenAt}.publish(out, err)
 }
 
 // catalogue is a repository that this process or a server has open.

@@ -62,6 +62,7 @@ func (s source) describe(ctx context.Context) (backup.Snapshot, error) {
 		about.FormerClaim = state.GetFormer().Text()
 	}
 	about.Origin = originOf(owner, about.Position)
+	about.Policy = backup.SettingsOf(cmp.Or(owner.Wanted(), p).Flags()) // a snapshot's policy has no schedules
 	return about, nil
 }
 

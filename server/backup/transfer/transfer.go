@@ -94,7 +94,12 @@ func (c Cluster) volume(ctx context.Context, id string) (*metapb.GetVolumeRespon
 
 // named returns the volume or snapshot with a name, or nil if there is none.
 func (c Cluster) named(ctx context.Context, name string) (*metapb.Volume, error) {
-	r, err := call(ctx, c.API.GetVolume, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: name}})
+	return c.LookUp(ctx, &metapb.VolumeRef{Name: name})
+}
+
+// LookUp returns a volume or snapshot, or nil if there is none.
+func (c Cluster) LookUp(ctx context.Context, ref *metapb.VolumeRef) (*metapb.Volume, error) {
+	r, err := call(ctx, c.API.GetVolume, &metapb.GetVolumeRequest{Volume: ref})
 	if errors.Is(err, block.ErrNotFound) {
 		return nil, nil
 	}

@@ -71,7 +71,10 @@ func (f *PolicyFlags) AnyDiskType() bool { return *f.choices["type"] == metapb.A
 func (f *PolicyFlags) Unencrypted() bool { return *f.choices["encrypted"] == "false" }
 
 // Policy returns the requested policy. The metadata service fills in the parameters left unset.
-func (f *PolicyFlags) Policy() (*metapb.Policy, error) {
+func (f *PolicyFlags) Policy() (*metapb.Policy, error) { return f.PolicyOver(nil) }
+
+// PolicyOver is Policy, with a stored value for some flags that the user may not have given.
+func (f *PolicyFlags) PolicyOver(stored map[string]string) (*metapb.Policy, error) {
 	policy := &metapb.Policy{Replicas: f.replicas}
 	for _, p := range metapb.PolicyParameters() {
 		value := p.Get(policy)
@@ -79,6 +82,8 @@ func (f *PolicyFlags) Policy() (*metapb.Policy, error) {
 			value = *given
 		}
 		switch {
+		case value == "" && stored[p.Flag] != "":
+			p.Set(policy, stored[p.Flag]) // the metadata service validates it
 		case value == "", p.Flag == "type" && f.AnyDiskType():
 		case p.Accepts(value):
 			p.Set(policy, value)

@@ -9,7 +9,7 @@ import (
 
 // Command returns `gabion backup`.
 func Command(a *app.App) *cobra.Command {
-	return app.Group("backup", "Create, list, restore, verify and delete backups in S3 or a directory",
-		a.WithVolumeArg(createCommand(a)), listCommand(a), restoreCommand(a), verifyCommand(a), deleteCommand(a), policyCommand(a),
+	return app.Group("backup", "Create, list, restore, attach, verify and delete backups in S3 or a directory",
+		a.WithVolumeArg(createCommand(a)), listCommand(a), restoreCommand(a), attachCommand(a), verifyCommand(a), deleteCommand(a), policyCommand(a),
 		initCommand(a), upgradeCommand(a))
 }

@@ -15,6 +15,7 @@ import (
 // repository is an existing repository, which the command or a server has open.
 type repository interface {
 	Find(ctx context.Context, volume string) ([]backup.Backup, error)
+	Search(ctx context.Context, name string) ([]backup.Backup, error)
 	Get(ctx context.Context, id string) (backup.Backup, error)
 	Verify(ctx context.Context, id string, progress backup.ProgressFunc) (backup.Report, error)
 	Delete(ctx context.Context, id string, progress func(backup.Freed)) (backup.Freed, error)

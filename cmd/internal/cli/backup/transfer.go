@@ -90,7 +90,12 @@ func addNewVolumeFlags(cmd *cobra.Command, source string) *newVolumeFlags {
 }
 
 func (v *newVolumeFlags) request(name string) (*metapb.CreateVolumeRequest, error) {
-	policy, err := v.policy.Policy()
+	return v.requestOver(name, nil)
+}
+
+// requestOver is request, with the values of some flags that the user may not have given.
+func (v *newVolumeFlags) requestOver(name string, stored map[string]string) (*metapb.CreateVolumeRequest, error) {
+	policy, err := v.policy.PolicyOver(stored)
 	if err != nil {
 		return nil, err
 	}

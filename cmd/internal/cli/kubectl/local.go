@@ -12,7 +12,7 @@ import (
 )
 
 // machineCommands, with their subcommands, concern the machine that runs them.
-var machineCommands = []string{"attach", "attachd", "credentials renew", "csi", "demo", "doctor", "rescue", "server", "ui"}
+var machineCommands = []string{"attach", "attachd", "backup attach", "credentials renew", "csi", "demo", "doctor", "rescue", "server", "ui"}
 
 // streams has the commands that take - for their file, and how to use that.
 var streams = map[string]string{
