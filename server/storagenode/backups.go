@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -98,6 +99,7 @@ func (s *Server) newBackupJobs() *jobs.Server {
 		Survey: func(ctx context.Context, target string, news *metapb.BackupJob_Open) {
 			s.surveyor.Survey(ctx, target, news)
 		},
+		Catalog: func(target string) *backup.Catalog { return s.surveyor.Catalog(target) },
 		Leader: func() string {
 			leader, _ := s.control.consensus.Leader()
 			return leader

@@ -84,6 +84,6 @@ func backUpAndDestroy(t *testing.T, v vault) {
 	sameBytes(t, "the restored file", bytesOfFile(t, file), want)
 
 	fresh := start(t, "--default-replicas", "1")
-	cli(t, fresh, v.command("restore", last.ID, "v")...)
+	cli(t, fresh, v.command("restore", last.ID, "v", "--replicas", "1")...)
 	sameBytes(t, "the restored volume", bytesOf(t, fresh, "v"), want)
 }

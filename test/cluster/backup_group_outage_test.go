@@ -63,7 +63,7 @@ func TestGroupOutlivesAnUnavailableVolume(t *testing.T) {
 	mentions(t, cli(t, c.at, "backup", "list", "--target", "default"), "-partial")
 	cli(t, c.at, "volume", "set", "v", "--backup-keep", "100")
 	mentions(t, cliRefuses(t, c.at, 1, "backup", "restore", c.awaitListed(t, isPartial).ID, "--group", "--prefix", "half-", "--target", "default"), "only 1 of the 2 volumes")
-	cli(t, c.at, "backup", "restore", wholeSince(time.Time{}, 2).ID, "--group", "--prefix", "whole-", "--replicas", "2", "--target", "default")
+	cli(t, c.at, "backup", "restore", wholeSince(time.Time{}, 2).ID, "--group", "--prefix", "whole-", "--default-policy", "--replicas", "2", "--target", "default")
 	if got := counterIn(t, c.at, "whole-cache"); got != written.Load() || counterIn(t, c.at, "whole-v") != got {
 		t.Errorf("the last whole group has %d, want %d in both volumes", got, written.Load())
 	}

@@ -242,7 +242,7 @@ func TestRepetitionOfAPendingSnapshot(t *testing.T) {
 // a backup.
 const withoutData = `attachd, csi check-uninstall, demo, doctor, server, ui, version, help, completion bash, completion fish,
 	completion powershell, completion zsh, events, status, top, support-bundle, metadata backup, recovery status, rescue list,
-	backup init, backup list, backup verify, backup upgrade, backup policy list, backup policy set, standby list, snapshot diff, snapshot list,
+	backup attach, backup init, backup list, backup verify, backup upgrade, backup policy list, backup policy set, standby list, snapshot diff, snapshot list,
 	snapshot group list, volume deleted, volume list, volume map, volume show, credentials create, credentials list,
 	credentials renew, credentials revoke, tls allow-plain, tls enable, tls require, tls rotate-ca, tls set, tls status,
 	token create, token revoke, disk add, disk drain, disk forget, disk hold, disk keeper, disk list, disk prepare, disk set,

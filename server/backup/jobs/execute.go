@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/client/remote"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -35,7 +36,7 @@ func (s *Server) execute(ctx context.Context, t Target, job *metapb.BackupJob, s
 func (s *Server) run(ctx context.Context, t Target, job *metapb.BackupJob, r *reporter) error {
 	switch kind := job.GetKind().(type) {
 	case *metapb.BackupJob_List_:
-		return t.list(ctx, kind.List, r)
+		return t.list(ctx, kind.List, s.Catalog(t.Name), r)
 	case *metapb.BackupJob_Get_:
 		return r.backup(t.Get(ctx, kind.Get.GetBackupId()))
 	case *metapb.BackupJob_Open_:
@@ -57,8 +58,11 @@ func (s *Server) run(ctx context.Context, t Target, job *metapb.BackupJob, r *re
 }
 
 // list reports the backups that a job asks for.
-func (t Target) list(ctx context.Context, job *metapb.BackupJob_List, r *reporter) error {
-	volume, find := job.GetVolume(), t.Search
+func (t Target) list(ctx context.Context, job *metapb.BackupJob_List, recent *backup.Catalog, r *reporter) error {
+	volume := job.GetVolume()
+	find := func(ctx context.Context, name string) ([]backup.Backup, error) {
+		return t.SearchWith(ctx, name, recent)
+	}
 	if id, ok := strings.CutPrefix(volume, remote.VolumeIDPrefix); ok {
 		if _, err := block.ParseUUID(id); err == nil {
 			volume, find = id, t.List

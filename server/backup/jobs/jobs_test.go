@@ -98,7 +98,7 @@ func TestRestoresSpreadOverTheServers(t *testing.T) {
 	}
 	first := map[string]bool{}
 	for name := range strings.FieldsSeq("a b c d e f g h") {
-		list := workers(state.View(), &metapb.BackupJob{Kind: &metapb.BackupJob_Restore_{Restore: &metapb.BackupJob_Restore{Name: name}}})
+		list := workers(state.View(), &metapb.BackupJob{Kind: &metapb.BackupJob_Restore_{Restore: &metapb.BackupJob_Restore{Name: name}}}, "")
 		if len(list) != 2 {
 			t.Fatalf("the workers are %v", list)
 		}

@@ -18,7 +18,10 @@ import (
 )
 
 func quietServer() *Server {
-	return NewServer(Config{Node: "n1", Targets: fileWith("/mnt/share"), View: metadata.New().View, Leader: func() string { return "" }, Log: slog.New(slog.DiscardHandler)})
+	return NewServer(Config{
+		Node: "n1", Targets: fileWith("/mnt/share"), View: metadata.New().View, Log: slog.New(slog.DiscardHandler),
+		Leader: func() string { return "" }, Catalog: func(string) *backup.Catalog { return nil },
+	})
 }
 
 // ones is a backup.Source of 4 KiB.

@@ -1,6 +1,7 @@
 package jobs
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,7 +24,7 @@ const maxWorkers = 3
 // this one. If a server is lost or the target denies it access, the next one resumes the job.
 func (s *Server) Dispatch(ctx context.Context, t Target, job *metapb.BackupJob, send Send) error {
 	job.Target = t.Name
-	list := workers(s.View(), job)
+	list := workers(s.View(), job, s.Leader())
 	if !slices.ContainsFunc(list, func(n *metapb.Node) bool { return n.GetName() == s.Node }) {
 		list = append(list, &metapb.Node{Name: s.Node})
 	}
@@ -126,10 +127,9 @@ func (s *Server) tellLeader(ctx context.Context, target string, news *metapb.Bac
 	}
 }
 
-// workers returns the servers that should run a job, best first. Jobs that move no volume data have
+// workers returns the servers that should run a job, best first. Most jobs that move no volume data have
 // none. The view may be stale, which costs only a detour.
-func workers(v *metadata.View, job *metapb.BackupJob) (list []*metapb.Node) {
-	var vol *metapb.Volume
+func workers(v *metadata.View, job *metapb.BackupJob, leader string) []*metapb.Node {
 	var names []string
 	switch kind := job.GetKind().(type) {
 	case *metapb.BackupJob_Create_:
@@ -139,12 +139,28 @@ func workers(v *metadata.View, job *metapb.BackupJob) (list []*metapb.Node) {
 	case *metapb.BackupJob_Check_:
 		names = holders(v, VolumeOf(v, kind.Check.GetVolumeId()))
 	case *metapb.BackupJob_Fill_:
-		vol = VolumeOf(v, kind.Fill.GetVolumeId())
-		names = append(holders(v, vol), spread(v, vol.GetName(), []string{vol.GetRack()})...)
+		names = holdersOrAny(v, VolumeOf(v, kind.Fill.GetVolumeId()))
 	case *metapb.BackupJob_Restore_:
-		vol = v.VolumeByName(kind.Restore.GetName())
-		names = append(holders(v, vol), spread(v, kind.Restore.GetName(), kind.Restore.GetRacks())...)
+		names = append(holders(v, v.VolumeByName(kind.Restore.GetName())), spread(v, kind.Restore.GetName(), kind.Restore.GetRacks())...)
+	case *metapb.BackupJob_List_:
+		if kind.List.GetHistory() != "" { // only the leader has a catalog
+			names = []string{leader}
+		}
 	}
+	return available(v, names)
+}
+
+// Worker returns the name of the server that will probably move a volume's data, or "" if none is available.
+func Worker(v *metadata.View, vol *metapb.Volume) string {
+	return cmp.Or(available(v, holdersOrAny(v, vol))...).GetName()
+}
+
+func holdersOrAny(v *metadata.View, vol *metapb.Volume) []string {
+	return append(holders(v, vol), spread(v, vol.GetName(), []string{vol.GetRack()})...)
+}
+
+// available returns the first few of some servers that are up.
+func available(v *metadata.View, names []string) (list []*metapb.Node) {
 	for _, name := range names {
 		n := v.Node(name)
 		if n != nil && v.Outage(name) == nil && !slices.Contains(list, n) && len(list) < maxWorkers {

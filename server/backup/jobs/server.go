@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/wait"
@@ -44,8 +45,10 @@ type Config struct {
 	Targets func() (targets.Set, error)
 	// Survey renews what this server knows of a target's backups, if it leads. It returns when ctx ends.
 	Survey func(ctx context.Context, target string, news *metapb.BackupJob_Open)
-	Rate   int64 // bytes of volume data per second, for all jobs together; 0: no limit
-	Log    *slog.Logger
+	// Catalog returns the recent listing of a target that this server has as the leader, or nil.
+	Catalog func(target string) *backup.Catalog
+	Rate    int64 // bytes of volume data per second, for all jobs together; 0: no limit
+	Log     *slog.Logger
 }
 
 // Send delivers an update of a job. Calls do not overlap, and an error ends the job. A call may

@@ -34,7 +34,7 @@ type attempt struct {
 }
 
 // attempt begins or resumes a job and commits its outcome, unless ctx ends first.
-func (c *Config) attempt(ctx context.Context, kind metapb.ScheduleKind, vol *metapb.Volume) {
+func (c *Config) attempt(ctx context.Context, kind metapb.ScheduleKind, vol *metapb.Volume) error {
 	a := &attempt{Config: c, kind: kind, vol: vol}
 	err := jobs.Watch(ctx, targetOf(kind, vol), func(ctx context.Context, progress func()) error {
 		a.progress = progress
@@ -47,7 +47,7 @@ func (c *Config) attempt(ctx context.Context, kind metapb.ScheduleKind, vol *met
 		return a.finish(ctx, &metapb.ScheduleCommand_Finish{})
 	})
 	if err == nil || ctx.Err() != nil || jobs.VolumeOf(c.View(), vol.GetId()) == nil {
-		return
+		return err
 	}
 	c.Log.Warn("a scheduled "+kind.Text()+" failed; will retry", "volume_id", vol.GetId(), "err", err)
 	attempts := a.state().GetFailure().GetAttempts() + 1
@@ -56,6 +56,7 @@ func (c *Config) attempt(ctx context.Context, kind metapb.ScheduleKind, vol *met
 	if err := a.commit(ctx, &metapb.ScheduleCommand{Step: &metapb.ScheduleCommand_Fail_{Fail: fail}}); err != nil {
 		c.Log.Warn("cannot record that a scheduled "+kind.Text()+" failed", "volume_id", vol.GetId(), "err", err)
 	}
+	return err
 }
 
 func (a *attempt) state() *metapb.ScheduleState { return a.vol.GetSchedules().Of(a.kind) }

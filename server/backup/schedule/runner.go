@@ -47,16 +47,20 @@ type Config struct {
 
 const (
 	roundEvery = time.Second
-	sweepEvery = 30 * time.Second // without a reason to sweep sooner
+	// restPerRound limits the rounds to a fifth of the time, because each may visit all volumes.
+	restPerRound = 4
+	sweepEvery   = 30 * time.Second // without a reason to sweep sooner
 	// stepsPerRound bounds the commands that a scan or a sweep commits itself, so that jobs still
 	// start while many volumes need one.
 	stepsPerRound = 256
 
 	snapshotsAtOnce = 32
-	// Each target has its own turns, so that one which hangs delays no other.
+	// Each server has its own turns in each target, so a target that hangs delays no other.
 	backupsAtOnce  = 4
 	restoresAtOnce = 2
 	standbysAtOnce = 4
+	// A job needs no turn if its volume is so many times smaller than those of all jobs that it would wait for.
+	muchSmaller = 8
 )
 
 // The kinds of jobs.
@@ -76,7 +80,8 @@ type runner struct {
 	histories map[string]*histories // by target, for its standbys
 	failedIn  map[failure]string    // the repository that the cluster knew when a scan first saw the failure
 	sweepAt   time.Time
-	quiet     quiet // of the last scan
+	quiet     quiet         // of the last scan
+	succeeded chan struct{} // starts a round early; a failure does not, because its job may be due again at once
 }
 
 type jobKey struct {
@@ -86,12 +91,16 @@ type jobKey struct {
 
 // job is one attempt, in a goroutine of its own.
 type job struct {
-	target    string
+	lane
+	size      int64  // of the volume
 	overwrite string // identifies the volume's latest restore in place
 	cancel    func()
 	done      chan struct{}
 	err       error // valid when done is closed
 }
+
+// lane identifies the jobs of one kind that share turns. It is zero for snapshots.
+type lane struct{ target, server string }
 
 // dueJob is a job that waits for its turn.
 type dueJob struct {
@@ -106,10 +115,16 @@ func longestWaitingFirst(a, b dueJob) int { return cmp.Compare(a.since, b.since)
 func Run(ctx context.Context, c Config) {
 	r := newRunner(c)
 	defer r.wait()
-	wait.Every(ctx, roundEvery, func() { r.round(ctx) })
+	for wait.SleepOr(ctx, roundEvery, r.succeeded) {
+		began := time.Now()
+		r.round(ctx)
+		wait.Sleep(ctx, min(restPerRound*time.Since(began), roundEvery))
+	}
 }
 
-func newRunner(c Config) *runner { return &runner{Config: c, jobs: map[jobKey]*job{}} }
+func newRunner(c Config) *runner {
+	return &runner{Config: c, jobs: map[jobKey]*job{}, succeeded: make(chan struct{}, 1)}
+}
 
 func (r *runner) wait() {
 	for _, j := range r.jobs {
@@ -126,10 +141,10 @@ func (r *runner) round(ctx context.Context) {
 		r.sweep(ctx, v, now)
 	}
 	due := r.scan(ctx, v, now)
-	r.start(ctx, snapshots, r.oneBeginnerPerGroup(v, snapshots, due[snapshots]), snapshotsAtOnce)
-	r.start(ctx, backups, r.oneBeginnerPerGroup(v, backups, due[backups]), backupsAtOnce)
-	r.start(ctx, restores, r.dueRestores(v, now), restoresAtOnce)
-	r.start(ctx, standbys, r.dueStandbys(v, now), standbysAtOnce)
+	r.start(ctx, v, snapshots, r.oneBeginnerPerGroup(v, snapshots, due[snapshots]), snapshotsAtOnce)
+	r.start(ctx, v, backups, r.oneBeginnerPerGroup(v, backups, due[backups]), backupsAtOnce)
+	r.start(ctx, v, restores, r.dueRestores(v, now), restoresAtOnce)
+	r.start(ctx, v, standbys, r.dueStandbys(v, now), standbysAtOnce)
 }
 
 // reap forgets the jobs that have ended.
@@ -179,39 +194,48 @@ func targetOf(kind metapb.ScheduleKind, vol *metapb.Volume) string {
 	return vol.GetSchedules().Of(kind).GetTarget()
 }
 
-// start starts the jobs that have waited longest, up to a limit of running ones for each target.
-func (r *runner) start(ctx context.Context, kind metapb.ScheduleKind, due []dueJob, limit int) {
-	running := map[string]int{}
+// start starts the jobs that have waited longest, up to a limit of running ones in each lane.
+func (r *runner) start(ctx context.Context, v *metadata.View, kind metapb.ScheduleKind, due []dueJob, limit int) {
+	running := map[lane][]int64{} // the sizes
 	for key, j := range r.jobs {
 		if key.kind == kind {
-			running[j.target]++
+			running[j.lane] = append(running[j.lane], j.size)
 		}
 	}
-	due = slices.DeleteFunc(due, func(d dueJob) bool { return running[targetOf(kind, d.vol)] >= limit })
 	slices.SortFunc(due, longestWaitingFirst)
-	started := 0
-	for _, d := range due {
-		target := targetOf(kind, d.vol)
-		if running[target] >= limit || started == stepsPerRound {
-			continue
+	for i, started := 0, 0; i < len(due) && started < stepsPerRound; i++ {
+		vol := due[i].vol
+		l := lane{target: targetOf(kind, vol)}
+		if kind != snapshots {
+			l.server = jobs.Worker(v, vol)
 		}
-		running[target]++
-		started++
-		ctx, cancel := context.WithCancel(ctx)
-		j := &job{target: target, overwrite: d.vol.GetOverwrite().GetSnapshotId(), cancel: cancel, done: make(chan struct{})}
-		r.jobs[jobKey{kind, d.vol.GetId()}] = j
-		f := r.followers[d.vol.GetId()]
-		go func() {
-			defer close(j.done)
-			defer cancel()
-			switch kind {
-			case restores:
-				j.err = r.restore(ctx, d.vol)
-			case standbys:
-				j.err = r.follow(ctx, d.vol, f)
-			default:
-				r.attempt(ctx, kind, d.vol)
-			}
-		}()
+		if len(running[l]) < limit || kind != snapshots && vol.GetSize() <= slices.Min(running[l])/muchSmaller {
+			running[l], started = append(running[l], vol.GetSize()), started+1
+			r.launch(ctx, kind, l, vol)
+		}
 	}
+}
+
+func (r *runner) launch(ctx context.Context, kind metapb.ScheduleKind, l lane, vol *metapb.Volume) {
+	ctx, cancel := context.WithCancel(ctx)
+	j := &job{lane: l, size: vol.GetSize(), overwrite: vol.GetOverwrite().GetSnapshotId(), cancel: cancel, done: make(chan struct{})}
+	r.jobs[jobKey{kind, vol.GetId()}] = j
+	f := r.followers[vol.GetId()]
+	go func() {
+		switch kind {
+		case restores:
+			j.err = r.restore(ctx, vol)
+		case standbys:
+			j.err = r.follow(ctx, vol, f)
+		default:
+			j.err = r.attempt(ctx, kind, vol)
+		}
+		cancel()
+		if close(j.done); j.err == nil {
+			select {
+			case r.succeeded <- struct{}{}:
+			default:
+			}
+		}
+	}()
 }

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/jobs"
@@ -88,6 +89,14 @@ func (s *Surveyor) Surveys() (list []*metapb.TargetSurvey) {
 		list = append(list, watches[name].report())
 	}
 	return list
+}
+
+// Catalog returns a listing of a target that is at most about an hour old, or nil. The caller must not change it.
+func (s *Surveyor) Catalog(target string) *backup.Catalog {
+	if w := s.current()[target]; w != nil {
+		return w.recent.Load()
+	}
+	return nil
 }
 
 // Survey returns when a survey of the target that began after the call has ended, or when ctx ends.

@@ -38,6 +38,7 @@ type watch struct {
 	// verdicts has true for the id of a damaged backup, because the target may be unable to record that.
 	// It has false for a backup that was verified since its last check.
 	verdicts sync.Map
+	recent   atomic.Pointer[backup.Catalog] // a copy of catalog; nil after a failed survey
 
 	// Only the probes use these.
 	probedAt time.Time
@@ -116,12 +117,18 @@ func (w *watch) surveyIfDue(ctx context.Context) {
 	if err != nil {
 		next = &metapb.TargetSurvey{Error: message(err), Volumes: w.last.GetVolumes(), Findings: w.last.GetFindings()}
 		w.pause = min(w.pause, maxFailurePause)
+		w.recent.Store(nil)
+	} else {
+		w.recent.Store(new(w.catalog)) // Refresh replaces the maps, and changes none
 	}
 	w.mu.Lock()
 	w.last, next.SurveyedAt = next, began.UnixNano()
 	w.mu.Unlock()
 	if err == nil && x.target.Repository != nil {
 		w.replaceLost(ctx, next.GetVolumes())
+		if x.list {
+			w.markDeleted(ctx, x.target)
+		}
 		w.startUpkeep(ctx, x.target)
 	}
 }

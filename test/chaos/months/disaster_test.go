@@ -67,7 +67,7 @@ func restoreElsewhere(ctx context.Context, repository, dir string, backups []vou
 }
 
 func (b vouchedBackup) restore(ctx context.Context, s *cluster.Server, target, file string) error {
-	if _, err := s.CLI(ctx, "backup", "restore", b.id, b.volume, "--replicas=1", "--target", target); err != nil {
+	if _, err := s.CLI(ctx, "backup", "restore", b.id, b.volume, "--default-policy", "--replicas=1", "--target", target); err != nil {
 		return err
 	}
 	if _, err := s.CLI(ctx, "volume", "export", b.volume, file); err != nil {

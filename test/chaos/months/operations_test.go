@@ -86,7 +86,7 @@ func operations() []operation {
 }
 
 // readOnly has the commands and calls that change nothing in the cluster.
-const readOnly = `backup list, backup policy list, completion bash, completion fish, completion powershell,
+const readOnly = `backup attach, backup list, backup policy list, completion bash, completion fish, completion powershell,
 	completion zsh, credentials list, csi check-uninstall, disk list, doctor, events, metadata backup,
 	node list, node ready, node show, recovery status, rescue assemble, rescue list, snapshot diff,
 	snapshot group list, snapshot list, standby list, status, support-bundle, tls status, top, ui,
