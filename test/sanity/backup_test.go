@@ -246,6 +246,9 @@ func TestRestoreByClaimName(t *testing.T) {
 	a.check(os.WriteFile(manifest, []byte("damaged"), 0o600))
 	a.check(os.Remove(filepath.Join(filepath.Dir(manifest), "summary"))) // it has a copy of the manifest
 	refused(claim("unreadable", "shop"), list[3].ID, "unreadable")
+	// The leader has read that backup, and so knows its claim. A new process does not.
+	b.server.Kill()
+	b.check(b.server.Start(t.Context()))
 	refused(claim("unreadable-or-empty", "other", empty, identified), "unreadable")
 	guarded := claim("guarded", "shop")
 	with("restoreTarget", "guarded")(guarded)
