@@ -15,8 +15,8 @@ var turns = map[string]string{
 // raceCosts has the packages that take longer than the race tier's usual cost of a part.
 var raceCosts = map[string]seconds{
 	"server/image": 320, "server/image/internal/chain": 40, "server/primary": 60, "server/replica": 20,
-	"raft/service": 60, "raft/consensus": 30, "nbd": 40, "nbd/kernel": 40, "internal/backup": 30,
-	"cmd/gabion": 60, "cmd/internal/cli": 60, "server/rawdisk": 30, "csi/luks": 30,
+	"raft/service": 60, "raft/consensus": 30, "nbd": 40, "nbd/kernel": 40, "internal/backup": 220,
+	"server/backup/schedule": 160, "cmd/gabion": 60, "cmd/internal/cli": 120, "server/rawdisk": 30, "csi/luks": 30,
 }
 
 // scenarioCosts has the VM scenarios that take much longer than their tier's usual cost of a part.
