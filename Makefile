@@ -241,7 +241,7 @@ conformance: setup-test+vm+kube+conformance build ## run Kubernetes' external st
 	$(TEST) -C test/kube/conformance -count=1 -timeout 4h -v -report $(CURDIR)/bin/conformance -focus '$(SCENARIO)'
 
 sim: ## simulate random schedules; SEED=n replays one
-	$(TEST) -count=1 -timeout 2h ./test/sim -run '^TestRandom(NeverIdle|WriteSet|Backlogged|Stranded|Posted|TightMemory|Abandoned|CutPath|Backups)?$$|^TestGroupWriteOrder$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
+	$(TEST) -count=1 -timeout 2h ./test/sim -run '^TestRandom(NeverIdle|WriteSet|Backlogged|Stranded|Posted|TightMemory|Abandoned|CutPath|Backups|LiveRestore)?$$|^TestGroupWriteOrder$$|^TestEveryStateIsMet$$|^TestLiveness' -seed $(SEED) -base $(BASE) -runs $(RUNS)
 
 soak: setup-test build ## run the tests that take hours or thousands of rounds
 	GABION_SOAK=1 $(TEST) -count=1 -timeout 6h -v -p 1 $(PROCESSES)

@@ -22,6 +22,7 @@ type order struct {
 	sourceKind kind
 	populator  string    // as in metapb.ClaimState
 	byName     selection // finds the real backup if that of Load is latest
+	live       bool      // a restore offers the volume before it has the data
 
 	volumeContext map[string]string
 	contentSource *csispec.VolumeContentSource
@@ -72,6 +73,9 @@ func (c *Controller) orderOf(ctx context.Context, in *csispec.CreateVolumeReques
 		return nil, err
 	}
 	if o.Load, o.byName, err = backupOf(in.GetParameters(), o.Claim); err != nil {
+		return nil, err
+	}
+	if o.live, err = restoresLive(in.GetParameters()); err != nil {
 		return nil, err
 	}
 	switch source := o.contentSource; {
@@ -153,6 +157,9 @@ func (c *Controller) provision(ctx context.Context, o *order) (v *metapb.Volume,
 	}
 	if err != nil {
 		return nil, err
+	}
+	if o.Load != nil {
+		o.Load.Live = o.live
 	}
 	v, err = c.create(ctx, o)
 	if errors.Is(err, block.ErrExists) {

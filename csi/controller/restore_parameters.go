@@ -17,6 +17,7 @@ const (
 	restoreTargetKey    = succession.TargetKey
 	restoreBackupKey    = succession.BackupKey
 	restoreNamespaceKey = "restoreNamespace"
+	restoreLiveKey      = "restoreLive" // it also applies to a claim whose data source is a backup
 
 	// These need the backup "latest".
 	restoreBeforeKey     = succession.BeforeKey
@@ -34,7 +35,7 @@ func selectionKeys() []string {
 }
 
 func restoreKeys() []string {
-	return append(selectionKeys(), restoreBackupKey, restoreNamespaceKey, restoreTargetKey)
+	return append(selectionKeys(), restoreBackupKey, restoreLiveKey, restoreNamespaceKey, restoreTargetKey)
 }
 
 // restoreKey returns the restore parameter that key spells, or "".
@@ -67,7 +68,7 @@ func restoreValues(given map[string]string) (map[string]string, error) {
 // selection finds the real one.
 func backupOf(given map[string]string, claim *metapb.Claim) (*metapb.Load, selection, error) {
 	values, err := restoreValues(given)
-	if err != nil || len(values) == 0 {
+	if delete(values, restoreLiveKey); err != nil || len(values) == 0 {
 		return nil, selection{}, err
 	}
 	b := &metapb.Load{Target: values[restoreTargetKey], Backup: values[restoreBackupKey]}
@@ -85,6 +86,17 @@ func backupOf(given map[string]string, claim *metapb.Claim) (*metapb.Load, selec
 		}
 	}
 	return b, selection{}, checkNamespace(values[restoreNamespaceKey], claim)
+}
+
+// restoresLive reports whether a StorageClass offers a volume before its restore has finished.
+func restoresLive(given map[string]string) (bool, error) {
+	values, _ := restoreValues(given) // backupOf reports the error
+	value, set := values[restoreLiveKey]
+	live, valid := units.ParseSwitch(value)
+	if set && !valid {
+		return false, fmt.Errorf("%w: parameter %q is %.80q; it must be true or false", block.ErrInvalid, restoreLiveKey, value)
+	}
+	return live, nil
 }
 
 // checkNamespace confines a class to one namespace, since every namespace can use every class.

@@ -158,7 +158,7 @@ func tripsWith(t *testing.T, shards int64) map[string]float64 {
 		})
 		counts["a verification"] = trips(t, func() error { _, err := r.Verify(ctx, made[1].ID, nil); return err })
 		counts["the first read of an attached backup"] = trips(t, func() error {
-			reader := testkit.Must(r.OpenReader(ctx, made[1].ID))
+			reader := testkit.Must(r.OpenReader(ctx, made[1].ID, NewReadCache()))
 			defer reader.Close()
 			return reader.ReadAt(make([]byte, blockSize), (shards-1)*shardSize)
 		})

@@ -2,6 +2,7 @@ package backup
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,7 +10,6 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -18,12 +18,33 @@ import (
 // readAhead is how many chunks a Reader downloads ahead of sequential reads.
 const readAhead = 16
 
+// ReadCache keeps what some Readers have downloaded. It holds at most about 256 MiB.
+type ReadCache struct {
+	indexes cache[cacheKey, shardIndex] // by shard
+	chunks  cache[cacheKey, []byte]     // by number
+	patches cache[cacheKey, [][]byte]   // by the offset of the first block
+}
+
+type cacheKey struct {
+	reader *Reader
+	number int64
+}
+
+// NewReadCache returns an empty cache.
+func NewReadCache() *ReadCache {
+	c := &ReadCache{}
+	// One chunk may need all patches of its segment.
+	c.indexes.limit, c.chunks.limit, c.patches.limit = 32<<20, 2*readAhead*chunkSize, segmentSize
+	return c
+}
+
 // Reader reads a backup in any order, and downloads only the objects that it needs. It is safe for
-// concurrent use. Its caches hold at most about 256 MiB.
+// concurrent use.
 type Reader struct {
 	Backup
-	scan *scan // is not changed, because only its methods that read are used
-	root table
+	scan  *scan // is not changed, because only its methods that read are used
+	root  table
+	cache *ReadCache
 
 	ctx        context.Context // of the downloads, which several reads may share
 	cancel     context.CancelFunc
@@ -32,14 +53,10 @@ type Reader struct {
 	last       atomic.Int64 // the chunk in which the latest read ended
 	recorded   sync.Map     // has the keys of the damaged objects
 	recording  sync.Mutex
-
-	indexes cache[uint32, shardIndex] // by shard
-	chunks  cache[int64, []byte]      // by number
-	patches cache[int64, [][]byte]    // by the offset of the first block
 }
 
-// OpenReader opens a finished or incomplete backup, until ctx ends. The caller closes the result.
-func (r *Repository) OpenReader(ctx context.Context, id string) (*Reader, error) {
+// OpenReader opens a finished or incomplete backup, until ctx ends or the caller closes the result.
+func (r *Repository) OpenReader(ctx context.Context, id string, cache *ReadCache) (*Reader, error) {
 	k, err := r.loadFinished(ctx, id)
 	if err != nil {
 		return nil, err
@@ -48,10 +65,8 @@ func (r *Repository) OpenReader(ctx context.Context, id string) (*Reader, error)
 	if err != nil {
 		return nil, err
 	}
-	rd := &Reader{Backup: k.public(), scan: &scan{r: r, known: k}, root: root, downloads: semaphore.NewWeighted(maxWindow)}
+	rd := &Reader{Backup: k.public(), scan: &scan{r: r, known: k, badSectors: true}, root: root, cache: cache, downloads: semaphore.NewWeighted(maxWindow)}
 	rd.ctx, rd.cancel = context.WithCancel(ctx)
-	// One chunk may need all patches of its segment.
-	rd.indexes.limit, rd.chunks.limit, rd.patches.limit = 32<<20, 2*readAhead*chunkSize, segmentSize
 	return rd, nil
 }
 
@@ -74,65 +89,119 @@ func (rd *Reader) ReadAt(p []byte, offset int64) error {
 	if previous := rd.last.Swap(last); previous < last && previous >= offset/chunkSize-1 {
 		for chunk := last + 1; chunk <= last+readAhead && chunk*chunkSize < rd.Size; chunk++ {
 			// The read of that chunk reports an error.
-			rd.background.Go(func() { _ = rd.readInChunk(nil, Range{chunk * chunkSize, min(chunkSize, rd.Size-chunk*chunkSize)}) })
+			rd.background.Go(func() { rd.readInChunk(nil, Range{chunk * chunkSize, min(chunkSize, rd.Size-chunk*chunkSize)}) })
 		}
 	}
-	var parts errgroup.Group
-	for at := offset; at < r.end(); at += chunkSize - at%chunkSize {
-		part := Range{at, min(chunkSize-at%chunkSize, r.end()-at)}
-		parts.Go(func() error { return rd.readInChunk(p[at-offset:][:part.Length], part) })
-	}
-	return parts.Wait()
+	return cmp.Or(rd.read(p, r)...)
 }
 
-// readInChunk reads a range within one chunk into p. If p is nil, it only downloads the range.
-func (rd *Reader) readInChunk(p []byte, r Range) error {
-	shard := uint32(r.Offset / shardSize)
-	x, err := rd.index(shard)
-	if err != nil {
-		return err
+// Fetch reads a range of whole blocks within a finished backup. It fails only for an outage, and
+// lists damaged blocks in the result.
+func (rd *Reader) Fetch(r block.Range) (block.Piece, error) {
+	length, hole, err := rd.Extent(r.Offset)
+	if err != nil && !isDamage(err) {
+		return block.Piece{}, err
 	}
+	if err == nil && hole && length >= r.Length {
+		return block.Piece{Range: block.Range{Offset: r.Offset, Length: length}}, nil
+	}
+	piece := block.Piece{Range: r, Data: make([]byte, r.Length)}
+	for i, err := range rd.read(piece.Data, Range(r)) {
+		if err != nil && !isDamage(err) {
+			return block.Piece{}, err
+		} else if err != nil {
+			piece.Damaged = piece.Damaged.With(block.Range{Offset: r.Offset + int64(i)*blockSize, Length: blockSize}.Set())
+			piece.Damage = cmp.Or(piece.Damage, fmt.Errorf("backup %s: %w", rd.ID, err))
+		}
+	}
+	var written rangeSink
+	err = WriteSparse(rd.ctx, &written, piece.Data, r.Offset)
+	piece.Written = block.RangeSet(written).Without(piece.Damaged)
+	return piece, err
+}
+
+// rangeSink is a Sink that notes where it is written. Its writes must ascend, and not touch.
+type rangeSink block.RangeSet
+
+func (s *rangeSink) WriteAt(_ context.Context, p []byte, offset int64) error {
+	*s = append(*s, offset, offset+int64(len(p)))
+	return nil
+}
+
+// Bound adds about the most that some ranges can take to an estimate. It needs only the root, and
+// assumes that the data of a shard is spread evenly.
+func (rd *Reader) Bound(e *Estimate, ranges block.RangeSet) {
+	step := min(e.Unit, shardSize)
+	for r := range ranges.All() {
+		for at := r.Offset; at < r.End(); at += step - at%step {
+			shard := uint32(at / shardSize)
+			e.Add(at, min(step-at%step, r.End()-at)*int64(rd.root[shard].bytes)/shardLength(rd.Size, shard))
+		}
+	}
+}
+
+// read fills p with a range, and returns the result for each block that the range touches.
+func (rd *Reader) read(p []byte, r Range) []error {
+	results := make([]error, (r.end()+blockSize-1)/blockSize-r.Offset/blockSize)
+	var parts sync.WaitGroup
+	for at := r.Offset; at < r.end(); at += chunkSize - at%chunkSize {
+		part := Range{at, min(chunkSize-at%chunkSize, r.end()-at)}
+		parts.Go(func() {
+			copy(results[at/blockSize-r.Offset/blockSize:], rd.readInChunk(p[at-r.Offset:][:part.Length], part))
+		})
+	}
+	parts.Wait()
+	return results
+}
+
+// readInChunk is read for a range within one chunk. If p is nil, it only downloads the range.
+func (rd *Reader) readInChunk(p []byte, r Range) []error {
+	shard := uint32(r.Offset / shardSize)
 	base := int64(shard) * shardSize
 	first, end := uint32((r.Offset-base)/blockSize), blocksIn(uint32(r.end()-base))
-	var downloads errgroup.Group
-	var chunk []byte
+	x, err := rd.index(shard)
+	results := slices.Repeat([]error{err}, int(end-first))
+	var downloads sync.WaitGroup
 	blocks, unpatched := make([][]byte, end-first), int(end-first)
 	for _, patch := range x.patches {
 		wanted := between(patch.blocks, first, end)
 		if unpatched -= len(wanted); len(wanted) == 0 {
 			continue
 		}
-		downloads.Go(func() error {
-			data, err := rd.download(&rd.patches, base+int64(patch.blocks[0])*blockSize, func() ([][]byte, int64, error) {
+		downloads.Go(func() {
+			data, err := rd.download(&rd.cache.patches, base+int64(patch.blocks[0])*blockSize, func() ([][]byte, int64, error) {
 				data, _, err := rd.scan.readPatch(rd.ctx, shard, patch)
 				return data, int64(patch.bytes), err
 			})
 			skipped, _ := slices.BinarySearch(patch.blocks, first)
-			for i := 0; i < len(wanted) && err == nil && p != nil; i++ {
-				blocks[wanted[i]-first] = bytes.Clone(data[skipped+i]) // the cache can then free the patch
+			for i, n := range wanted {
+				if results[n-first] = err; err == nil {
+					blocks[n-first] = bytes.Clone(data[skipped+i]) // the cache can then free the patch
+				}
 			}
-			return err
 		})
 	}
-	if e := x.chunks[first/chunkBlocks]; unpatched > 0 && int64(e.bytes) > r.Offset%chunkSize {
-		downloads.Go(func() (err error) {
-			chunk, err = rd.download(&rd.chunks, r.Offset/chunkSize, func() ([]byte, int64, error) {
-				data, _, err := rd.scan.readChunk(rd.ctx, r.Offset, e)
-				return data, int64(max(e.bytes, blockSize)), err
-			})
-			return err
+	var chunk []byte
+	e := x.chunks[first/chunkBlocks]
+	if unpatched > 0 && int64(e.bytes) > r.Offset%chunkSize {
+		chunk, err = rd.download(&rd.cache.chunks, r.Offset/chunkSize, func() ([]byte, int64, error) {
+			data, _, err := rd.scan.readChunk(rd.ctx, r.Offset, e)
+			return data, int64(max(e.bytes, blockSize)), err
 		})
 	}
-	if err := downloads.Wait(); err != nil || p == nil {
-		return err
+	if downloads.Wait(); p == nil {
+		return nil
 	}
 	clear(p[copy(p, chunk[min(r.Offset%chunkSize, int64(len(chunk))):]):])
 	for i, data := range blocks {
-		if at := base + int64(first+uint32(i))*blockSize - r.Offset; data != nil {
+		if n := first + uint32(i); data != nil {
+			at := base + int64(n)*blockSize - r.Offset
 			copy(p[max(at, 0):], data[max(-at, 0):])
+		} else if n%chunkBlocks < blocksIn(e.bytes) {
+			results[i] = cmp.Or(results[i], err)
 		}
 	}
-	return nil
+	return results
 }
 
 // Extent returns the length of a range at an offset that either is a hole throughout, or has none.
@@ -154,7 +223,7 @@ func (rd *Reader) index(shard uint32) (shardIndex, error) {
 	if !stored {
 		return shardIndex{}, nil
 	}
-	return rd.download(&rd.indexes, shard, func() (shardIndex, int64, error) {
+	return rd.download(&rd.cache.indexes, int64(shard), func() (shardIndex, int64, error) {
 		x, err := rd.scan.readShard(rd.ctx, shard, e.ref)
 		return x, 3 * int64(len(x.encode())), err // about its size in memory
 	})
@@ -162,8 +231,8 @@ func (rd *Reader) index(shard uint32) (shardIndex, error) {
 
 // download returns an object through a cache. It records damage in the background, because that reads the
 // indexes of all the volume's backups.
-func (rd *Reader) download[K comparable, V any](c *cache[K, V], key K, read func() (_ V, weight int64, _ error)) (V, error) {
-	return c.get(key, func() (value V, weight int64, err error) {
+func (rd *Reader) download[V any](c *cache[cacheKey, V], number int64, read func() (_ V, weight int64, _ error)) (V, error) {
+	return c.get(cacheKey{rd, number}, func() (value V, weight int64, err error) {
 		if err := rd.downloads.Acquire(rd.ctx, 1); err != nil {
 			return value, 0, err
 		}

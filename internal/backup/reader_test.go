@@ -2,6 +2,7 @@ package backup
 
 import (
 	"bytes"
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -11,7 +12,7 @@ import (
 )
 
 func openReader(t *testing.T, r *Repository, b Backup) *Reader {
-	reader := testkit.Must(r.OpenReader(t.Context(), b.ID))
+	reader := testkit.Must(r.OpenReader(t.Context(), b.ID, NewReadCache()))
 	t.Cleanup(reader.Close)
 	return reader
 }
@@ -20,6 +21,19 @@ func (m image) bytes(t *testing.T) []byte {
 	all := make([]byte, m.size)
 	testkit.Check(t, m.ReadAt(t.Context(), all, 0))
 	return all
+}
+
+// fetchAll assembles a backup from pieces of a size.
+func fetchAll(reader *Reader, size int64) (all []byte, damaged block.RangeSet) {
+	all = make([]byte, reader.Size)
+	for at := int64(0); at < reader.Size; {
+		piece := testkit.Must(reader.Fetch(block.Range{Offset: at, Length: min(size, reader.Size-at)}))
+		for r := range piece.Written.All() {
+			copy(all[r.Offset:], piece.Data[r.Offset-at:][:r.Length])
+		}
+		at, damaged = piece.End(), damaged.With(piece.Damaged)
+	}
+	return all, damaged
 }
 
 func TestReaderMatchesTheSnapshot(t *testing.T) {
@@ -33,7 +47,7 @@ func TestReaderMatchesTheSnapshot(t *testing.T) {
 		v.edit(random)
 		b := v.backUp(t, r)
 		reader, want := openReader(t, r, b), v.bytes(t)
-		reader.chunks.limit, reader.patches.limit = 2*chunkSize, holeSize // so that the caches evict
+		reader.cache.chunks.limit, reader.cache.patches.limit = 2*chunkSize, holeSize // so that the caches evict
 		patches += checkBounds(t, r, b)
 		for range 50 {
 			offset := start + random.Int64N(v.size-start)
@@ -56,6 +70,9 @@ func TestReaderMatchesTheSnapshot(t *testing.T) {
 			t.Errorf("the holes have only %d bytes", holes)
 		}
 		expectError(t, reader.ReadAt(make([]byte, 2), v.size-1), block.ErrInvalid)
+		if got, damaged := fetchAll(reader, 3*chunkSize/2); !bytes.Equal(got, want) || damaged != nil {
+			t.Fatalf("the pieces differ, or have the damage %v", damaged)
+		}
 	}
 	if patches == 0 {
 		t.Error("no backup had a patch")
@@ -80,6 +97,15 @@ func TestReaderFailsOnlyTheBlocksOfADamagedObject(t *testing.T) {
 				t.Fatalf("block %d differs", n)
 			}
 		}
+		var lostSet block.RangeSet
+		intact := bytes.Clone(want)
+		for _, n := range lost {
+			lostSet = lostSet.With(block.RangeSet{n * blockSize, (n + 1) * blockSize})
+			clear(intact[n*blockSize:][:blockSize])
+		}
+		if all, damaged := fetchAll(reader, 2*chunkSize); !bytes.Equal(all, intact) || !slices.Equal(damaged, lostSet) {
+			t.Errorf("the pieces differ, or have the damage %v", damaged)
+		}
 		if reader.background.Wait(); g.recorded()[2] != key {
 			t.Errorf("the suspect records are %q", g.recorded())
 		}
@@ -98,6 +124,9 @@ func TestReaderNeverInventsZeros(t *testing.T) {
 		return nil
 	}), b)
 	expectError(t, reader.ReadAt(got, shardSize), errInjected)
+	if _, err := reader.Fetch(block.Range{Offset: shardSize, Length: chunkSize}); !errors.Is(err, errInjected) {
+		t.Errorf("during the outage, a fetch returns %v", err)
+	}
 	if down = false; reader.ReadAt(got, shardSize) != nil || textOf(got) != "c" {
 		t.Errorf("after the outage, the block has %q", textOf(got))
 	}

@@ -91,6 +91,7 @@ var kinds = map[string]kind{
 	metapb.Metadata_ReportCutPaths_FullMethodName:     keyed,
 	metapb.Metadata_ReportFull_FullMethodName:         keyed,
 	metapb.Metadata_ScrubVolume_FullMethodName:        keyed, // a repeated call joins the scrub
+	metapb.Metadata_ReportRestore_FullMethodName:      keyed,
 	metapb.Metadata_ReportScrub_FullMethodName:        keyed,
 	metapb.Metadata_ReportStamps_FullMethodName:       keyed,
 	metapb.Metadata_GetRebalance_FullMethodName:       reads,

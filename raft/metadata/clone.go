@@ -41,7 +41,7 @@ func (d *draft) sourceOf(c *metapb.CreateVolume) (*volume, error) {
 		return nil, err
 	}
 	if round := source.Standby().GetApplying(); round.GetSnapshotId() != c.Id {
-		err = source.usable()
+		err = cmp.Or(source.usable(), source.filled())
 	}
 	return source, cmp.Or(err, sameAsSource(source, c), d.checkClonable(source, d.rules))
 }

@@ -26,6 +26,7 @@ func (d *draft) overwriteBlank(v *volume, c *metapb.OverwriteVolumeRequest) (*me
 	}
 	next := d.discardContent(d.lookup(v.id), &volume{Volume: &metapb.Volume{Format: metapb.Volume_NONE}, extentGroups: newExtentGroups()})
 	next.cancelOverwrite()
+	next.abandonFill()
 	next.Revert = &metapb.Revert{SnapshotId: c.SnapshotId, FromVersion: v.Version, Generation: next.grant.Generation, RequestedAt: d.time}
 	next.Overwrite = &metapb.Overwrite{SnapshotId: c.SnapshotId, Running: true, Discarded: true, EarlierLoad: next.Load}
 	next.Load = proto.CloneOf(c.Load)

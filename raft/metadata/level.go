@@ -48,6 +48,10 @@ func (v *View) AtOldestLevel() *View {
 		if state := vol.Schedules.GetBackup(); state != nil {
 			state.LostBackupId = ""
 		}
+		if vol.Filling() || vol.Load.GetLive() {
+			vol.suspendLoad()
+			vol.Load.Live, vol.WantedSize = false, vol.Size
+		}
 		if vol.Baselines = nil; vol.Source != nil {
 			vol.Source.Baseline = nil
 		}
@@ -96,6 +100,9 @@ var features = []feature{
 	{13, "failing disks", namesFailingDisk},
 	{omissionLevel, "snapshots without a failing disk", func(c *metapb.Command) bool { return c.GetFenced().GetFinishClone().GetFailedDiskId() != "" }},
 	{batchLevel, "moves of several extent groups", func(c *metapb.Command) bool { return len(c.GetFenced().GetMoveExtentGroup().GetFurtherGroups()) > 0 }},
+	{liveLevel, "live restores", func(c *metapb.Command) bool {
+		return c.GetCreateVolume().GetLoad().GetLive() || c.GetReportRestore() != nil
+	}},
 	{BaselineLevel, "backups without a kept snapshot", func(c *metapb.Command) bool { return c.GetCreateVolume().GetBackupSeries() != "" }},
 }
 

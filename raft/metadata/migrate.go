@@ -246,7 +246,7 @@ func (v *View) Replicas(id block.VolumeID) []*metapb.Replica {
 	return slices.DeleteFunc(v.flaggedReplicas(vol), func(m *metapb.Replica) bool { return !vol.hasDataOn(v.number(m.DiskId)) })
 }
 
-// Unsettled yields the volumes whose primaries have background work: a move, a scrub, extent groups
+// Unsettled yields the volumes whose primaries have background work: a move, a scrub, a fill, extent groups
 // on a leaving disk, write-through to confirm, leftover data or an out-of-sync replica on an
 // available disk, or a replica that was never created. It scans all volumes if a disk is leaving.
 func (v *View) Unsettled() iter.Seq[block.VolumeID] {
@@ -265,7 +265,7 @@ func (v *View) Unsettled() iter.Seq[block.VolumeID] {
 			wanting := func(m *metapb.Replica) bool {
 				return m.Leaving || m.Leftover || v.behind(vol, m) && (unopened || inService(v.diskOf(m)))
 			}
-			works := v.activeMove(vol) != nil || vol.Integrity.GetRunning() != nil || vol.awaitsWriteThrough() || slices.ContainsFunc(v.flaggedReplicas(vol), wanting)
+			works := v.activeMove(vol) != nil || vol.Integrity.GetRunning() != nil || vol.awaitsWriteThrough() || vol.Filling() || slices.ContainsFunc(v.flaggedReplicas(vol), wanting)
 			if works && !vol.closed() && !yield(id) {
 				return
 			}

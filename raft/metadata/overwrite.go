@@ -24,8 +24,8 @@ func (d *draft) beginOverwrite(c *metapb.OverwriteVolumeRequest) (*metapb.Volume
 	switch err = cmp.Or(err, badID, checkNewLoad(&metapb.CreateVolume{Load: c.Load})); {
 	case err != nil:
 		return nil, err
-	case c.Load == nil || c.Load.Standby != nil:
-		return nil, fmt.Errorf("%w: a restore in place must name one backup", block.ErrInvalid)
+	case c.Load == nil || c.Load.Standby != nil || c.Load.Live:
+		return nil, fmt.Errorf("%w: a restore in place must name one backup, and cannot be live", block.ErrInvalid)
 	case v.Overwrite.GetSnapshotId() == c.SnapshotId:
 		return v.Volume, nil
 	case c.Discard:
@@ -48,7 +48,7 @@ func (d *draft) beginOverwrite(c *metapb.OverwriteVolumeRequest) (*metapb.Volume
 }
 
 func (d *draft) mayOverwrite(v *volume) error {
-	switch err := cmp.Or(v.finished(), v.usable(), v.checkWritable(v.users())); {
+	switch err := cmp.Or(v.finished(), v.usable(), v.checkWritable(v.users()), v.filled()); {
 	case err != nil:
 		return err
 	case v.Size != v.WantedSize:

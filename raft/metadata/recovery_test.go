@@ -219,3 +219,38 @@ func FuzzAdopt(f *testing.F) {
 		throughSnapshot(t, s.State)
 	})
 }
+
+// filling returns a state in which the volume "live" lacks its first MiB.
+func filling(t *testing.T) *checked {
+	s := prepared(t, "a")
+	c := create("v2", "live", gib)
+	c.GetCreateVolume().Load = &metapb.Load{Target: "default", Backup: "b", Live: true}
+	if c.Level = OldestLevel; !errors.Is(checkLevel(c, features), block.ErrUnavailable) {
+		t.Error("a live restore needs no new level")
+	}
+	c.Level = Level
+	s.must(c)
+	for _, step := range []metapb.UpdateLoadRequest_Step{metapb.UpdateLoadRequest_BEGIN, metapb.UpdateLoadRequest_FINISH} {
+		in := &metapb.UpdateLoadRequest{VolumeId: volumeID("v2").String(), Loader: "loader", Step: step, Offset: 1 << 20}
+		s.must(&metapb.Command{Level: Level, Kind: &metapb.Command_UpdateLoad{UpdateLoad: in}})
+	}
+	return s
+}
+
+func TestStaleStateNeverFillsAVolume(t *testing.T) {
+	s := filling(t)
+	vol := s.View().VolumeByName("live")
+	if described, err := metapb.ParseDescription(volumeID("v2"), vol.Description()); err != nil || !described.Loading() || !vol.Filling() || vol.Format != metapb.Volume_DONE {
+		t.Errorf("the volume %v is described as %v: %v", vol, described, err)
+	}
+	old := s.View().AtOldestLevel()
+	s.recover("n1")
+	for _, v := range []*View{old, s.View()} {
+		if vol := v.VolumeByName("live"); vol.Filling() || !vol.Loading() || !vol.Load.Suspended {
+			t.Errorf("the stale volume has the load %v", vol.Load)
+		}
+	}
+	if old.VolumeByName("live").Load.Live || !s.View().VolumeByName("live").Load.Live {
+		t.Error("exactly the recovered load must say that it was live")
+	}
+}

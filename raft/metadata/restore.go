@@ -4,10 +4,13 @@ import (
 	"cmp"
 	"fmt"
 	"iter"
+	"strings"
+	"unicode"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -15,6 +18,7 @@ import (
 const (
 	LoadFailed   = "LoadFailed"
 	LoadFinished = "LoadFinished"
+	fillStarted  = "FillStarted"
 )
 
 // Limits on the texts of a load, in bytes.
@@ -22,6 +26,11 @@ const (
 	maxLoadContent = 512
 	MaxLoadFailure = 512
 )
+
+// FailureText shortens the cause of a failure to one line that a load accepts.
+func FailureText(cause string) string {
+	return text.Truncate(strings.Join(strings.FieldsFunc(cause, unicode.IsControl), " "), MaxLoadFailure)
+}
 
 // checkNewLoad validates the load of a create command, if it has one.
 func checkNewLoad(c *metapb.CreateVolume) error {
@@ -35,7 +44,7 @@ func checkNewLoad(c *metapb.CreateVolume) error {
 		return checkNewStandby(l)
 	case proto.Equal(l, &metapb.Load{Origin: l.Origin}):
 		return checkName("origin of the load", l.Origin, maxLoadContent, control)
-	case proto.Equal(l, &metapb.Load{Target: l.Target, Backup: l.Backup}):
+	case proto.Equal(l, &metapb.Load{Target: l.Target, Backup: l.Backup, Live: l.Live}):
 		return cmp.Or(checkName("backup target", l.Target, maxName, control), checkName("backup's name", l.Backup, maxLoadContent, control))
 	}
 	return fmt.Errorf("%w: a new load has either an origin, or a target and a backup, and no other field", block.ErrInvalid)
@@ -70,8 +79,9 @@ func (v *volume) admits(node string) error {
 // suspendLoad keeps loaders away from a changed volume whose record may be stale. Quorum recovery
 // calls it.
 func (v *volume) suspendLoad() {
-	if v.Loading() {
+	if v.Loading() || v.Filling() {
 		v.Load.Suspended, v.Load.Loader = true, ""
+		v.Load.Finished, v.Load.Live, v.Load.Missing = false, v.Load.Live || v.Filling(), nil
 	}
 }
 
@@ -91,11 +101,15 @@ func (d *draft) updateLoad(c *metapb.UpdateLoadRequest) (*metapb.Volume, error) 
 	if err := cmp.Or(v.mayUpdateLoad(c), v.recovered()); err != nil {
 		return nil, err
 	}
-	if !v.Loading() {
+	switch {
+	case v.Filling() && c.Step == metapb.UpdateLoadRequest_RELEASE:
+		return d.releaseFill(v)
+	case !v.Loading():
 		return v.Volume, nil
-	}
-	if v.Standby() != nil {
+	case v.Standby() != nil:
 		return d.updateStandby(v, c)
+	case v.Load.Live && c.Step == metapb.UpdateLoadRequest_FINISH && c.Offset != 0:
+		return d.beginFill(v, c.Offset)
 	}
 	next := v.annotated()
 	if err := next.stepLoad(c); err != nil {
@@ -181,9 +195,9 @@ func (v *volume) stepLoad(c *metapb.UpdateLoadRequest) error {
 		case len(v.attachments) > 0:
 			return fmt.Errorf("%w: volume %q is attached to %s: detach it before the load finishes", block.ErrInUse, v.Name, nodesOf(v.attachments))
 		}
-		l.Finished = true
+		l.Finished, l.Live = true, false
 	case metapb.UpdateLoadRequest_RELEASE:
-		l.Finished, l.Suspended = true, false
+		l.Finished, l.Suspended, l.Live = true, false, false
 	default:
 		return fmt.Errorf("%w: the update of the load of volume %q names no step", block.ErrInvalid, v.Name)
 	}
@@ -205,6 +219,8 @@ func checkLoad(v *View, vol *volume) error {
 	case l == nil:
 	case l.Content() == "" || l.Offset < 0 || l.Offset > vol.Size || l.CacheEpoch > vol.CacheEpoch || l.Suspended && (l.Finished || l.Loader != ""):
 		return broken("volume %q of %d bytes has the malformed load %v", vol.Name, vol.Size, l)
+	case !vol.Missing().Valid(vol.Size) || vol.Filling() && (!l.Finished || len(vol.PendingClones) > 0):
+		return broken("volume %q has malformed missing ranges, or is being cloned before it is filled", vol.Name)
 	case l.Standby != nil:
 		return checkStandby(v, vol)
 	case vol.Loading() && (len(vol.PendingClones) > 0 && !vol.overwriting() || vol.Size != vol.WantedSize):

@@ -38,7 +38,7 @@ func (v *View) Scheduled() iter.Seq[*metapb.Volume] {
 
 // Schedulable reports whether schedules may snapshot or back up a volume, and delete the older results.
 func Schedulable(v *metapb.Volume) bool {
-	return v != nil && v.Recovery == nil && v.Deletion == nil && !v.Loading() && !v.GetRevert().GetPending() && !v.GetSource().GetPending()
+	return v != nil && v.Recovery == nil && v.Deletion == nil && !v.Loading() && !v.Filling() && !v.GetRevert().GetPending() && !v.GetSource().GetPending()
 }
 
 // applySchedule keeps the volume's version, so that outcomes never make a primary's fenced commands

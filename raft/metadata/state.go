@@ -193,6 +193,8 @@ func (d *draft) apply(c *metapb.Command) (proto.Message, error) {
 		return nil, d.cancelScrub(k.CancelScrub)
 	case *metapb.Command_ReportScrub:
 		return nil, d.reportScrub(k.ReportScrub)
+	case *metapb.Command_ReportRestore:
+		return nil, d.reportRestore(k.ReportRestore)
 	case *metapb.Command_ReportStamps:
 		return nil, d.reportStamps(k.ReportStamps)
 	case *metapb.Command_RecordOutage:

@@ -66,7 +66,7 @@ func (v *View) Deleted() iter.Seq[*metapb.Volume] { return values(v.deleted) }
 
 // retainable reports whether a volume has content that an undelete could bring back.
 func (v *volume) retainable() bool {
-	return !v.Snapshot && !v.Source.GetPending() && (!v.Loading() || v.overwriting()) && !v.discarding() && !v.closed()
+	return !v.Snapshot && !v.Source.GetPending() && (!v.Loading() || v.overwriting() || v.Load.Live && v.Load.Suspended) && !v.discarding() && !v.closed()
 }
 
 // softDelete hides a volume that is not in use, and frees its name.

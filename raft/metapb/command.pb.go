@@ -132,6 +132,7 @@ type Command struct {
 	//	*Command_DeleteBackupPolicy
 	//	*Command_PermitStop
 	//	*Command_RecordRepository
+	//	*Command_ReportRestore
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -627,6 +628,15 @@ func (x *Command) GetRecordRepository() *RecordRepositoryRequest {
 	return nil
 }
 
+func (x *Command) GetReportRestore() *ReportRestoreRequest {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_ReportRestore); ok {
+			return x.ReportRestore
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -823,6 +833,10 @@ type Command_RecordRepository struct {
 	RecordRepository *RecordRepositoryRequest `protobuf:"bytes,66,opt,name=record_repository,json=recordRepository,proto3,oneof"`
 }
 
+type Command_ReportRestore struct {
+	ReportRestore *ReportRestoreRequest `protobuf:"bytes,67,opt,name=report_restore,json=reportRestore,proto3,oneof"`
+}
+
 func (*Command_InitCluster) isCommand_Kind() {}
 
 func (*Command_PutNode) isCommand_Kind() {}
@@ -918,6 +932,8 @@ func (*Command_DeleteBackupPolicy) isCommand_Kind() {}
 func (*Command_PermitStop) isCommand_Kind() {}
 
 func (*Command_RecordRepository) isCommand_Kind() {}
+
+func (*Command_ReportRestore) isCommand_Kind() {}
 
 type InitCluster struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -2802,7 +2818,7 @@ const file_command_proto_rawDesc = "" +
 	"\n" +
 	"\rcommand.proto\x12\tgabion.v1\x1a\x13backup_policy.proto\x1a\x0fdeparture.proto\x1a\fgroups.proto\x1a\rhistory.proto\x1a\x0fintegrity.proto\x1a\n" +
 	"load.proto\x1a\vnodes.proto\x1a\robjects.proto\x1a\x0erecovery.proto\x1a\frevert.proto\x1a\x0eschedule.proto\x1a\x0esecurity.proto\x1a\x16security_command.proto\x1a\x0esettings.proto\x1a\vshare.proto\x1a\fstamps.proto\x1a\n" +
-	"undo.proto\"\x8b\x18\n" +
+	"undo.proto\"\xd5\x18\n" +
 	"\aCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x14\n" +
@@ -2866,7 +2882,8 @@ const file_command_proto_rawDesc = "" +
 	"\x14delete_backup_policy\x18; \x01(\v2$.gabion.v1.DeleteBackupPolicyRequestH\x00R\x12deleteBackupPolicy\x128\n" +
 	"\vpermit_stop\x18A \x01(\v2\x15.gabion.v1.PermitStopH\x00R\n" +
 	"permitStop\x12Q\n" +
-	"\x11record_repository\x18B \x01(\v2\".gabion.v1.RecordRepositoryRequestH\x00R\x10recordRepositoryB\x06\n" +
+	"\x11record_repository\x18B \x01(\v2\".gabion.v1.RecordRepositoryRequestH\x00R\x10recordRepository\x12H\n" +
+	"\x0ereport_restore\x18C \x01(\v2\x1f.gabion.v1.ReportRestoreRequestH\x00R\rreportRestoreB\x06\n" +
 	"\x04kind\"\xf4\x01\n" +
 	"\vInitCluster\x12\x1d\n" +
 	"\n" +
@@ -3078,32 +3095,33 @@ var file_command_proto_goTypes = []any{
 	(*DeleteBackupPolicyRequest)(nil), // 48: gabion.v1.DeleteBackupPolicyRequest
 	(*PermitStop)(nil),                // 49: gabion.v1.PermitStop
 	(*RecordRepositoryRequest)(nil),   // 50: gabion.v1.RecordRepositoryRequest
-	(*Security)(nil),                  // 51: gabion.v1.Security
-	(*Node)(nil),                      // 52: gabion.v1.Node
-	(*Disk)(nil),                      // 53: gabion.v1.Disk
-	(*Policy)(nil),                    // 54: gabion.v1.Policy
-	(*Claim)(nil),                     // 55: gabion.v1.Claim
-	(*Load)(nil),                      // 56: gabion.v1.Load
-	(*Flush)(nil),                     // 57: gabion.v1.Flush
-	(*Attachment)(nil),                // 58: gabion.v1.Attachment
-	(*ShareClient)(nil),               // 59: gabion.v1.ShareClient
-	(*RecordOwnersRequest)(nil),       // 60: gabion.v1.RecordOwnersRequest
-	(*Fence)(nil),                     // 61: gabion.v1.Fence
-	(*Takeover)(nil),                  // 62: gabion.v1.Takeover
-	(*CommitExtentGroups)(nil),        // 63: gabion.v1.CommitExtentGroups
-	(*ConfirmSize)(nil),               // 64: gabion.v1.ConfirmSize
-	(*ConfirmDetach)(nil),             // 65: gabion.v1.ConfirmDetach
-	(*MarkOut)(nil),                   // 66: gabion.v1.MarkOut
-	(*MarkIn)(nil),                    // 67: gabion.v1.MarkIn
-	(*MoveExtentGroup)(nil),           // 68: gabion.v1.MoveExtentGroup
-	(*TakeClone)(nil),                 // 69: gabion.v1.TakeClone
-	(*FinishClone)(nil),               // 70: gabion.v1.FinishClone
-	(*DropReplica)(nil),               // 71: gabion.v1.DropReplica
-	(*ConfirmWriteThrough)(nil),       // 72: gabion.v1.ConfirmWriteThrough
-	(Volume_Format)(0),                // 73: gabion.v1.Volume.Format
-	(*Consumer)(nil),                  // 74: gabion.v1.Consumer
-	(*Move)(nil),                      // 75: gabion.v1.Move
-	(*Event)(nil),                     // 76: gabion.v1.Event
+	(*ReportRestoreRequest)(nil),      // 51: gabion.v1.ReportRestoreRequest
+	(*Security)(nil),                  // 52: gabion.v1.Security
+	(*Node)(nil),                      // 53: gabion.v1.Node
+	(*Disk)(nil),                      // 54: gabion.v1.Disk
+	(*Policy)(nil),                    // 55: gabion.v1.Policy
+	(*Claim)(nil),                     // 56: gabion.v1.Claim
+	(*Load)(nil),                      // 57: gabion.v1.Load
+	(*Flush)(nil),                     // 58: gabion.v1.Flush
+	(*Attachment)(nil),                // 59: gabion.v1.Attachment
+	(*ShareClient)(nil),               // 60: gabion.v1.ShareClient
+	(*RecordOwnersRequest)(nil),       // 61: gabion.v1.RecordOwnersRequest
+	(*Fence)(nil),                     // 62: gabion.v1.Fence
+	(*Takeover)(nil),                  // 63: gabion.v1.Takeover
+	(*CommitExtentGroups)(nil),        // 64: gabion.v1.CommitExtentGroups
+	(*ConfirmSize)(nil),               // 65: gabion.v1.ConfirmSize
+	(*ConfirmDetach)(nil),             // 66: gabion.v1.ConfirmDetach
+	(*MarkOut)(nil),                   // 67: gabion.v1.MarkOut
+	(*MarkIn)(nil),                    // 68: gabion.v1.MarkIn
+	(*MoveExtentGroup)(nil),           // 69: gabion.v1.MoveExtentGroup
+	(*TakeClone)(nil),                 // 70: gabion.v1.TakeClone
+	(*FinishClone)(nil),               // 71: gabion.v1.FinishClone
+	(*DropReplica)(nil),               // 72: gabion.v1.DropReplica
+	(*ConfirmWriteThrough)(nil),       // 73: gabion.v1.ConfirmWriteThrough
+	(Volume_Format)(0),                // 74: gabion.v1.Volume.Format
+	(*Consumer)(nil),                  // 75: gabion.v1.Consumer
+	(*Move)(nil),                      // 76: gabion.v1.Move
+	(*Event)(nil),                     // 77: gabion.v1.Event
 }
 var file_command_proto_depIdxs = []int32{
 	2,  // 0: gabion.v1.Command.init_cluster:type_name -> gabion.v1.InitCluster
@@ -3154,43 +3172,44 @@ var file_command_proto_depIdxs = []int32{
 	48, // 45: gabion.v1.Command.delete_backup_policy:type_name -> gabion.v1.DeleteBackupPolicyRequest
 	49, // 46: gabion.v1.Command.permit_stop:type_name -> gabion.v1.PermitStop
 	50, // 47: gabion.v1.Command.record_repository:type_name -> gabion.v1.RecordRepositoryRequest
-	51, // 48: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
-	52, // 49: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
-	53, // 50: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
-	53, // 51: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
-	54, // 52: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
-	55, // 53: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
-	56, // 54: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
-	57, // 55: gabion.v1.CreateVolume.flush:type_name -> gabion.v1.Flush
-	58, // 56: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
-	59, // 57: gabion.v1.ShareCommand.add:type_name -> gabion.v1.ShareClient
-	59, // 58: gabion.v1.ShareCommand.locate:type_name -> gabion.v1.ShareClient
-	58, // 59: gabion.v1.ShareCommand.export:type_name -> gabion.v1.Attachment
-	60, // 60: gabion.v1.ShareCommand.owners:type_name -> gabion.v1.RecordOwnersRequest
-	61, // 61: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
-	62, // 62: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
-	63, // 63: gabion.v1.FencedCommand.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
-	64, // 64: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
-	65, // 65: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
-	66, // 66: gabion.v1.FencedCommand.mark_out:type_name -> gabion.v1.MarkOut
-	67, // 67: gabion.v1.FencedCommand.mark_in:type_name -> gabion.v1.MarkIn
-	68, // 68: gabion.v1.FencedCommand.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
-	69, // 69: gabion.v1.FencedCommand.take_clone:type_name -> gabion.v1.TakeClone
-	70, // 70: gabion.v1.FencedCommand.finish_clone:type_name -> gabion.v1.FinishClone
-	71, // 71: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
-	72, // 72: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
-	73, // 73: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
-	74, // 74: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
-	0,  // 75: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
-	20, // 76: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
-	75, // 77: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
-	54, // 78: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
-	76, // 79: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
-	80, // [80:80] is the sub-list for method output_type
-	80, // [80:80] is the sub-list for method input_type
-	80, // [80:80] is the sub-list for extension type_name
-	80, // [80:80] is the sub-list for extension extendee
-	0,  // [0:80] is the sub-list for field type_name
+	51, // 48: gabion.v1.Command.report_restore:type_name -> gabion.v1.ReportRestoreRequest
+	52, // 49: gabion.v1.InitCluster.security:type_name -> gabion.v1.Security
+	53, // 50: gabion.v1.PutNode.node:type_name -> gabion.v1.Node
+	54, // 51: gabion.v1.PutNode.disks:type_name -> gabion.v1.Disk
+	54, // 52: gabion.v1.PutDisks.disks:type_name -> gabion.v1.Disk
+	55, // 53: gabion.v1.CreateVolume.policy:type_name -> gabion.v1.Policy
+	56, // 54: gabion.v1.CreateVolume.claim:type_name -> gabion.v1.Claim
+	57, // 55: gabion.v1.CreateVolume.load:type_name -> gabion.v1.Load
+	58, // 56: gabion.v1.CreateVolume.flush:type_name -> gabion.v1.Flush
+	59, // 57: gabion.v1.AttachVolume.attachment:type_name -> gabion.v1.Attachment
+	60, // 58: gabion.v1.ShareCommand.add:type_name -> gabion.v1.ShareClient
+	60, // 59: gabion.v1.ShareCommand.locate:type_name -> gabion.v1.ShareClient
+	59, // 60: gabion.v1.ShareCommand.export:type_name -> gabion.v1.Attachment
+	61, // 61: gabion.v1.ShareCommand.owners:type_name -> gabion.v1.RecordOwnersRequest
+	62, // 62: gabion.v1.FencedCommand.fence:type_name -> gabion.v1.Fence
+	63, // 63: gabion.v1.FencedCommand.takeover:type_name -> gabion.v1.Takeover
+	64, // 64: gabion.v1.FencedCommand.commit_extent_groups:type_name -> gabion.v1.CommitExtentGroups
+	65, // 65: gabion.v1.FencedCommand.confirm_size:type_name -> gabion.v1.ConfirmSize
+	66, // 66: gabion.v1.FencedCommand.confirm_detach:type_name -> gabion.v1.ConfirmDetach
+	67, // 67: gabion.v1.FencedCommand.mark_out:type_name -> gabion.v1.MarkOut
+	68, // 68: gabion.v1.FencedCommand.mark_in:type_name -> gabion.v1.MarkIn
+	69, // 69: gabion.v1.FencedCommand.move_extent_group:type_name -> gabion.v1.MoveExtentGroup
+	70, // 70: gabion.v1.FencedCommand.take_clone:type_name -> gabion.v1.TakeClone
+	71, // 71: gabion.v1.FencedCommand.finish_clone:type_name -> gabion.v1.FinishClone
+	72, // 72: gabion.v1.FencedCommand.drop_replica:type_name -> gabion.v1.DropReplica
+	73, // 73: gabion.v1.FencedCommand.confirm_write_through:type_name -> gabion.v1.ConfirmWriteThrough
+	74, // 74: gabion.v1.SetFormat.format:type_name -> gabion.v1.Volume.Format
+	75, // 75: gabion.v1.PutConsumer.consumer:type_name -> gabion.v1.Consumer
+	0,  // 76: gabion.v1.MarkDisks.mark:type_name -> gabion.v1.MarkDisks.Mark
+	20, // 77: gabion.v1.PlanMoves.moves:type_name -> gabion.v1.VolumeMove
+	76, // 78: gabion.v1.VolumeMove.move:type_name -> gabion.v1.Move
+	55, // 79: gabion.v1.SetPolicy.changes:type_name -> gabion.v1.Policy
+	77, // 80: gabion.v1.RecordEvent.event:type_name -> gabion.v1.Event
+	81, // [81:81] is the sub-list for method output_type
+	81, // [81:81] is the sub-list for method input_type
+	81, // [81:81] is the sub-list for extension type_name
+	81, // [81:81] is the sub-list for extension extendee
+	0,  // [0:81] is the sub-list for field type_name
 }
 
 func init() { file_command_proto_init() }
@@ -3264,6 +3283,7 @@ func file_command_proto_init() {
 		(*Command_DeleteBackupPolicy)(nil),
 		(*Command_PermitStop)(nil),
 		(*Command_RecordRepository)(nil),
+		(*Command_ReportRestore)(nil),
 	}
 	file_command_proto_msgTypes[10].OneofWrappers = []any{
 		(*ShareCommand_Add)(nil),

@@ -25,7 +25,7 @@ func (v *Volume) Description() string {
 	if l := v.GetLoad(); l.GetStandby() != nil || v.GetOverwrite().GetRunning() { // a recovery must not resume it
 		d.Load = &Load{Origin: l.Content(), Finished: l.Finished}
 	} else if l != nil {
-		d.Load = &Load{Origin: l.Origin, Target: l.Target, Backup: l.Backup, Finished: l.Finished}
+		d.Load = &Load{Origin: l.Origin, Target: l.Target, Backup: l.Backup, Finished: l.Finished && !v.Filling(), Live: l.Live || v.Filling()}
 	}
 	if d.Revert = proto.CloneOf(v.GetRevert()); d.Revert != nil {
 		d.Revert.Pending = false

@@ -33,6 +33,7 @@ const (
 	Wait_METADATA           Wait_Reason = 4 // the metadata service
 	Wait_QUEUE              Wait_Reason = 5 // earlier requests of the volume
 	Wait_PRIMARY            Wait_Reason = 6 // the server relays its clients to the primary, and gets no answers
+	Wait_BACKUP             Wait_Reason = 7 // data that a live restore has yet to fetch and record
 )
 
 // Enum value maps for Wait_Reason.
@@ -45,6 +46,7 @@ var (
 		4: "METADATA",
 		5: "QUEUE",
 		6: "PRIMARY",
+		7: "BACKUP",
 	}
 	Wait_Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED": 0,
@@ -54,6 +56,7 @@ var (
 		"METADATA":           4,
 		"QUEUE":              5,
 		"PRIMARY":            6,
+		"BACKUP":             7,
 	}
 )
 
@@ -297,7 +300,7 @@ const file_latency_proto_rawDesc = "" +
 	"\breplicas\x18\x02 \x03(\v2&.gabion.v1.VolumeLatency.ReplicasEntryR\breplicas\x1aO\n" +
 	"\rReplicasEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
-	"\x05value\x18\x02 \x01(\v2\x12.gabion.v1.LatencyR\x05value:\x028\x01\"\xa7\x02\n" +
+	"\x05value\x18\x02 \x01(\v2\x12.gabion.v1.LatencyR\x05value:\x028\x01\"\xb3\x02\n" +
 	"\x04Wait\x12\x1b\n" +
 	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12.\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x16.gabion.v1.Wait.ReasonR\x06reason\x12\x17\n" +
@@ -306,7 +309,7 @@ const file_latency_proto_rawDesc = "" +
 	"\n" +
 	"connection\x18\x05 \x01(\bR\n" +
 	"connection\x12\x14\n" +
-	"\x05stuck\x18\x06 \x01(\bR\x05stuck\"i\n" +
+	"\x05stuck\x18\x06 \x01(\bR\x05stuck\"u\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\v\n" +
 	"\aREPLICA\x10\x01\x12\t\n" +
@@ -314,7 +317,9 @@ const file_latency_proto_rawDesc = "" +
 	"\x05LEASE\x10\x03\x12\f\n" +
 	"\bMETADATA\x10\x04\x12\t\n" +
 	"\x05QUEUE\x10\x05\x12\v\n" +
-	"\aPRIMARY\x10\x06B.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
+	"\aPRIMARY\x10\x06\x12\n" +
+	"\n" +
+	"\x06BACKUP\x10\aB.Z,github.com/gabion-storage/gabion/raft/metapbb\x06proto3"
 
 var (
 	file_latency_proto_rawDescOnce sync.Once

@@ -3,10 +3,22 @@ package metapb
 import (
 	"fmt"
 	"strings"
+
+	"github.com/gabion-storage/gabion/internal/block"
 )
+
+// IncompleteLoader begins the name of the last loader of a load that lacks data. A load has no other field
+// that could record this.
+const IncompleteLoader = "gabion-incomplete-load-"
 
 // Loading reports whether a restore or an import has yet to fill the volume.
 func (v *Volume) Loading() bool { return v.GetLoad() != nil && !v.GetLoad().GetFinished() }
+
+// Filling reports whether the volume can be used, but its live restore still has data to fetch.
+func (v *Volume) Filling() bool { return len(v.Missing()) > 0 }
+
+// Missing returns the ranges that a live restore has yet to fill.
+func (v *Volume) Missing() block.RangeSet { return v.GetLoad().GetMissing() }
 
 // Loaded returns how many bytes of an unfinished load need not be written again.
 func (v *Volume) Loaded() int64 {

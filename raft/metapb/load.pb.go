@@ -30,8 +30,8 @@ const (
 	UpdateLoadRequest_BEGIN            UpdateLoadRequest_Step = 1 // become the loader, which fences the previous one
 	UpdateLoadRequest_PROGRESS         UpdateLoadRequest_Step = 2 // record offset and cache_epoch
 	UpdateLoadRequest_FAIL             UpdateLoadRequest_Step = 3 // record failure and permanent
-	UpdateLoadRequest_FINISH           UpdateLoadRequest_Step = 4 // needs the volume detached, and its size recorded as the offset
-	UpdateLoadRequest_RELEASE          UpdateLoadRequest_Step = 5 // an operator declares a suspended load finished
+	UpdateLoadRequest_FINISH           UpdateLoadRequest_Step = 4 // needs the volume detached, and its size recorded as the offset; if live, names the backup's size
+	UpdateLoadRequest_RELEASE          UpdateLoadRequest_Step = 5 // an operator declares a suspended load or a failed fill finished
 	// The steps of a standby, which also takes BEGIN, FAIL and RELEASE.
 	UpdateLoadRequest_ROUND    UpdateLoadRequest_Step = 6  // begin round; returns when the volume is large enough
 	UpdateLoadRequest_SNAPSHOT UpdateLoadRequest_Step = 7  // round was flushed in cache_epoch; returns when snapshot_id is ready
@@ -94,7 +94,7 @@ func (x UpdateLoadRequest_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use UpdateLoadRequest_Step.Descriptor instead.
 func (UpdateLoadRequest_Step) EnumDescriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{5, 0}
+	return file_load_proto_rawDescGZIP(), []int{7, 0}
 }
 
 // A request sets either origin, or target and backup, or target and standby, and nothing else. The
@@ -114,10 +114,16 @@ type Load struct {
 	Failure    string `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"` // why a loader gave up; cleared by the next progress
 	// A quorum recovery restored this record, so the load may have finished since, and the volume may
 	// hold newer data. No loader may begin.
-	Suspended     bool     `protobuf:"varint,8,opt,name=suspended,proto3" json:"suspended,omitempty"`
-	Finished      bool     `protobuf:"varint,9,opt,name=finished,proto3" json:"finished,omitempty"`    // the volume can be used
-	Permanent     bool     `protobuf:"varint,10,opt,name=permanent,proto3" json:"permanent,omitempty"` // of a failure: another attempt would fail too
-	Standby       *Standby `protobuf:"bytes,11,opt,name=standby,proto3" json:"standby,omitempty"`      // the load follows backups until it is promoted
+	Suspended bool     `protobuf:"varint,8,opt,name=suspended,proto3" json:"suspended,omitempty"`
+	Finished  bool     `protobuf:"varint,9,opt,name=finished,proto3" json:"finished,omitempty"`    // the volume can be used
+	Permanent bool     `protobuf:"varint,10,opt,name=permanent,proto3" json:"permanent,omitempty"` // of a failure: another attempt would fail too
+	Standby   *Standby `protobuf:"bytes,11,opt,name=standby,proto3" json:"standby,omitempty"`      // the load follows backups until it is promoted
+	// The restore finishes without loading, and the volume's primary then fills it. Only with a backup.
+	// A suspended load with this flag may have been written by clients. See server/primary/RESTORES.md.
+	Live bool `protobuf:"varint,12,opt,name=live,proto3" json:"live,omitempty"`
+	// The start and the end of each range that the primary has yet to fill, in ascending order. During the
+	// fill, offset is the backup's size, failure is the primary's, and permanent means damage.
+	Missing       []int64 `protobuf:"varint,13,rep,packed,name=missing,proto3" json:"missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -229,6 +235,132 @@ func (x *Load) GetStandby() *Standby {
 	return nil
 }
 
+func (x *Load) GetLive() bool {
+	if x != nil {
+		return x.Live
+	}
+	return false
+}
+
+func (x *Load) GetMissing() []int64 {
+	if x != nil {
+		return x.Missing
+	}
+	return nil
+}
+
+type ReportRestoreRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	VolumeId      string                 `protobuf:"bytes,1,opt,name=volume_id,json=volumeId,proto3" json:"volume_id,omitempty"`
+	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Filled        []int64                `protobuf:"varint,3,rep,packed,name=filled,proto3" json:"filled,omitempty"` // durable on every in-sync replica; in the form of Load.missing
+	Failure       string                 `protobuf:"bytes,4,opt,name=failure,proto3" json:"failure,omitempty"`       // why the rest is delayed; empty if it is not
+	Damaged       bool                   `protobuf:"varint,5,opt,name=damaged,proto3" json:"damaged,omitempty"`      // the failure is damage to the backup
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportRestoreRequest) Reset() {
+	*x = ReportRestoreRequest{}
+	mi := &file_load_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportRestoreRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportRestoreRequest) ProtoMessage() {}
+
+func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_load_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportRestoreRequest.ProtoReflect.Descriptor instead.
+func (*ReportRestoreRequest) Descriptor() ([]byte, []int) {
+	return file_load_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ReportRestoreRequest) GetVolumeId() string {
+	if x != nil {
+		return x.VolumeId
+	}
+	return ""
+}
+
+func (x *ReportRestoreRequest) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *ReportRestoreRequest) GetFilled() []int64 {
+	if x != nil {
+		return x.Filled
+	}
+	return nil
+}
+
+func (x *ReportRestoreRequest) GetFailure() string {
+	if x != nil {
+		return x.Failure
+	}
+	return ""
+}
+
+func (x *ReportRestoreRequest) GetDamaged() bool {
+	if x != nil {
+		return x.Damaged
+	}
+	return false
+}
+
+type ReportRestoreResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportRestoreResponse) Reset() {
+	*x = ReportRestoreResponse{}
+	mi := &file_load_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportRestoreResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportRestoreResponse) ProtoMessage() {}
+
+func (x *ReportRestoreResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_load_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportRestoreResponse.ProtoReflect.Descriptor instead.
+func (*ReportRestoreResponse) Descriptor() ([]byte, []int) {
+	return file_load_proto_rawDescGZIP(), []int{2}
+}
+
 // A restore in place.
 type Overwrite struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -245,7 +377,7 @@ type Overwrite struct {
 
 func (x *Overwrite) Reset() {
 	*x = Overwrite{}
-	mi := &file_load_proto_msgTypes[1]
+	mi := &file_load_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -257,7 +389,7 @@ func (x *Overwrite) String() string {
 func (*Overwrite) ProtoMessage() {}
 
 func (x *Overwrite) ProtoReflect() protoreflect.Message {
-	mi := &file_load_proto_msgTypes[1]
+	mi := &file_load_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -270,7 +402,7 @@ func (x *Overwrite) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Overwrite.ProtoReflect.Descriptor instead.
 func (*Overwrite) Descriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{1}
+	return file_load_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Overwrite) GetSnapshotId() string {
@@ -333,7 +465,7 @@ type Restoration struct {
 
 func (x *Restoration) Reset() {
 	*x = Restoration{}
-	mi := &file_load_proto_msgTypes[2]
+	mi := &file_load_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -345,7 +477,7 @@ func (x *Restoration) String() string {
 func (*Restoration) ProtoMessage() {}
 
 func (x *Restoration) ProtoReflect() protoreflect.Message {
-	mi := &file_load_proto_msgTypes[2]
+	mi := &file_load_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -358,7 +490,7 @@ func (x *Restoration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restoration.ProtoReflect.Descriptor instead.
 func (*Restoration) Descriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{2}
+	return file_load_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Restoration) GetBackup() string {
@@ -390,7 +522,7 @@ type Standby struct {
 
 func (x *Standby) Reset() {
 	*x = Standby{}
-	mi := &file_load_proto_msgTypes[3]
+	mi := &file_load_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -402,7 +534,7 @@ func (x *Standby) String() string {
 func (*Standby) ProtoMessage() {}
 
 func (x *Standby) ProtoReflect() protoreflect.Message {
-	mi := &file_load_proto_msgTypes[3]
+	mi := &file_load_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -415,7 +547,7 @@ func (x *Standby) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Standby.ProtoReflect.Descriptor instead.
 func (*Standby) Descriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{3}
+	return file_load_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Standby) GetSourceId() string {
@@ -477,7 +609,7 @@ type StandbyRound struct {
 
 func (x *StandbyRound) Reset() {
 	*x = StandbyRound{}
-	mi := &file_load_proto_msgTypes[4]
+	mi := &file_load_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -489,7 +621,7 @@ func (x *StandbyRound) String() string {
 func (*StandbyRound) ProtoMessage() {}
 
 func (x *StandbyRound) ProtoReflect() protoreflect.Message {
-	mi := &file_load_proto_msgTypes[4]
+	mi := &file_load_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -502,7 +634,7 @@ func (x *StandbyRound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StandbyRound.ProtoReflect.Descriptor instead.
 func (*StandbyRound) Descriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{4}
+	return file_load_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StandbyRound) GetBackup() string {
@@ -579,7 +711,7 @@ type UpdateLoadRequest struct {
 
 func (x *UpdateLoadRequest) Reset() {
 	*x = UpdateLoadRequest{}
-	mi := &file_load_proto_msgTypes[5]
+	mi := &file_load_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -591,7 +723,7 @@ func (x *UpdateLoadRequest) String() string {
 func (*UpdateLoadRequest) ProtoMessage() {}
 
 func (x *UpdateLoadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_load_proto_msgTypes[5]
+	mi := &file_load_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -604,7 +736,7 @@ func (x *UpdateLoadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateLoadRequest.ProtoReflect.Descriptor instead.
 func (*UpdateLoadRequest) Descriptor() ([]byte, []int) {
-	return file_load_proto_rawDescGZIP(), []int{5}
+	return file_load_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *UpdateLoadRequest) GetVolumeId() string {
@@ -682,7 +814,7 @@ var File_load_proto protoreflect.FileDescriptor
 const file_load_proto_rawDesc = "" +
 	"\n" +
 	"\n" +
-	"load.proto\x12\tgabion.v1\x1a\vclock.proto\"\xbf\x02\n" +
+	"load.proto\x12\tgabion.v1\x1a\vclock.proto\"\xed\x02\n" +
 	"\x04Load\x12\x16\n" +
 	"\x06origin\x18\x01 \x01(\tR\x06origin\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\tR\x06target\x12\x16\n" +
@@ -696,7 +828,18 @@ const file_load_proto_rawDesc = "" +
 	"\bfinished\x18\t \x01(\bR\bfinished\x12\x1c\n" +
 	"\tpermanent\x18\n" +
 	" \x01(\bR\tpermanent\x12,\n" +
-	"\astandby\x18\v \x01(\v2\x12.gabion.v1.StandbyR\astandby\"\xef\x01\n" +
+	"\astandby\x18\v \x01(\v2\x12.gabion.v1.StandbyR\astandby\x12\x12\n" +
+	"\x04live\x18\f \x01(\bR\x04live\x12\x18\n" +
+	"\amissing\x18\r \x03(\x03R\amissing\"\x9f\x01\n" +
+	"\x14ReportRestoreRequest\x12\x1b\n" +
+	"\tvolume_id\x18\x01 \x01(\tR\bvolumeId\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x02 \x01(\x04R\n" +
+	"generation\x12\x16\n" +
+	"\x06filled\x18\x03 \x03(\x03R\x06filled\x12\x18\n" +
+	"\afailure\x18\x04 \x01(\tR\afailure\x12\x18\n" +
+	"\adamaged\x18\x05 \x01(\bR\adamaged\"\x17\n" +
+	"\x15ReportRestoreResponse\"\xef\x01\n" +
 	"\tOverwrite\x12\x1f\n" +
 	"\vsnapshot_id\x18\x01 \x01(\tR\n" +
 	"snapshotId\x12#\n" +
@@ -771,26 +914,28 @@ func file_load_proto_rawDescGZIP() []byte {
 }
 
 var file_load_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_load_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_load_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_load_proto_goTypes = []any{
-	(UpdateLoadRequest_Step)(0), // 0: gabion.v1.UpdateLoadRequest.Step
-	(*Load)(nil),                // 1: gabion.v1.Load
-	(*Overwrite)(nil),           // 2: gabion.v1.Overwrite
-	(*Restoration)(nil),         // 3: gabion.v1.Restoration
-	(*Standby)(nil),             // 4: gabion.v1.Standby
-	(*StandbyRound)(nil),        // 5: gabion.v1.StandbyRound
-	(*UpdateLoadRequest)(nil),   // 6: gabion.v1.UpdateLoadRequest
-	(*Position)(nil),            // 7: gabion.v1.Position
+	(UpdateLoadRequest_Step)(0),   // 0: gabion.v1.UpdateLoadRequest.Step
+	(*Load)(nil),                  // 1: gabion.v1.Load
+	(*ReportRestoreRequest)(nil),  // 2: gabion.v1.ReportRestoreRequest
+	(*ReportRestoreResponse)(nil), // 3: gabion.v1.ReportRestoreResponse
+	(*Overwrite)(nil),             // 4: gabion.v1.Overwrite
+	(*Restoration)(nil),           // 5: gabion.v1.Restoration
+	(*Standby)(nil),               // 6: gabion.v1.Standby
+	(*StandbyRound)(nil),          // 7: gabion.v1.StandbyRound
+	(*UpdateLoadRequest)(nil),     // 8: gabion.v1.UpdateLoadRequest
+	(*Position)(nil),              // 9: gabion.v1.Position
 }
 var file_load_proto_depIdxs = []int32{
-	4, // 0: gabion.v1.Load.standby:type_name -> gabion.v1.Standby
+	6, // 0: gabion.v1.Load.standby:type_name -> gabion.v1.Standby
 	1, // 1: gabion.v1.Overwrite.earlier_load:type_name -> gabion.v1.Load
-	7, // 2: gabion.v1.Restoration.finished:type_name -> gabion.v1.Position
-	5, // 3: gabion.v1.Standby.applied:type_name -> gabion.v1.StandbyRound
-	5, // 4: gabion.v1.Standby.applying:type_name -> gabion.v1.StandbyRound
-	7, // 5: gabion.v1.StandbyRound.position:type_name -> gabion.v1.Position
+	9, // 2: gabion.v1.Restoration.finished:type_name -> gabion.v1.Position
+	7, // 3: gabion.v1.Standby.applied:type_name -> gabion.v1.StandbyRound
+	7, // 4: gabion.v1.Standby.applying:type_name -> gabion.v1.StandbyRound
+	9, // 5: gabion.v1.StandbyRound.position:type_name -> gabion.v1.Position
 	0, // 6: gabion.v1.UpdateLoadRequest.step:type_name -> gabion.v1.UpdateLoadRequest.Step
-	5, // 7: gabion.v1.UpdateLoadRequest.round:type_name -> gabion.v1.StandbyRound
+	7, // 7: gabion.v1.UpdateLoadRequest.round:type_name -> gabion.v1.StandbyRound
 	8, // [8:8] is the sub-list for method output_type
 	8, // [8:8] is the sub-list for method input_type
 	8, // [8:8] is the sub-list for extension type_name
@@ -810,7 +955,7 @@ func file_load_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_load_proto_rawDesc), len(file_load_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   6,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -5629,7 +5629,7 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eraft_addresses\x18\x01 \x03(\v2,.gabion.v1.LocateResponse.RaftAddressesEntryR\rraftAddresses\x1a@\n" +
 	"\x12RaftAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xc36\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\x977\n" +
 	"\bMetadata\x12A\n" +
 	"\fCreateVolume\x12\x1e.gabion.v1.CreateVolumeRequest\x1a\x11.gabion.v1.Volume\x12;\n" +
 	"\tCutVolume\x12\x1b.gabion.v1.CutVolumeRequest\x1a\x11.gabion.v1.Volume\x12C\n" +
@@ -5725,7 +5725,8 @@ const file_metadata_proto_rawDesc = "" +
 	"\x0eReportCutPaths\x12 .gabion.v1.ReportCutPathsRequest\x1a!.gabion.v1.ReportCutPathsResponse\x12I\n" +
 	"\n" +
 	"ReportFull\x12\x1c.gabion.v1.ReportFullRequest\x1a\x1d.gabion.v1.ReportFullResponse\x12L\n" +
-	"\vReportScrub\x12\x1d.gabion.v1.ReportScrubRequest\x1a\x1e.gabion.v1.ReportScrubResponse\x12O\n" +
+	"\vReportScrub\x12\x1d.gabion.v1.ReportScrubRequest\x1a\x1e.gabion.v1.ReportScrubResponse\x12R\n" +
+	"\rReportRestore\x12\x1f.gabion.v1.ReportRestoreRequest\x1a .gabion.v1.ReportRestoreResponse\x12O\n" +
 	"\fReportStamps\x12\x1e.gabion.v1.ReportStampsRequest\x1a\x1f.gabion.v1.ReportStampsResponse\x12F\n" +
 	"\tMeetGroup\x12\x1b.gabion.v1.MeetGroupRequest\x1a\x1c.gabion.v1.MeetGroupResponse\x12L\n" +
 	"\vReserveCopy\x12\x1d.gabion.v1.ReserveCopyRequest\x1a\x1e.gabion.v1.ReserveCopyResponse\x12I\n" +
@@ -5943,54 +5944,56 @@ var file_metadata_proto_goTypes = []any{
 	(*GetServerTLSRequest)(nil),        // 185: gabion.v1.GetServerTLSRequest
 	(*ReportFullRequest)(nil),          // 186: gabion.v1.ReportFullRequest
 	(*ReportScrubRequest)(nil),         // 187: gabion.v1.ReportScrubRequest
-	(*ReportStampsRequest)(nil),        // 188: gabion.v1.ReportStampsRequest
-	(*MeetGroupRequest)(nil),           // 189: gabion.v1.MeetGroupRequest
-	(*ReserveCopyRequest)(nil),         // 190: gabion.v1.ReserveCopyRequest
-	(*ChangeDiskRequest)(nil),          // 191: gabion.v1.ChangeDiskRequest
-	(*DiffImagesRequest)(nil),          // 192: gabion.v1.DiffImagesRequest
-	(*ListImagesRequest)(nil),          // 193: gabion.v1.ListImagesRequest
-	(*GetEpochRequest)(nil),            // 194: gabion.v1.GetEpochRequest
-	(*ReserveSpaceResponse)(nil),       // 195: gabion.v1.ReserveSpaceResponse
-	(*ScrubVolumeResponse)(nil),        // 196: gabion.v1.ScrubVolumeResponse
-	(*DiffSnapshotsResponse)(nil),      // 197: gabion.v1.DiffSnapshotsResponse
-	(*BackupJobUpdate)(nil),            // 198: gabion.v1.BackupJobUpdate
-	(*ReportFlushResponse)(nil),        // 199: gabion.v1.ReportFlushResponse
-	(*ShareClient)(nil),                // 200: gabion.v1.ShareClient
-	(*ReportSharesResponse)(nil),       // 201: gabion.v1.ReportSharesResponse
-	(*RecordOwnersResponse)(nil),       // 202: gabion.v1.RecordOwnersResponse
-	(*SetDepartureResponse)(nil),       // 203: gabion.v1.SetDepartureResponse
-	(*CheckStopResponse)(nil),          // 204: gabion.v1.CheckStopResponse
-	(*RemoveDiskResponse)(nil),         // 205: gabion.v1.RemoveDiskResponse
-	(*SwapProgress)(nil),               // 206: gabion.v1.SwapProgress
-	(*SetMaintenanceResponse)(nil),     // 207: gabion.v1.SetMaintenanceResponse
-	(*BackupPolicy)(nil),               // 208: gabion.v1.BackupPolicy
-	(*KnownRepository)(nil),            // 209: gabion.v1.KnownRepository
-	(*DeleteBackupPolicyResponse)(nil), // 210: gabion.v1.DeleteBackupPolicyResponse
-	(*ListBackupPoliciesResponse)(nil), // 211: gabion.v1.ListBackupPoliciesResponse
-	(*GetRebalanceResponse)(nil),       // 212: gabion.v1.GetRebalanceResponse
-	(*RebalanceSettings)(nil),          // 213: gabion.v1.RebalanceSettings
-	(*ListEventsResponse)(nil),         // 214: gabion.v1.ListEventsResponse
-	(*GetTrafficResponse)(nil),         // 215: gabion.v1.GetTrafficResponse
-	(*ExportMetadataResponse)(nil),     // 216: gabion.v1.ExportMetadataResponse
-	(*GetRecoveryResponse)(nil),        // 217: gabion.v1.GetRecoveryResponse
-	(*AcceptLossResponse)(nil),         // 218: gabion.v1.AcceptLossResponse
-	(*GetTLSResponse)(nil),             // 219: gabion.v1.GetTLSResponse
-	(*Trust)(nil),                      // 220: gabion.v1.Trust
-	(*CreateJoinTokenResponse)(nil),    // 221: gabion.v1.CreateJoinTokenResponse
-	(*RevokeJoinTokensResponse)(nil),   // 222: gabion.v1.RevokeJoinTokensResponse
-	(*EnrollResponse)(nil),             // 223: gabion.v1.EnrollResponse
-	(*IssuedCertificate)(nil),          // 224: gabion.v1.IssuedCertificate
-	(*RevokeCredentialResponse)(nil),   // 225: gabion.v1.RevokeCredentialResponse
-	(*ServerTLS)(nil),                  // 226: gabion.v1.ServerTLS
-	(*ReportFullResponse)(nil),         // 227: gabion.v1.ReportFullResponse
-	(*ReportScrubResponse)(nil),        // 228: gabion.v1.ReportScrubResponse
-	(*ReportStampsResponse)(nil),       // 229: gabion.v1.ReportStampsResponse
-	(*MeetGroupResponse)(nil),          // 230: gabion.v1.MeetGroupResponse
-	(*ReserveCopyResponse)(nil),        // 231: gabion.v1.ReserveCopyResponse
-	(*ChangeDiskResponse)(nil),         // 232: gabion.v1.ChangeDiskResponse
-	(*DiffImagesResponse)(nil),         // 233: gabion.v1.DiffImagesResponse
-	(*ListImagesResponse)(nil),         // 234: gabion.v1.ListImagesResponse
-	(*GetEpochResponse)(nil),           // 235: gabion.v1.GetEpochResponse
+	(*ReportRestoreRequest)(nil),       // 188: gabion.v1.ReportRestoreRequest
+	(*ReportStampsRequest)(nil),        // 189: gabion.v1.ReportStampsRequest
+	(*MeetGroupRequest)(nil),           // 190: gabion.v1.MeetGroupRequest
+	(*ReserveCopyRequest)(nil),         // 191: gabion.v1.ReserveCopyRequest
+	(*ChangeDiskRequest)(nil),          // 192: gabion.v1.ChangeDiskRequest
+	(*DiffImagesRequest)(nil),          // 193: gabion.v1.DiffImagesRequest
+	(*ListImagesRequest)(nil),          // 194: gabion.v1.ListImagesRequest
+	(*GetEpochRequest)(nil),            // 195: gabion.v1.GetEpochRequest
+	(*ReserveSpaceResponse)(nil),       // 196: gabion.v1.ReserveSpaceResponse
+	(*ScrubVolumeResponse)(nil),        // 197: gabion.v1.ScrubVolumeResponse
+	(*DiffSnapshotsResponse)(nil),      // 198: gabion.v1.DiffSnapshotsResponse
+	(*BackupJobUpdate)(nil),            // 199: gabion.v1.BackupJobUpdate
+	(*ReportFlushResponse)(nil),        // 200: gabion.v1.ReportFlushResponse
+	(*ShareClient)(nil),                // 201: gabion.v1.ShareClient
+	(*ReportSharesResponse)(nil),       // 202: gabion.v1.ReportSharesResponse
+	(*RecordOwnersResponse)(nil),       // 203: gabion.v1.RecordOwnersResponse
+	(*SetDepartureResponse)(nil),       // 204: gabion.v1.SetDepartureResponse
+	(*CheckStopResponse)(nil),          // 205: gabion.v1.CheckStopResponse
+	(*RemoveDiskResponse)(nil),         // 206: gabion.v1.RemoveDiskResponse
+	(*SwapProgress)(nil),               // 207: gabion.v1.SwapProgress
+	(*SetMaintenanceResponse)(nil),     // 208: gabion.v1.SetMaintenanceResponse
+	(*BackupPolicy)(nil),               // 209: gabion.v1.BackupPolicy
+	(*KnownRepository)(nil),            // 210: gabion.v1.KnownRepository
+	(*DeleteBackupPolicyResponse)(nil), // 211: gabion.v1.DeleteBackupPolicyResponse
+	(*ListBackupPoliciesResponse)(nil), // 212: gabion.v1.ListBackupPoliciesResponse
+	(*GetRebalanceResponse)(nil),       // 213: gabion.v1.GetRebalanceResponse
+	(*RebalanceSettings)(nil),          // 214: gabion.v1.RebalanceSettings
+	(*ListEventsResponse)(nil),         // 215: gabion.v1.ListEventsResponse
+	(*GetTrafficResponse)(nil),         // 216: gabion.v1.GetTrafficResponse
+	(*ExportMetadataResponse)(nil),     // 217: gabion.v1.ExportMetadataResponse
+	(*GetRecoveryResponse)(nil),        // 218: gabion.v1.GetRecoveryResponse
+	(*AcceptLossResponse)(nil),         // 219: gabion.v1.AcceptLossResponse
+	(*GetTLSResponse)(nil),             // 220: gabion.v1.GetTLSResponse
+	(*Trust)(nil),                      // 221: gabion.v1.Trust
+	(*CreateJoinTokenResponse)(nil),    // 222: gabion.v1.CreateJoinTokenResponse
+	(*RevokeJoinTokensResponse)(nil),   // 223: gabion.v1.RevokeJoinTokensResponse
+	(*EnrollResponse)(nil),             // 224: gabion.v1.EnrollResponse
+	(*IssuedCertificate)(nil),          // 225: gabion.v1.IssuedCertificate
+	(*RevokeCredentialResponse)(nil),   // 226: gabion.v1.RevokeCredentialResponse
+	(*ServerTLS)(nil),                  // 227: gabion.v1.ServerTLS
+	(*ReportFullResponse)(nil),         // 228: gabion.v1.ReportFullResponse
+	(*ReportScrubResponse)(nil),        // 229: gabion.v1.ReportScrubResponse
+	(*ReportRestoreResponse)(nil),      // 230: gabion.v1.ReportRestoreResponse
+	(*ReportStampsResponse)(nil),       // 231: gabion.v1.ReportStampsResponse
+	(*MeetGroupResponse)(nil),          // 232: gabion.v1.MeetGroupResponse
+	(*ReserveCopyResponse)(nil),        // 233: gabion.v1.ReserveCopyResponse
+	(*ChangeDiskResponse)(nil),         // 234: gabion.v1.ChangeDiskResponse
+	(*DiffImagesResponse)(nil),         // 235: gabion.v1.DiffImagesResponse
+	(*ListImagesResponse)(nil),         // 236: gabion.v1.ListImagesResponse
+	(*GetEpochResponse)(nil),           // 237: gabion.v1.GetEpochResponse
 }
 var file_metadata_proto_depIdxs = []int32{
 	93,  // 0: gabion.v1.CreateVolumeRequest.policy:type_name -> gabion.v1.Policy
@@ -6191,113 +6194,115 @@ var file_metadata_proto_depIdxs = []int32{
 	53,  // 195: gabion.v1.Metadata.ReportCutPaths:input_type -> gabion.v1.ReportCutPathsRequest
 	186, // 196: gabion.v1.Metadata.ReportFull:input_type -> gabion.v1.ReportFullRequest
 	187, // 197: gabion.v1.Metadata.ReportScrub:input_type -> gabion.v1.ReportScrubRequest
-	188, // 198: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
-	189, // 199: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
-	190, // 200: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
-	191, // 201: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
-	69,  // 202: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
-	71,  // 203: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
-	73,  // 204: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
-	192, // 205: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
-	193, // 206: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
-	194, // 207: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
-	96,  // 208: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
-	96,  // 209: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
-	5,   // 210: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
-	8,   // 211: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
-	11,  // 212: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
-	96,  // 213: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
-	96,  // 214: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
-	15,  // 215: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	96,  // 216: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
-	15,  // 217: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
-	96,  // 218: gabion.v1.Metadata.AssignVolume:output_type -> gabion.v1.Volume
-	96,  // 219: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
-	96,  // 220: gabion.v1.Metadata.RecordClaim:output_type -> gabion.v1.Volume
-	96,  // 221: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
-	195, // 222: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
-	96,  // 223: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
-	17,  // 224: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
-	96,  // 225: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
-	196, // 226: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
-	197, // 227: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
-	96,  // 228: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
-	96,  // 229: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
-	198, // 230: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
-	21,  // 231: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
-	24,  // 232: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
-	21,  // 233: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
-	96,  // 234: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
-	199, // 235: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
-	200, // 236: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
-	201, // 237: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
-	202, // 238: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
-	27,  // 239: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
-	154, // 240: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
-	30,  // 241: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
-	36,  // 242: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
-	32,  // 243: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
-	34,  // 244: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
-	203, // 245: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
-	204, // 246: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
-	204, // 247: gabion.v1.Metadata.PermitStop:output_type -> gabion.v1.CheckStopResponse
-	108, // 248: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
-	205, // 249: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
-	206, // 250: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
-	108, // 251: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
-	107, // 252: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
-	107, // 253: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
-	207, // 254: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
-	208, // 255: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
-	209, // 256: gabion.v1.Metadata.RecordRepository:output_type -> gabion.v1.KnownRepository
-	210, // 257: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
-	211, // 258: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
-	212, // 259: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
-	213, // 260: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
-	38,  // 261: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
-	41,  // 262: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
-	118, // 263: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
-	214, // 264: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
-	215, // 265: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
-	216, // 266: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
-	217, // 267: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
-	218, // 268: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
-	219, // 269: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
-	220, // 270: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
-	220, // 271: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
-	221, // 272: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
-	222, // 273: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
-	223, // 274: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
-	224, // 275: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
-	224, // 276: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
-	225, // 277: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
-	226, // 278: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
-	44,  // 279: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
-	48,  // 280: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
-	50,  // 281: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
-	52,  // 282: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
-	64,  // 283: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
-	58,  // 284: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
-	60,  // 285: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
-	64,  // 286: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
-	63,  // 287: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
-	67,  // 288: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
-	119, // 289: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.ExtentGroup
-	55,  // 290: gabion.v1.Metadata.ReportCutPaths:output_type -> gabion.v1.ReportCutPathsResponse
-	227, // 291: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
-	228, // 292: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
-	229, // 293: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
-	230, // 294: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
-	231, // 295: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
-	232, // 296: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
-	70,  // 297: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
-	72,  // 298: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
-	74,  // 299: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
-	233, // 300: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
-	234, // 301: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
-	235, // 302: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
-	208, // [208:303] is the sub-list for method output_type
-	113, // [113:208] is the sub-list for method input_type
+	188, // 198: gabion.v1.Metadata.ReportRestore:input_type -> gabion.v1.ReportRestoreRequest
+	189, // 199: gabion.v1.Metadata.ReportStamps:input_type -> gabion.v1.ReportStampsRequest
+	190, // 200: gabion.v1.Metadata.MeetGroup:input_type -> gabion.v1.MeetGroupRequest
+	191, // 201: gabion.v1.Metadata.ReserveCopy:input_type -> gabion.v1.ReserveCopyRequest
+	192, // 202: gabion.v1.Metadata.ChangeDisk:input_type -> gabion.v1.ChangeDiskRequest
+	69,  // 203: gabion.v1.Metadata.Propose:input_type -> gabion.v1.ProposeRequest
+	71,  // 204: gabion.v1.Metadata.GetProgress:input_type -> gabion.v1.GetProgressRequest
+	73,  // 205: gabion.v1.Metadata.Locate:input_type -> gabion.v1.LocateRequest
+	193, // 206: gabion.v1.Metadata.DiffImages:input_type -> gabion.v1.DiffImagesRequest
+	194, // 207: gabion.v1.Metadata.ListImages:input_type -> gabion.v1.ListImagesRequest
+	195, // 208: gabion.v1.Metadata.GetEpoch:input_type -> gabion.v1.GetEpochRequest
+	96,  // 209: gabion.v1.Metadata.CreateVolume:output_type -> gabion.v1.Volume
+	96,  // 210: gabion.v1.Metadata.CutVolume:output_type -> gabion.v1.Volume
+	5,   // 211: gabion.v1.Metadata.CutGroup:output_type -> gabion.v1.CutGroupResponse
+	8,   // 212: gabion.v1.Metadata.GetVolume:output_type -> gabion.v1.GetVolumeResponse
+	11,  // 213: gabion.v1.Metadata.ListVolumes:output_type -> gabion.v1.ListVolumesResponse
+	96,  // 214: gabion.v1.Metadata.ResizeVolume:output_type -> gabion.v1.Volume
+	96,  // 215: gabion.v1.Metadata.SetVolumePolicy:output_type -> gabion.v1.Volume
+	15,  // 216: gabion.v1.Metadata.DeleteVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	96,  // 217: gabion.v1.Metadata.UndeleteVolume:output_type -> gabion.v1.Volume
+	15,  // 218: gabion.v1.Metadata.PurgeVolume:output_type -> gabion.v1.DeleteVolumeResponse
+	96,  // 219: gabion.v1.Metadata.AssignVolume:output_type -> gabion.v1.Volume
+	96,  // 220: gabion.v1.Metadata.RebindVolume:output_type -> gabion.v1.Volume
+	96,  // 221: gabion.v1.Metadata.RecordClaim:output_type -> gabion.v1.Volume
+	96,  // 222: gabion.v1.Metadata.OverwriteVolume:output_type -> gabion.v1.Volume
+	196, // 223: gabion.v1.Metadata.ReserveSpace:output_type -> gabion.v1.ReserveSpaceResponse
+	96,  // 224: gabion.v1.Metadata.ReleaseSnapshot:output_type -> gabion.v1.Volume
+	17,  // 225: gabion.v1.Metadata.MoveVolume:output_type -> gabion.v1.MoveVolumeResponse
+	96,  // 226: gabion.v1.Metadata.DeclareLost:output_type -> gabion.v1.Volume
+	197, // 227: gabion.v1.Metadata.ScrubVolume:output_type -> gabion.v1.ScrubVolumeResponse
+	198, // 228: gabion.v1.Metadata.DiffSnapshots:output_type -> gabion.v1.DiffSnapshotsResponse
+	96,  // 229: gabion.v1.Metadata.RevertVolume:output_type -> gabion.v1.Volume
+	96,  // 230: gabion.v1.Metadata.UpdateLoad:output_type -> gabion.v1.Volume
+	199, // 231: gabion.v1.Metadata.RunBackupJob:output_type -> gabion.v1.BackupJobUpdate
+	21,  // 232: gabion.v1.Metadata.Attach:output_type -> gabion.v1.AttachResponse
+	24,  // 233: gabion.v1.Metadata.Detach:output_type -> gabion.v1.DetachResponse
+	21,  // 234: gabion.v1.Metadata.GetAttachment:output_type -> gabion.v1.AttachResponse
+	96,  // 235: gabion.v1.Metadata.SetFormat:output_type -> gabion.v1.Volume
+	200, // 236: gabion.v1.Metadata.ReportFlush:output_type -> gabion.v1.ReportFlushResponse
+	201, // 237: gabion.v1.Metadata.ShareVolume:output_type -> gabion.v1.ShareClient
+	202, // 238: gabion.v1.Metadata.ReportShares:output_type -> gabion.v1.ReportSharesResponse
+	203, // 239: gabion.v1.Metadata.RecordOwners:output_type -> gabion.v1.RecordOwnersResponse
+	27,  // 240: gabion.v1.Metadata.RegisterConsumer:output_type -> gabion.v1.RegisterConsumerResponse
+	154, // 241: gabion.v1.Metadata.GetConsumer:output_type -> gabion.v1.Consumer
+	30,  // 242: gabion.v1.Metadata.ListNodes:output_type -> gabion.v1.ListNodesResponse
+	36,  // 243: gabion.v1.Metadata.ListDisks:output_type -> gabion.v1.ListDisksResponse
+	32,  // 244: gabion.v1.Metadata.RemoveNode:output_type -> gabion.v1.RemoveNodeResponse
+	34,  // 245: gabion.v1.Metadata.Drain:output_type -> gabion.v1.DrainResponse
+	204, // 246: gabion.v1.Metadata.SetDeparture:output_type -> gabion.v1.SetDepartureResponse
+	205, // 247: gabion.v1.Metadata.CheckStop:output_type -> gabion.v1.CheckStopResponse
+	205, // 248: gabion.v1.Metadata.PermitStop:output_type -> gabion.v1.CheckStopResponse
+	108, // 249: gabion.v1.Metadata.AddDisk:output_type -> gabion.v1.Disk
+	206, // 250: gabion.v1.Metadata.RemoveDisk:output_type -> gabion.v1.RemoveDiskResponse
+	207, // 251: gabion.v1.Metadata.SwapDisk:output_type -> gabion.v1.SwapProgress
+	108, // 252: gabion.v1.Metadata.SetDisk:output_type -> gabion.v1.Disk
+	107, // 253: gabion.v1.Metadata.Cordon:output_type -> gabion.v1.Node
+	107, // 254: gabion.v1.Metadata.ReadmitNode:output_type -> gabion.v1.Node
+	208, // 255: gabion.v1.Metadata.SetMaintenance:output_type -> gabion.v1.SetMaintenanceResponse
+	209, // 256: gabion.v1.Metadata.SetBackupPolicy:output_type -> gabion.v1.BackupPolicy
+	210, // 257: gabion.v1.Metadata.RecordRepository:output_type -> gabion.v1.KnownRepository
+	211, // 258: gabion.v1.Metadata.DeleteBackupPolicy:output_type -> gabion.v1.DeleteBackupPolicyResponse
+	212, // 259: gabion.v1.Metadata.ListBackupPolicies:output_type -> gabion.v1.ListBackupPoliciesResponse
+	213, // 260: gabion.v1.Metadata.GetRebalance:output_type -> gabion.v1.GetRebalanceResponse
+	214, // 261: gabion.v1.Metadata.ConfigureRebalance:output_type -> gabion.v1.RebalanceSettings
+	38,  // 262: gabion.v1.Metadata.GetStatus:output_type -> gabion.v1.GetStatusResponse
+	41,  // 263: gabion.v1.Metadata.GetCapacity:output_type -> gabion.v1.GetCapacityResponse
+	118, // 264: gabion.v1.Metadata.Watch:output_type -> gabion.v1.Event
+	215, // 265: gabion.v1.Metadata.ListEvents:output_type -> gabion.v1.ListEventsResponse
+	216, // 266: gabion.v1.Metadata.GetTraffic:output_type -> gabion.v1.GetTrafficResponse
+	217, // 267: gabion.v1.Metadata.ExportMetadata:output_type -> gabion.v1.ExportMetadataResponse
+	218, // 268: gabion.v1.Metadata.GetRecovery:output_type -> gabion.v1.GetRecoveryResponse
+	219, // 269: gabion.v1.Metadata.AcceptLoss:output_type -> gabion.v1.AcceptLossResponse
+	220, // 270: gabion.v1.Metadata.GetTLS:output_type -> gabion.v1.GetTLSResponse
+	221, // 271: gabion.v1.Metadata.ConfigureTLS:output_type -> gabion.v1.Trust
+	221, // 272: gabion.v1.Metadata.RotateCA:output_type -> gabion.v1.Trust
+	222, // 273: gabion.v1.Metadata.CreateJoinToken:output_type -> gabion.v1.CreateJoinTokenResponse
+	223, // 274: gabion.v1.Metadata.RevokeJoinTokens:output_type -> gabion.v1.RevokeJoinTokensResponse
+	224, // 275: gabion.v1.Metadata.Enroll:output_type -> gabion.v1.EnrollResponse
+	225, // 276: gabion.v1.Metadata.IssueCredential:output_type -> gabion.v1.IssuedCertificate
+	225, // 277: gabion.v1.Metadata.RenewCredential:output_type -> gabion.v1.IssuedCertificate
+	226, // 278: gabion.v1.Metadata.RevokeCredential:output_type -> gabion.v1.RevokeCredentialResponse
+	227, // 279: gabion.v1.Metadata.GetServerTLS:output_type -> gabion.v1.ServerTLS
+	44,  // 280: gabion.v1.Metadata.RegisterNode:output_type -> gabion.v1.RegisterNodeResponse
+	48,  // 281: gabion.v1.Metadata.ReportDisks:output_type -> gabion.v1.ReportDisksResponse
+	50,  // 282: gabion.v1.Metadata.ReportEvent:output_type -> gabion.v1.ReportEventResponse
+	52,  // 283: gabion.v1.Metadata.GetPrimary:output_type -> gabion.v1.GetPrimaryResponse
+	64,  // 284: gabion.v1.Metadata.Grant:output_type -> gabion.v1.VolumeMap
+	58,  // 285: gabion.v1.Metadata.Resign:output_type -> gabion.v1.ResignResponse
+	60,  // 286: gabion.v1.Metadata.HandOver:output_type -> gabion.v1.HandOverResponse
+	64,  // 287: gabion.v1.Metadata.ReadMap:output_type -> gabion.v1.VolumeMap
+	63,  // 288: gabion.v1.Metadata.LookupVolume:output_type -> gabion.v1.LookupVolumeResponse
+	67,  // 289: gabion.v1.Metadata.PlaceRuns:output_type -> gabion.v1.PlaceRunsResponse
+	119, // 290: gabion.v1.Metadata.ReplaceDisk:output_type -> gabion.v1.ExtentGroup
+	55,  // 291: gabion.v1.Metadata.ReportCutPaths:output_type -> gabion.v1.ReportCutPathsResponse
+	228, // 292: gabion.v1.Metadata.ReportFull:output_type -> gabion.v1.ReportFullResponse
+	229, // 293: gabion.v1.Metadata.ReportScrub:output_type -> gabion.v1.ReportScrubResponse
+	230, // 294: gabion.v1.Metadata.ReportRestore:output_type -> gabion.v1.ReportRestoreResponse
+	231, // 295: gabion.v1.Metadata.ReportStamps:output_type -> gabion.v1.ReportStampsResponse
+	232, // 296: gabion.v1.Metadata.MeetGroup:output_type -> gabion.v1.MeetGroupResponse
+	233, // 297: gabion.v1.Metadata.ReserveCopy:output_type -> gabion.v1.ReserveCopyResponse
+	234, // 298: gabion.v1.Metadata.ChangeDisk:output_type -> gabion.v1.ChangeDiskResponse
+	70,  // 299: gabion.v1.Metadata.Propose:output_type -> gabion.v1.ProposeResponse
+	72,  // 300: gabion.v1.Metadata.GetProgress:output_type -> gabion.v1.GetProgressResponse
+	74,  // 301: gabion.v1.Metadata.Locate:output_type -> gabion.v1.LocateResponse
+	235, // 302: gabion.v1.Metadata.DiffImages:output_type -> gabion.v1.DiffImagesResponse
+	236, // 303: gabion.v1.Metadata.ListImages:output_type -> gabion.v1.ListImagesResponse
+	237, // 304: gabion.v1.Metadata.GetEpoch:output_type -> gabion.v1.GetEpochResponse
+	209, // [209:305] is the sub-list for method output_type
+	113, // [113:209] is the sub-list for method input_type
 	113, // [113:113] is the sub-list for extension type_name
 	113, // [113:113] is the sub-list for extension extendee
 	0,   // [0:113] is the sub-list for field type_name

@@ -110,6 +110,7 @@ const (
 	Metadata_ReportCutPaths_FullMethodName     = "/gabion.v1.Metadata/ReportCutPaths"
 	Metadata_ReportFull_FullMethodName         = "/gabion.v1.Metadata/ReportFull"
 	Metadata_ReportScrub_FullMethodName        = "/gabion.v1.Metadata/ReportScrub"
+	Metadata_ReportRestore_FullMethodName      = "/gabion.v1.Metadata/ReportRestore"
 	Metadata_ReportStamps_FullMethodName       = "/gabion.v1.Metadata/ReportStamps"
 	Metadata_MeetGroup_FullMethodName          = "/gabion.v1.Metadata/MeetGroup"
 	Metadata_ReserveCopy_FullMethodName        = "/gabion.v1.Metadata/ReserveCopy"
@@ -326,6 +327,9 @@ type MetadataClient interface {
 	// ReportScrub records a scrub's progress without changing the volume's version. It ignores a
 	// scrub that has ended. ABORTED: the generation is not the current one.
 	ReportScrub(ctx context.Context, in *ReportScrubRequest, opts ...grpc.CallOption) (*ReportScrubResponse, error)
+	// ReportRestore records the progress of a live restore. It ignores one that has ended. ABORTED: the
+	// generation is not the current one.
+	ReportRestore(ctx context.Context, in *ReportRestoreRequest, opts ...grpc.CallOption) (*ReportRestoreResponse, error)
 	// ReportStamps records the stamps that replicas have stored. It ignores deleted volumes and the
 	// reports of replaced primaries.
 	ReportStamps(ctx context.Context, in *ReportStampsRequest, opts ...grpc.CallOption) (*ReportStampsResponse, error)
@@ -1238,6 +1242,16 @@ func (c *metadataClient) ReportScrub(ctx context.Context, in *ReportScrubRequest
 	return out, nil
 }
 
+func (c *metadataClient) ReportRestore(ctx context.Context, in *ReportRestoreRequest, opts ...grpc.CallOption) (*ReportRestoreResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportRestoreResponse)
+	err := c.cc.Invoke(ctx, Metadata_ReportRestore_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *metadataClient) ReportStamps(ctx context.Context, in *ReportStampsRequest, opts ...grpc.CallOption) (*ReportStampsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReportStampsResponse)
@@ -1542,6 +1556,9 @@ type MetadataServer interface {
 	// ReportScrub records a scrub's progress without changing the volume's version. It ignores a
 	// scrub that has ended. ABORTED: the generation is not the current one.
 	ReportScrub(context.Context, *ReportScrubRequest) (*ReportScrubResponse, error)
+	// ReportRestore records the progress of a live restore. It ignores one that has ended. ABORTED: the
+	// generation is not the current one.
+	ReportRestore(context.Context, *ReportRestoreRequest) (*ReportRestoreResponse, error)
 	// ReportStamps records the stamps that replicas have stored. It ignores deleted volumes and the
 	// reports of replaced primaries.
 	ReportStamps(context.Context, *ReportStampsRequest) (*ReportStampsResponse, error)
@@ -1831,6 +1848,9 @@ func (UnimplementedMetadataServer) ReportFull(context.Context, *ReportFullReques
 }
 func (UnimplementedMetadataServer) ReportScrub(context.Context, *ReportScrubRequest) (*ReportScrubResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportScrub not implemented")
+}
+func (UnimplementedMetadataServer) ReportRestore(context.Context, *ReportRestoreRequest) (*ReportRestoreResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportRestore not implemented")
 }
 func (UnimplementedMetadataServer) ReportStamps(context.Context, *ReportStampsRequest) (*ReportStampsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportStamps not implemented")
@@ -3392,6 +3412,24 @@ func _Metadata_ReportScrub_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Metadata_ReportRestore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportRestoreRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetadataServer).ReportRestore(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metadata_ReportRestore_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetadataServer).ReportRestore(ctx, req.(*ReportRestoreRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Metadata_ReportStamps_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReportStampsRequest)
 	if err := dec(in); err != nil {
@@ -3906,6 +3944,10 @@ var Metadata_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportScrub",
 			Handler:    _Metadata_ReportScrub_Handler,
+		},
+		{
+			MethodName: "ReportRestore",
+			Handler:    _Metadata_ReportRestore_Handler,
 		},
 		{
 			MethodName: "ReportStamps",

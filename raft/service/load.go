@@ -65,3 +65,8 @@ func (s *restoreAPI) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadReques
 	}
 	return vol, err
 }
+
+// ReportRestore implements the API.
+func (s *restoreAPI) ReportRestore(ctx context.Context, in *metapb.ReportRestoreRequest) (*metapb.ReportRestoreResponse, error) {
+	return &metapb.ReportRestoreResponse{}, s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_ReportRestore{ReportRestore: in}})
+}

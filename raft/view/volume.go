@@ -257,7 +257,7 @@ func totalExclusive(replicas []Replica) *int64 {
 // Load describes the restore or import that fills, or has filled, a volume.
 type Load struct {
 	From    string `json:"from"`
-	State   string `json:"state"` // loading, failed, suspended or finished
+	State   string `json:"state"` // loading, filling, failed, suspended or finished
 	Loaded  int64  `json:"loaded"`
 	Failure string `json:"failure,omitempty"`
 }
@@ -265,6 +265,7 @@ type Load struct {
 // The states of a load that listings show differently.
 const (
 	LoadRunning  = "loading"
+	LoadFilling  = "filling" // a live restore
 	LoadFinished = "finished"
 )
 
@@ -275,6 +276,8 @@ func loadOf(v *metapb.Volume) *Load {
 	}
 	view := &Load{From: l.Content(), State: LoadRunning, Loaded: v.Loaded(), Failure: l.GetFailure()}
 	switch {
+	case v.Filling():
+		view.State, view.Loaded = LoadFilling, l.GetOffset()-v.Missing().Bytes()
 	case l.GetFinished():
 		view.State, view.Loaded = LoadFinished, l.GetOffset()
 	case l.GetSuspended():

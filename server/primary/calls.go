@@ -66,6 +66,10 @@ func (v *volume) call(a core.Action) {
 		v.listStale(a)
 	case core.ReportScrub:
 		v.reportScrub(a)
+	case core.Fetch:
+		v.fetch(a)
+	case core.ReportRestore:
+		v.reportRestore(a)
 	case core.HangUp:
 		a.Handle.Close()
 	case core.Place:

@@ -26,6 +26,8 @@ type Config struct {
 	Node     string         // this server's name in grants
 	Log      *slog.Logger   // nil disables logging
 	Fault    *fault.Set     // nil disables fault injection
+	// OpenBackup returns the backup of a live restore, which works until ctx ends. It must not block.
+	OpenBackup func(ctx context.Context, id block.VolumeID) Backup
 }
 
 // Replicas finds replicas on the disks that this server can reach, and knows how snapshots are related.

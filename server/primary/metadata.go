@@ -48,6 +48,9 @@ type Metadata interface {
 	// ReportScrub records the progress of a scrub. It leaves the volume's version unchanged, and can
 	// be repeated. It returns ErrStale for an old generation, and ignores a scrub that has ended.
 	ReportScrub(ctx context.Context, id block.VolumeID, g block.Generation, s core.Scrub) error
+	// ReportRestore records the progress of a live restore. It can be repeated, and returns ErrStale
+	// for an old generation.
+	ReportRestore(ctx context.Context, id block.VolumeID, g block.Generation, r core.ReportRestore) error
 	// ReportStamps commits the reports of at most 256 volumes. It leaves their versions unchanged,
 	// can be repeated, and ignores the reports of replaced primaries.
 	ReportStamps(ctx context.Context, reports []core.ReportStamps) error

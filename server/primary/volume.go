@@ -37,6 +37,9 @@ type volume struct {
 	callDone chan struct{}  // closed when a call returns; nil unless locate is waiting
 	slotIn   migrationSlots // where the volume holds a migration slot, or nil
 	durable  bool           // set by close if all acknowledged writes were synced
+
+	backup      Backup // of a live restore, or nil
+	closeBackup context.CancelFunc
 }
 
 // metadataTimeout limits a call to the metadata service. After it, the outcome is unknown.
@@ -208,6 +211,7 @@ func (v *volume) tick(now time.Duration) {
 		c.SharesDisk(slices.ContainsFunc(c.Replicas(), onSharedDisk))
 		c.Tick(now)
 		v.tickPacing(now)
+		v.followRestore()
 		v.timer.due = true
 		for _, rep := range c.Replicas() {
 			if rep.Handle == nil {

@@ -73,7 +73,7 @@ func volumeLatencies(all primary.Latencies) (list []*metapb.VolumeLatency) {
 
 var waitReasons = map[core.WaitReason]metapb.Wait_Reason{
 	core.WaitReplica: metapb.Wait_REPLICA, core.WaitFlush: metapb.Wait_FLUSH, core.WaitLease: metapb.Wait_LEASE,
-	core.WaitMetadata: metapb.Wait_METADATA, core.WaitQueue: metapb.Wait_QUEUE,
+	core.WaitMetadata: metapb.Wait_METADATA, core.WaitQueue: metapb.Wait_QUEUE, core.WaitBackup: metapb.Wait_BACKUP,
 }
 
 // primaryWaits returns the long waits in the volumes that this server serves.

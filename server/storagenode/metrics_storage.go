@@ -54,7 +54,7 @@ func integrityMetrics(m process.Scrape, disks []replica.Report) {
 // scrubMetrics come from the metadata, so that they cover snapshots and closed volumes.
 func scrubMetrics(m process.Scrape, volumes []*metapb.Volume) {
 	for _, v := range volumes {
-		if v.GetIntegrity().GetDamage() != nil {
+		if v.GetIntegrity().GetDamage() != nil || v.Filling() && v.GetLoad().GetPermanent() {
 			m.Gauge("volume_damaged", "1 while the volume or snapshot is known to have lost or conflicting blocks; otherwise absent. Only the leader reports it.", "volume_id").Set(1, v.GetId())
 		}
 		if s := v.GetIntegrity().GetLast(); s != nil {

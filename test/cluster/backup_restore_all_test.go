@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"iter"
+	"maps"
 	"net/http"
 	"path/filepath"
 	"slices"
@@ -18,7 +19,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/s3test"
 	"github.com/gabion-storage/gabion/nbd/client"
-	"github.com/gabion-storage/gabion/raft/client/remote"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/test/cluster"
 	"github.com/gabion-storage/gabion/test/internal/rig"
@@ -144,7 +144,10 @@ func requestsBeside(t *testing.T, history int) map[string]int64 {
 		testkit.Must(repo.Create(t.Context(), own, blankSource{}, backup.CreateOptions{}))
 		testkit.Must(repo.Create(t.Context(), other, blankSource{}, backup.CreateOptions{}))
 	}
-	defaultVault.create(t, s, "db") // the leader then reads the new backups once
+	claims := newProvisioner(t, s)
+	claims.provision("pvc-orders", "shop", "orders", mib)
+	defaultVault.create(t, s, "pvc-orders") // the leader then reads the new backups once
+	defaultVault.create(t, s, "db")
 
 	counts := map[string]int64{}
 	for i := range 3 { // the least count has no survey of the leader's own
@@ -152,10 +155,22 @@ func requestsBeside(t *testing.T, history int) map[string]int64 {
 			"a backup":          func() { defaultVault.create(t, s, "db") },
 			"a restore by name": func() { cli(t, s, "backup", "restore", "db", fmt.Sprint("copy", i)) },
 			"an expiry":         func() { cli(t, s, "backup", "delete", testkit.Must(repo.List(t.Context(), about.VolumeID))[1].ID) },
-			"the search for a new claim": func() {
-				if found := testkit.Must(remote.Target{API: api(t, s), Name: "default"}.Search(t.Context(), "shop/new")); len(backup.History(found, "shop/new")) > 0 {
-					t.Errorf("the claim has the backups %+v", found)
-				}
+			"a live restore": func() {
+				cli(t, s, "backup", "restore", "db", fmt.Sprint("live", i), "--live")
+				awaitFill(t, s, fmt.Sprint("live", i))
+			},
+			"a new claim": func() {
+				in := claimRequest(fmt.Sprint("pvc-", i), "shop", fmt.Sprint("new", i), mib)
+				maps.Copy(in.Parameters, map[string]string{"restoreTarget": "default", "restoreBackup": "latest", "restoreMissing": "empty", "restoreRepository": repo.ID()})
+				claims.create(in)
+			},
+			"a restored claim": func() {
+				in := claimRequest(fmt.Sprint("pvc-restored-", i), "shop", "orders", mib)
+				maps.Copy(in.Parameters, map[string]string{"restoreTarget": "default", "restoreBackup": "latest"})
+				testkit.Eventually(t, time.Minute, "the claim is restored", func() bool {
+					_, err := claims.csi.CreateVolume(t.Context(), in)
+					return err == nil
+				})
 			},
 		} {
 			before := requests.Load()

@@ -49,7 +49,7 @@ const (
 		"RemoveDisk SwapDisk SetDisk ConfigureRebalance ConfigureTLS RotateCA CreateJoinToken RevokeJoinTokens IssueCredential RevokeCredential " +
 		"RevertVolume UpdateLoad ExportMetadata AcceptLoss ReadmitNode SetMaintenance SetBackupPolicy DeleteBackupPolicy " +
 		"UndeleteVolume AssignVolume PurgeVolume OverwriteVolume ReserveSpace RecordRepository"
-	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportCutPaths ReportDisks ReportEvent ReportFull ReportScrub GetPrimary " +
+	serverRights = readerRights + "nbd relay raft replica ConfigureTLS Enroll RegisterNode ReportCutPaths ReportDisks ReportEvent ReportFull ReportRestore ReportScrub GetPrimary " +
 		"Grant Resign PlaceRuns ReplaceDisk ReserveCopy Propose HandOver ChangeDisk GetProgress Locate GetServerTLS " +
 		"DiffImages ListImages ReportStamps MeetGroup"
 )

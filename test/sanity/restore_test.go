@@ -61,6 +61,30 @@ func (r *fixture) check(err error) {
 	testkit.Check(r.t, err)
 }
 
+func TestLiveRestoreOfAClaim(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	vault, targets := filepath.Join(dir, "vault"), filepath.Join(dir, "targets.yaml")
+	testkit.Check(t, os.WriteFile(targets, []byte("targets:\n  vault: {url: "+vault+"}\n"), 0o600))
+	r := newFixture(t, "--backup-targets", targets)
+	in := restoring("restored", r.backUp(vault), 16*mib)
+	for _, object := range testkit.Must(filepath.Glob(filepath.Join(vault, "data", "*", "*", "*"))) {
+		if testkit.Must(os.Stat(object)).Size() > 32*kib { // the only chunk
+			r.check(os.Remove(object))
+		}
+	}
+	in.Parameters["restoreLive"] = "sometimes"
+	_, err := r.provision(in, "")
+	want(t, "an invalid value", err, codes.InvalidArgument, "restoreLive", "true or false")
+	in.Parameters["restoreLive"] = "true"
+	v, err := r.provision(in, "")
+	r.check(err)
+	r.reads("a hole in the backup", v.GetVolumeId(), 2*mib, 0)
+	if out, err := r.server.CLI(t.Context(), "volume", "list"); err != nil || !strings.Contains(out, "(filling)") {
+		t.Errorf("%s%v", out, err)
+	}
+}
+
 func TestRestoreFromBackup(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

@@ -142,8 +142,8 @@ func (v *volume) runIO(io *core.IO) {
 	case io.Op == block.OpRead:
 		v.read(io, done)
 	default:
-		if drag := io.Request().Req.Slot.(*conn).drag; drag > 0 {
-			v.later(drag, func() { v.write(io, done) })
+		if from, isClient := io.Request().Req.Slot.(*conn); isClient && from.drag > 0 {
+			v.later(from.drag, func() { v.write(io, done) })
 			return
 		}
 		v.write(io, done)

@@ -18,7 +18,7 @@ const pinnedFile = "testdata/traces.txt"
 
 var randomFamilies = map[string]func(*testing.T){
 	"abandoned": TestRandomAbandoned, "backlogged": TestRandomBacklogged, "departures": TestRandomWithDepartures,
-	"leader-loops": TestRandomWithLeaderLoops, "narrow": TestRandomWithNarrowAllocations, "never-idle": TestRandomNeverIdle,
+	"leader-loops": TestRandomWithLeaderLoops, "live-restore": TestRandomLiveRestore, "narrow": TestRandomWithNarrowAllocations, "never-idle": TestRandomNeverIdle,
 	"plain": TestRandom, "posted": TestRandomPosted, "preallocated": TestRandomPreallocated, "reclaims": TestRandomReclaims,
 	"rollback": TestRandomRollback, "scattered": TestRandomScattered, "stranded": TestRandomStranded,
 	"throttled": TestRandomThrottled, "tight-memory": TestRandomTightMemory, "trickling": TestRandomTrickling, "write-set": TestRandomWriteSet,

@@ -182,6 +182,9 @@ func (s *sim) problem() string {
 	if st.Generation == 0 {
 		return "not open"
 	}
+	if s.volume().Filling() {
+		return "not filled"
+	}
 	if s.volume().Policy.Replicas > 1 && !s.whole() {
 		return "not all members are in"
 	}

@@ -31,6 +31,8 @@ type switches struct {
 
 	earlyCheckpoints bool  // most checkpoints come long before they are due
 	checksumCache    int64 // of each disk, in bytes; 0: the default
+
+	backup *target // of the live restore, if there is one
 }
 
 // setup configures a run.
@@ -54,6 +56,7 @@ type setup struct {
 	rots         bool // faults damage the data of one node
 	tinyCache    bool // each disk caches as few checksums as it can
 	restless     bool // checkpoints come early
+	restores     bool // the volume is a live restore
 	sockets      int
 	timeout      time.Duration
 }
@@ -174,6 +177,9 @@ func (s *sim) another(name string) *sim {
 	o.id, o.epochKnown = s.create(name), 1
 	s.last = func() string { return fmt.Sprintf("%+v\n%s", o.status(), o.describeLayout()) }
 	o.log = checker.New(o.id, grain, false) // durability can change; see judgeWriteThrough
+	if s.restores {
+		o.beginFill()
+	}
 	return &o
 }
 
@@ -208,9 +214,11 @@ func (s *sim) policy() *metapb.Policy {
 func (s *sim) create(name string) block.VolumeID {
 	s.t.Helper()
 	id := block.VolumeID{UUID: block.NewUUID()}
-	s.must("create", &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: &metapb.CreateVolume{
-		Id: id.String(), Name: name, Size: s.size, Policy: s.policy(),
-	}}})
+	c := &metapb.CreateVolume{Id: id.String(), Name: name, Size: s.size, Policy: s.policy()}
+	if s.restores {
+		c.Load = &metapb.Load{Target: "default", Backup: "backup", Live: true}
+	}
+	s.must("create", &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 	return id
 }
 

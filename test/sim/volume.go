@@ -96,6 +96,9 @@ func (v *volume) tick() {
 		}
 		c.SharesDisk(v.switches.sharedDisks)
 		c.Tick(v.now)
+		if c.Restoring() {
+			c.SetRestoreWindows(v.switches.backup.window, 3)
+		}
 		c.CloseIfIdle()
 	})
 }
@@ -240,6 +243,8 @@ func (v *volume) copyData(a core.Action) {
 		v.awaitClone(a)
 	case core.ReadDirtyBits:
 		v.readDirtyBits(a, a.Of, nil)
+	case core.Fetch:
+		v.fetch(a)
 	case core.RepairRange:
 		v.repairRange(a)
 	default:
@@ -272,6 +277,8 @@ func (v *volume) askControl(a core.Action) {
 		v.meetGroup(a)
 	case core.ReportScrub:
 		v.reportScrub(a)
+	case core.ReportRestore:
+		v.reportRestore(a)
 	case core.ReportStamps:
 		v.reportStamps(a)
 	case core.AskTurn:

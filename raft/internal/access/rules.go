@@ -144,6 +144,7 @@ var rules = map[string]Rule{
 	"ReportDisks":    {allow: byPeers},
 	"ReportEvent":    {allow: byPeers},
 	"ReportFull":     {allow: byPeers},
+	"ReportRestore":  {allow: byPeers},
 	"ReportScrub":    {allow: byPeers},
 	"ReportStamps":   {allow: byPeers},
 	"GetPrimary":     {allow: byPeers},

@@ -16,6 +16,8 @@ func (h *Health) SnapshotObstacle(vol *metapb.Volume) string {
 	rated.Primary = h.View.Grant(id).GetNode()
 	h.rateReplicas(id, rated)
 	switch {
+	case vol.Filling():
+		return "it is still being restored"
 	case !metadata.Schedulable(vol):
 		return "it cannot be used"
 	case rated.Replicas == 0:

@@ -148,9 +148,9 @@ func (h *Health) rate(id block.VolumeID) *metapb.VolumeHealth {
 	switch load := vol.GetLoad(); {
 	case out.State == metapb.VolumeHealth_BLOCKED, vol.GetRecovery() != nil, h.stalled[vol.GetId()], h.stuck(vol), h.Shares[vol.GetId()].Blocked:
 		out.State = metapb.VolumeHealth_BLOCKED
-	case vol.GetIntegrity().GetDamage() != nil:
+	case vol.GetIntegrity().GetDamage() != nil, vol.Filling() && load.GetPermanent():
 		out.State = metapb.VolumeHealth_DAMAGED
-	case vol.Loading() && (load.GetSuspended() || load.GetFailure() != ""): // not BLOCKED: no consumer's I/O waits
+	case (vol.Loading() || vol.Filling()) && (load.GetSuspended() || load.GetFailure() != ""): // BLOCKED only once a request is stuck
 		out.State = metapb.VolumeHealth_DEGRADED
 	}
 	return out

@@ -85,7 +85,7 @@ func (in *Input) lateCondition(vol *metapb.Volume, kind metapb.ScheduleKind) *me
 		problems = append(problems, fmt.Sprintf("Its scheduled %s failed %s ago: %s.", kind.Text(), ago(failure.GetAt()), in.quote(failure.GetMessage())))
 		remedy = "Remove the cause. The cluster tries again within 15 minutes."
 	case !metadata.Schedulable(vol):
-		remedy = "The schedule continues when the volume can be used again."
+		remedy = "The schedule continues when the volume is complete and can be used."
 	case state.GetRunning() != nil && toTarget:
 		remedy = fmt.Sprintf("It is still running. Check that target %q responds. If this recurs, choose a longer interval.", state.GetTarget())
 	case state.GetRunning() != nil:

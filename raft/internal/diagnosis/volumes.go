@@ -35,7 +35,7 @@ func (d *diagnoser) slowReverts() []*metapb.Condition {
 // loadConditions lists the volumes that a restore or an import has yet to fill.
 func (d *diagnoser) loadConditions() []*metapb.Condition {
 	var list namedList
-	for vol := range d.View.Loading() {
+	for vol := range d.View.Restoring() {
 		l := vol.GetLoad()
 		if isFollowing(vol) || !query.Live(d.View, vol) {
 			continue
@@ -110,6 +110,9 @@ func (in *Input) slowRevert(vol *metapb.Volume) *metapb.Condition {
 
 // loadCondition explains why a volume with an unfinished load cannot be used.
 func (in *Input) loadCondition(vol *metapb.Volume) *metapb.Condition {
+	if vol.Filling() {
+		return in.fillCondition(vol)
+	}
 	if !vol.Loading() || isFollowing(vol) {
 		return nil
 	}
@@ -126,6 +129,9 @@ func (in *Input) loadCondition(vol *metapb.Volume) *metapb.Condition {
 	problem := fmt.Sprintf("The volume is not ready: it is being loaded from %s (%s of %s).",
 		l.Content(), block.FormatSize(vol.Loaded()), block.FormatSize(vol.GetSize()))
 	switch {
+	case l.GetSuspended() && l.GetLive():
+		problem = fmt.Sprintf("The volume is not ready: a quorum recovery has ended its live restore from %s. Clients may have written to it.", l.Content())
+		remedy = fmt.Sprintf("To save their writes, run `gabion volume release %s`; what was not restored then reads as zeros. Otherwise delete the volume.", vol.GetId())
 	case l.GetSuspended():
 		problem = fmt.Sprintf("The volume is not ready: the recovered metadata does not say whether loading it from %s had finished.", l.Content())
 		remedy = fmt.Sprintf("If it had, run `gabion volume release %s`. Otherwise delete the volume and load it again, or revert it if the restore was in place.", vol.GetId())
@@ -136,6 +142,22 @@ func (in *Input) loadCondition(vol *metapb.Volume) *metapb.Condition {
 		remedy = overwriteRemedy(vol)
 	}
 	return volumeCondition(metapb.Condition_WARNING, vol, problem, remedy)
+}
+
+// fillCondition shows the progress of a live restore, and that the volume depends on its backup.
+func (in *Input) fillCondition(vol *metapb.Volume) *metapb.Condition {
+	l := vol.GetLoad()
+	problem := fmt.Sprintf("The volume can be used, but still needs %s for %s of %s. Its snapshots and backups wait.",
+		l.Content(), block.FormatSize(vol.Missing().Bytes()), block.FormatSize(l.GetOffset()))
+	if l.GetFailure() == "" {
+		return volumeCondition(metapb.Condition_WARNING, vol, problem, "Keep the target reachable from every server until the restore has finished.")
+	}
+	effect, remedy := "may wait", "Remove the cause; the restore continues by itself."
+	if l.GetPermanent() {
+		effect, remedy = "fail", "Put the damaged objects back, overwrite their blocks, or restore another backup. "+
+			fmt.Sprintf("To accept zeros for all that is missing, run `gabion volume release %s`.", vol.GetId())
+	}
+	return volumeCondition(metapb.Condition_ERROR, vol, fmt.Sprintf("%s Requests for some of that data %s: %s.", problem, effect, NameDisks(in.View, l.GetFailure())), remedy)
 }
 
 // unclaimedConditions lists the volumes that a new claim would get, so that none is forgotten.

@@ -123,6 +123,8 @@ func (in *Input) describeWait(w Wait) (what, remedy string) {
 		return "for a read lease from " + replica, remedy
 	case metapb.Wait_METADATA:
 		return "for the metadata service", fmt.Sprintf("Check the network between node %s and the leader, and the disks of the voters' --data.", w.reporter)
+	case metapb.Wait_BACKUP:
+		return "for data that is not restored yet", fmt.Sprintf("Check that node %s can read the backup's target, and that the volume's disks have room.", w.reporter)
 	case metapb.Wait_PRIMARY:
 		return fmt.Sprintf("on node %s for the primary, node %s, which reports no such wait", w.reporter, w.Node),
 			"Check the network between these nodes, including its MTU, and that the client reads its replies."

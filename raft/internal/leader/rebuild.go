@@ -127,12 +127,18 @@ func (r *Rebuilder) replacePrimaries(ctx context.Context, v *metadata.View) (fou
 func (r *Rebuilder) ReplacePrimary(ctx context.Context, v *metadata.View, id block.VolumeID) (replaced bool) {
 	holder := v.Grant(id).GetNode()
 	why := "its data must move to other disks"
-	if v.Move(id) == nil && v.Volume(id).GetIntegrity().GetRunning() != nil {
+	switch vol := v.Volume(id); {
+	case vol.Filling():
+		why = "it is being restored"
+	case v.Move(id) == nil && vol.GetIntegrity().GetRunning() != nil:
 		why = "it is being scrubbed"
+	}
+	if holder != "" {
+		why += fmt.Sprintf(" and node %q does not answer", holder)
 	}
 	next, err := r.Successor(v, id, "", func(node string) bool { return r.Nodes.Up(node) && !r.Nodes.StillDown(v, node) })
 	if err == nil {
-		err = r.Grant(ctx, GrantTo(next, id, fmt.Sprintf("%s and node %q does not answer", why, holder)))
+		err = r.Grant(ctx, GrantTo(next, id, why))
 	}
 	if err != nil {
 		r.Log.Debug("no node can replace the unreachable primary to move the volume's data", "volume_id", id, "node", holder, "err", err)

@@ -56,7 +56,7 @@ func (r *round) measure(parts []part, from *disk) (e estimate) {
 			}
 			img := r.image(v, source)
 			e.guessed = e.guessed || img.detail == nil && (img.used == 0 || v.family.sharesOn(source.class) && len(v.family.volumes) > 1)
-			if r.Held != nil && v.Loading() {
+			if r.Held != nil && (v.Loading() || v.Filling()) {
 				e.growth += portion(r.Held(v.Id, source.Id), int64(len(p.groups)), img.groups)
 			}
 			for _, extentGroup := range p.groups {

@@ -82,7 +82,7 @@ func (r *round) loadVolumes() {
 		}
 		r.loadLocality(v)
 		f.needsReflink = f.needsReflink || v.id != f.id && !v.Snapshot
-		f.loading = f.loading || v.Loading() && v.Standby().GetApplied() == nil
+		f.loading = f.loading || v.Filling() || v.Loading() && v.Standby().GetApplied() == nil
 		f.cloning = f.cloning || len(v.PendingClones) > 0
 		f.volumes, r.volumeByID[v.id] = append(f.volumes, v), v
 	}

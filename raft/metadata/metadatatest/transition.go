@@ -218,6 +218,10 @@ func checkLoad(old, now *volume) error {
 	switch {
 	case old.overwriting() != now.overwriting():
 		return nil
+	case old.Filling() && len(now.Missing().Without(old.Missing())) > 0:
+		return broken("volume %q lacks ranges again that were filled", old.Name)
+	case old.Filling():
+		return nil
 	case old.Load.Content() != now.Load.Content(), !old.Loading() && !proto.Equal(old.Load, now.Load):
 		return broken("the load of volume %q changed from %v to %v", old.Name, old.Load, now.Load)
 	case !now.Loading():

@@ -71,14 +71,14 @@ func (s *Server) checkDelete(ctx context.Context, t Target, id string, onlyCSI b
 		return fmt.Errorf("%w: backup %s was made by another cluster, %s: %s", block.ErrPermission, b.ID, b.ClusterID, remedy)
 	}
 	if v := Restoring(s.View(), b.ID); v != nil {
-		return fmt.Errorf("%w: volume %q is being restored from backup %s: let the restore finish, or delete the volume", block.ErrInUse, v.GetName(), b.ID)
+		return fmt.Errorf("%w: volume %q is being restored from backup %s: let the restore finish, or delete and purge the volume", block.ErrInUse, v.GetName(), b.ID)
 	}
 	return tooYoung
 }
 
 // Restoring returns a volume that is being filled with a backup, or nil.
 func Restoring(v *metadata.View, id string) *metapb.Volume {
-	for vol := range v.Loading() {
+	for vol := range v.Restoring() {
 		if vol.GetLoad().BackupID() == id {
 			return vol
 		}

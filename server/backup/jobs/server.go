@@ -65,6 +65,8 @@ type Server struct {
 
 	mu    sync.Mutex
 	calls map[pool]int
+	fills map[*Backup]bool  // live restores, which are false while their volumes are deleted
+	cache *backup.ReadCache // which they share
 }
 
 // pool is a set of calls that share a bound.
@@ -89,7 +91,7 @@ func poolOf(job *metapb.BackupJob) pool {
 
 // NewServer returns a server, which the caller closes.
 func NewServer(c Config) *Server {
-	s := &Server{Config: c, calls: map[pool]int{}}
+	s := &Server{Config: c, calls: map[pool]int{}, fills: map[*Backup]bool{}}
 	s.lifetime, s.stop = context.WithCancel(context.Background())
 	if c.Rate > 0 {
 		s.limiter = rate.NewLimiter(rate.Limit(c.Rate), MinRate)

@@ -194,7 +194,8 @@ func targetOf(kind metapb.ScheduleKind, vol *metapb.Volume) string {
 	return vol.GetSchedules().Of(kind).GetTarget()
 }
 
-// start starts the jobs that have waited longest, up to a limit of running ones in each lane.
+// start starts the jobs that have waited longest, up to a limit of running ones in each lane. The
+// job of a live restore needs no turn, because it moves no data.
 func (r *runner) start(ctx context.Context, v *metadata.View, kind metapb.ScheduleKind, due []dueJob, limit int) {
 	running := map[lane][]int64{} // the sizes
 	for key, j := range r.jobs {
@@ -209,7 +210,7 @@ func (r *runner) start(ctx context.Context, v *metadata.View, kind metapb.Schedu
 		if kind != snapshots {
 			l.server = jobs.Worker(v, vol)
 		}
-		if len(running[l]) < limit || kind != snapshots && vol.GetSize() <= slices.Min(running[l])/muchSmaller {
+		if len(running[l]) < limit || vol.GetLoad().GetLive() || kind != snapshots && vol.GetSize() <= slices.Min(running[l])/muchSmaller {
 			running[l], started = append(running[l], vol.GetSize()), started+1
 			r.launch(ctx, kind, l, vol)
 		}

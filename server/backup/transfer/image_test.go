@@ -186,7 +186,7 @@ func FuzzForeignFormat(f *testing.F) {
 }
 
 func TestFailureTextFitsTheMetadata(t *testing.T) {
-	text := failureText(errors.New("a\nb" + strings.Repeat("é", metadata.MaxLoadFailure)))
+	text := metadata.FailureText("a\nb" + strings.Repeat("é", metadata.MaxLoadFailure))
 	if len(text) > metadata.MaxLoadFailure || !utf8.ValidString(text) || !strings.HasPrefix(text, "a bé") {
 		t.Errorf("got %q", text)
 	}

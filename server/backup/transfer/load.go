@@ -7,11 +7,9 @@ import (
 	"fmt"
 	"strings"
 	"time"
-	"unicode"
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
@@ -22,10 +20,8 @@ const (
 	// loadAttempts bounds how often a load starts again because unflushed data was lost.
 	loadAttempts = 3
 
-	// The starts of loaders' names. A load keeps its last loader's name, and has no other field
-	// that could record that it skipped damage.
-	wholeLoader      = "gabion-load-"
-	incompleteLoader = "gabion-incomplete-load-"
+	// wholeLoader begins the name of a loader that has skipped no damage.
+	wholeLoader = "gabion-load-"
 )
 
 // content writes its non-zero bytes at and after an offset to a sink. It always writes the same
@@ -86,14 +82,14 @@ func replaced(seen, now *metapb.Volume) bool {
 	return now.Loading() && now.GetOverwrite().GetSnapshotId() != seen.GetOverwrite().GetSnapshotId()
 }
 
-func skippedDamage(loader string) bool { return strings.HasPrefix(loader, incompleteLoader) }
+func skippedDamage(loader string) bool { return strings.HasPrefix(loader, metapb.IncompleteLoader) }
 
 // rename replaces the loader of that name with a new one, whose name says whether the load's offset
 // may lie beyond a missing range.
 func (l *loader) rename(ctx context.Context, incomplete bool) (*metapb.Volume, error) {
 	old, prefix := l.name, wholeLoader
 	if incomplete {
-		prefix = incompleteLoader
+		prefix = metapb.IncompleteLoader
 	}
 	l.name = prefix + block.NewUUID().String()
 	return l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_BEGIN, Replaces: old})
@@ -186,6 +182,10 @@ func (l *loader) fill(ctx context.Context, write filler, report backup.ProgressF
 	return v, cmp.Or(err, result)
 }
 
+func suspended(v *metapb.Volume) error {
+	return fmt.Errorf("%w: a quorum recovery suspended the restore of volume %q: see `gabion volume show %s`", block.ErrPrecondition, v.GetName(), v.GetId())
+}
+
 func takenOver(v *metapb.Volume) error {
 	return fmt.Errorf("%w: another process has taken over loading volume %q", block.ErrStale, v.GetName())
 }
@@ -254,7 +254,7 @@ func (l *loader) fail(ctx context.Context, cause error) error {
 	defer cancel()
 	// A load that has barely begun is refused, and a rollback gives the space back.
 	final := permanent(cause) || errors.Is(cause, block.ErrNoSpace) && (l.blank || l.snapshotSize > 0)
-	_, err := l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_FAIL, Failure: failureText(cause), Permanent: final})
+	_, err := l.update(ctx, &metapb.UpdateLoadRequest{Step: metapb.UpdateLoadRequest_FAIL, Failure: metadata.FailureText(cause.Error()), Permanent: final})
 	return err
 }
 
@@ -266,15 +266,4 @@ func (c Cluster) Fail(ctx context.Context, seen *metapb.Volume, cause error) err
 		return err
 	}
 	return l.fail(ctx, cause)
-}
-
-// failureText shortens an error to one line that the metadata service accepts.
-func failureText(err error) string {
-	line := strings.Map(func(r rune) rune {
-		if unicode.IsControl(r) {
-			return ' '
-		}
-		return r
-	}, err.Error())
-	return text.Truncate(line, metadata.MaxLoadFailure)
 }

@@ -114,7 +114,7 @@ func (c Cluster) awaitOverwrite(ctx context.Context, begun *metapb.Volume, repor
 		case o.GetSnapshotId() != begun.GetOverwrite().GetSnapshotId():
 			return nil, takenOver(v)
 		case load.GetSuspended():
-			return nil, fmt.Errorf("%w: a quorum recovery suspended the restore of volume %q: see `gabion volume show %s`", block.ErrPrecondition, v.GetName(), v.GetId())
+			return nil, suspended(v)
 		case v.GetRevert().GetPending():
 		case o.GetFailure() != "":
 			return nil, fmt.Errorf("%w: the restore of volume %q was rolled back: %s", block.ErrPrecondition, v.GetName(), o.GetFailure())

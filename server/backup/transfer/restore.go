@@ -10,6 +10,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -21,14 +22,7 @@ func (c Cluster) Restore(ctx context.Context, repo *backup.Repository, id string
 	if err != nil && !o.accepts(b) {
 		return nil, err
 	}
-	if in, err = requestFor(b, in); err != nil {
-		return nil, err
-	}
-	in.Load = &metapb.Load{Origin: "backup " + b.ID}
-	v, err := c.create(ctx, in)
-	if errors.Is(err, block.ErrExists) {
-		return nil, c.explainTaken(ctx, in, err)
-	}
+	v, err := c.createFor(ctx, b, in, &metapb.Load{Origin: "backup " + b.ID})
 	if err != nil {
 		return v, err
 	}
@@ -40,12 +34,28 @@ func (c Cluster) Restore(ctx context.Context, repo *backup.Repository, id string
 	return c.load(ctx, v, backupInto(repo, b, o), o.Progress)
 }
 
-// explainTaken replaces the advice to request the same settings, if the volume has other content.
-func (c Cluster) explainTaken(ctx context.Context, in *metapb.CreateVolumeRequest, refusal error) error {
-	if v, _ := c.named(ctx, in.GetName()); v == nil || v.GetLoad().Content() == in.GetLoad().Content() {
-		return refusal
+// createFor creates the volume that a load restores a backup into, or finds it.
+func (c Cluster) createFor(ctx context.Context, b backup.Backup, in *metapb.CreateVolumeRequest, load *metapb.Load) (*metapb.Volume, error) {
+	in, err := requestFor(b, in)
+	if err != nil {
+		return nil, err
 	}
-	return fmt.Errorf("%w: the name %q is taken: use another name, or replace that volume's content with --in-place", block.ErrExists, in.GetName())
+	in.Load = load
+	v, err := c.create(ctx, in)
+	if !errors.Is(err, block.ErrExists) {
+		return v, err
+	}
+	// The refusal advises to request the same settings, which helps only if the volume has this load.
+	switch v, _ = c.named(ctx, in.GetName()); {
+	case v == nil || v.GetLoad().Content() == load.Content():
+		return nil, err
+	case v.GetLoad().BackupID() != b.ID || v.GetOverwrite().GetRunning():
+		return nil, fmt.Errorf("%w: the name %q is taken: use another name, or replace that volume's content with --in-place", block.ErrExists, in.GetName())
+	case v.Loading():
+		return nil, fmt.Errorf("%w: volume %q is being restored from backup %s in another way: repeat the command that began it, or delete the volume",
+			block.ErrExists, in.GetName(), b.ID)
+	}
+	return v, checkWhole(v)
 }
 
 // CheckRequest returns why the requested volume could not hold a backup, or nil.
@@ -83,14 +93,19 @@ func (c Cluster) Fill(ctx context.Context, repo *backup.Repository, id string, v
 	if err == nil {
 		err = fits(b, v.GetSize(), v.GetPolicy())
 	}
-	if err == nil {
+	if err == nil && v.GetLoad().GetLive() && b.Data > 0 { // a blank backup leaves the volume formattable
+		var begun *metapb.Volume
+		if begun, err = c.beginFill(ctx, repo, b, v, report); err == nil || errors.Is(err, block.ErrStale) {
+			return begun, err
+		}
+	} else if err == nil {
 		write := backupInto(repo, b, Options{})
 		if v.GetOverwrite().GetRunning() && !discarding(v) {
 			write = differencesOf(repo, b.ID, "")
 		}
 		return c.load(ctx, v, write, report)
 	}
-	if ctx.Err() == nil && failureText(err) != v.GetLoad().GetFailure() {
+	if ctx.Err() == nil && metadata.FailureText(err.Error()) != v.GetLoad().GetFailure() {
 		if failure := c.Fail(ctx, v, err); failure != nil {
 			c.noticef("cannot record why the restore of volume %q failed: %v", v.GetName(), failure)
 		}

@@ -3,6 +3,7 @@ package core
 import (
 	"slices"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
@@ -11,7 +12,7 @@ import (
 type Stretch struct {
 	Length      int64
 	Unallocated bool
-	Handle      replicaio.Replica // the replica to ask; nil if unallocated, blocked, being written or unknown
+	Handle      replicaio.Replica // the replica to ask; nil if unallocated, blocked, being written, not restored or unknown
 	Asked       bool              // a lease was requested; call Look again when it arrives
 }
 
@@ -19,9 +20,16 @@ type Stretch struct {
 func (c *Core) Look(off, end int64) Stretch {
 	set, stop := c.groups.stretch(off, end)
 	changing, stop := c.locks.changes(off, stop)
+	missing := false
+	for lack := range c.restore.missing.In(block.Range{Offset: off, Length: stop - off}) {
+		if missing, stop = lack.Offset == off, lack.Offset; missing {
+			stop = lack.End()
+		}
+		break
+	}
 	s := Stretch{Length: stop - off}
 	switch {
-	case c.over != nil:
+	case c.over != nil, missing:
 	case set < firstSet:
 		s.Unallocated = !c.allocation.mayBeAllocated(set) && c.leases.solePrimary(c, c.arrival())
 		s.Asked = !s.Unallocated

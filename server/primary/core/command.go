@@ -174,6 +174,7 @@ func (c *Core) adopt(m Map) {
 	c.adoptPlan(m)
 	c.cloning.wanted = m.Clones
 	c.scrub.adopt(c, m.Scrub)
+	c.restore.adopt(c, m.Missing)
 	c.shortage.failRefused(c) // the on-full policy may have changed
 }
 

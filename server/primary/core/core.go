@@ -58,6 +58,7 @@ type Core struct {
 	drops          drops
 	cloning        clone
 	barrier        barrier
+	restore        restore
 	scrub          scrubbing
 	damage         damage
 	layouts        layouts
@@ -117,7 +118,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 		groups: groupTable{shift: bits.TrailingZeros64(uint64(g.GroupSize()))},
 		leases: leases{sameNode: sameNode, noStaleReaders: m.Generation == 1 || sameNode && before.Orderly, began: now},
 		expiry: expiry{lastWrite: now, writes: writes{older: writeSet{unknown: true}}},
-		queues: newQueues(), epochs: epochs{current: 1},
+		queues: newQueues(), epochs: epochs{current: 1}, restore: restore{conn: Conn{state: connOpen, silent: true}},
 	}
 	for _, rec := range m.Replicas {
 		rep := c.replicaOn(rec.Disk)
@@ -136,6 +137,7 @@ func New(g block.Geometry, m Map, now time.Duration, before Map) *Core {
 	c.cloning.wanted = m.Clones
 	c.scrub.patrolAt = now + PatrolEvery
 	c.scrub.adopt(c, m.Scrub)
+	c.restore.adopt(c, m.Missing)
 	return c
 }
 
@@ -172,6 +174,7 @@ func (c *Core) advance() {
 		c.barrier.hold(c)
 		c.cloning.advance(c)
 		c.scrub.advance(c)
+		c.restore.advance(c)
 		c.letRepairsOvertake()
 	}
 	c.layouts.send(c)
@@ -236,6 +239,7 @@ func (c *Core) Tick(now time.Duration) {
 	c.scrub.startPatrol(c)
 	c.scrub.listBadBlocks(c)
 	c.stamps.tick(c)
+	c.restore.tick(c)
 	if c.ticks%roomPollTicks == 0 && slices.ContainsFunc(c.replicas, (*Replica).awaitsFullFlag) {
 		c.reads.want()
 	}
@@ -355,6 +359,7 @@ func (c *Core) end(reason error) {
 	for _, rep := range c.replicas {
 		c.examineSyncing(rep) // the results of syncs are ignored from now on
 	}
+	c.sessions.close(c, &c.restore.conn, reason)
 	for _, a := range c.sessions.attachments {
 		for _, cn := range slices.Clone(a.conns) {
 			if c.handover == handoverNone || cn.running > 0 { // the others follow the volume

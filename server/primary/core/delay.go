@@ -35,14 +35,19 @@ func (rep *Replica) pauseHelps() bool {
 // waits for a guest's host counts once a step has blocked their link for as long.
 func (c *Core) countDelay(rep *Replica) (longest int) {
 	step := c.oldestRepair(rep)
+	var conns []*Conn
 	for _, a := range c.sessions.attachments {
-		for _, cn := range a.conns {
-			for op := cn.firstOp; op != nil; op = op.nextConn {
-				if c.waitsFor(op, rep) {
-					longest = max(longest, op.delay.count(c.ticks))
-				} else if rep.host != nil && step > 0 && c.waitsFor(op, rep.host) {
-					longest = max(longest, min(op.delay.count(c.ticks), step))
-				}
+		conns = append(conns, a.conns...)
+	}
+	if c.count[opRestoring] > 0 { // those requests wait for the writes of pieces
+		conns = append(conns, &c.restore.conn)
+	}
+	for _, cn := range conns {
+		for op := cn.firstOp; op != nil; op = op.nextConn {
+			if c.waitsFor(op, rep) {
+				longest = max(longest, op.delay.count(c.ticks))
+			} else if rep.host != nil && step > 0 && c.waitsFor(op, rep.host) {
+				longest = max(longest, min(op.delay.count(c.ticks), step))
 			}
 		}
 	}

@@ -36,7 +36,7 @@ func (c *Core) Unused() bool {
 		c.commands.pending == nil && max(c.wantedSize, c.info.WantedSize) == c.info.Size && c.ReplicasEqual() &&
 		c.allocation.phase == allocIdle && c.migration.phase == migrationIdle && !c.migration.due &&
 		c.cloning.phase == cloneIdle && len(c.cloning.wanted) == 0 && !c.info.WantsWriteThrough && c.scrub.current.ID == 0 &&
-		!c.scrub.patrolling(c) && !c.allocation.lacksGroups(c) && !slices.ContainsFunc(c.replicas, c.needsPrimary)
+		!c.scrub.patrolling(c) && !c.allocation.lacksGroups(c) && !c.Restoring() && !slices.ContainsFunc(c.replicas, c.needsPrimary)
 }
 
 // needsPrimary reports whether a replica has to be resynced, moved or cleaned up. A former

@@ -81,7 +81,7 @@ func (k *audit) check(c *Core) {
 	}
 }
 
-// collect finds all ops and repairs. An op is in the range lock, or is a connection's FLUSH.
+// collect finds all ops and repairs. An op is in the range lock, or is a FLUSH, or waits for a restore.
 func (k *audit) collect(c *Core) {
 	k.ops, k.repairs = k.ops[:0], append(k.repairs[:0], k.turns...)
 	for i := range longBucket + 1 {
@@ -236,7 +236,7 @@ func checkOp(op *Op) error {
 	switch m := op.repair; {
 	case op.Req == nil && m == nil:
 		problem = "has neither a request nor a repair"
-	case (m != nil || op.Req.Op.Mutates()) && (!op.lock.held || !op.lock.exclusive):
+	case op.state != opRestoring && (m != nil || op.Req.Op.Mutates()) && (!op.lock.held || !op.lock.exclusive):
 		problem = "may write without an exclusive lock"
 	case op.unbuffered && op.state != opRunning:
 		problem = "waits for memory although it is not running"

@@ -82,6 +82,7 @@ type Map struct {
 	Clones            []PendingClone   // snapshots and clones to create, in this order
 	Move              Move             // has no extent groups if there is no move, or it is paused
 	Scrub             Scrub            // the scrub in progress, as last reported; its ID is 0 if there is none
+	Missing           block.RangeSet   // what a live restore has yet to fill
 	LacksExtentGroups bool             // it is preallocated and written, and has extent groups left to allocate
 }
 
@@ -97,11 +98,11 @@ type Move struct {
 }
 
 // Waits reports whether the volume has work that only a primary can finish: a growth, a clone, a
-// detach, a migration, a change to write-through, the cleanup of a disk, a scrub, a resync or a
-// preallocation.
+// detach, a migration, a change to write-through, the cleanup of a disk, a scrub, a resync, a
+// preallocation or a live restore.
 func (m *Map) Waits() bool {
 	return m.needsResync() || m.Volume.WantedSize > m.Volume.Size || len(m.Clones) > 0 ||
-		len(m.Move.ExtentGroups) > 0 || m.Volume.WantsWriteThrough || m.Scrub.ID != 0 || m.LacksExtentGroups ||
+		len(m.Move.ExtentGroups) > 0 || m.Volume.WantsWriteThrough || m.Scrub.ID != 0 || m.LacksExtentGroups || len(m.Missing) > 0 ||
 		slices.ContainsFunc(m.Attachments, func(a Attachment) bool { return a.Revoking }) ||
 		slices.ContainsFunc(m.Replicas, func(rec ReplicaRecord) bool { return rec.Leftover })
 }

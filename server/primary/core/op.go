@@ -100,6 +100,7 @@ type opState uint8
 
 const (
 	opFree       opState = iota
+	opRestoring          // waits outside the range lock, for data of a live restore
 	opQueued             // waits in the range lock
 	opReady              // to be examined by the next Take
 	opBlocked            // waits for a replica, a lease, a layout record, a FLUSH or the end of a pause
@@ -212,7 +213,7 @@ func (c *Core) setState(op *Op, to opState) {
 // list returns the list that holds an op, or nil.
 func (c *Core) list(op *Op) *opList {
 	switch op.state {
-	case opReady, opBlocked, opAllocating, opSpace, opRunning, opRepairing:
+	case opRestoring, opReady, opBlocked, opAllocating, opSpace, opRunning, opRepairing:
 		return &c.lists[op.state]
 	case opThrottled:
 		return c.throttle.waiting.of(op)

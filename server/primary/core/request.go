@@ -11,9 +11,6 @@ func (c *Core) Submit(cn *Conn, r *block.Request) {
 	if cn.accepts() && r.Op.Mutates() {
 		c.sessions.orderWriter(c, cn)
 	}
-	if len(c.reconciliation.regions) > 0 && cn.accepts() && r.Op != block.OpFlush {
-		c.reconciliation.repairFirst(c, r.Offset, r.Length)
-	}
 	op := c.newOp(cn, r)
 	c.flushes.note(c, op)
 	switch {
@@ -28,9 +25,23 @@ func (c *Core) Submit(cn *Conn, r *block.Request) {
 		c.setState(op, opReady)
 	case r.Length == 0:
 		c.finish(op, nil)
-	case c.locks.acquire(op, r.Offset, r.Length, r.Op.Mutates()):
-		c.setState(op, opReady)
+	case c.Restoring() && c.restore.delays(c, op):
+		c.setState(op, opRestoring)
+		c.restore.due = true
 	default:
+		c.lock(op)
+	}
+}
+
+// lock enqueues a request in the range lock, behind the reconciliation of its range.
+func (c *Core) lock(op *Op) {
+	r := op.Req
+	if len(c.reconciliation.regions) > 0 {
+		c.reconciliation.repairFirst(c, r.Offset, r.Length)
+	}
+	if c.locks.acquire(op, r.Offset, r.Length, r.Op.Mutates()) {
+		c.setState(op, opReady)
+	} else {
 		c.setState(op, opQueued)
 	}
 }
@@ -298,7 +309,11 @@ func (c *Core) answer(op *Op, err error) {
 
 	r.Err = err
 	c.requests++
-	c.out.Done = append(c.out.Done, r)
+	if cn == &c.restore.conn {
+		c.restore.ended(c, r.Slot.(*piece), err)
+	} else {
+		c.out.Done = append(c.out.Done, r)
+	}
 	op.Req, op.conn = nil, nil
 }
 

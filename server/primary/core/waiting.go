@@ -34,6 +34,7 @@ const (
 	WaitLease               // from a replica
 	WaitMetadata            // the metadata service
 	WaitQueue               // earlier requests or repairs
+	WaitBackup              // data of a live restore
 )
 
 // Wait describes a request, or a new connection, that has waited for LongWait or more.
@@ -166,6 +167,8 @@ func (l *longWait) awaited(c *Core, op *Op) (WaitReason, *Replica) {
 		return l.obstacle(c, true)
 	}
 	switch op.state {
+	case opRestoring:
+		return WaitBackup, nil
 	case opRunning:
 		return WaitReplica, op.unanswered()
 	case opSyncing:

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/view"
 	"github.com/gabion-storage/gabion/server/primary"
@@ -36,6 +37,7 @@ func Map(m *metapb.VolumeMap) (core.Map, error) {
 		Opened:            m.Grant.GetOpened(),
 		Orderly:           m.Grant.GetOrderly(),
 		LacksExtentGroups: m.LacksExtentGroups,
+		Missing:           v.Missing(),
 		Scrub:             scrubFrom(v.GetIntegrity().GetRunning()),
 	}
 	out.Volume.WantsWriteThrough = !out.Volume.WriteThrough && v.Wanted().GetDurability() == metapb.Policy_WRITE_THROUGH
@@ -286,6 +288,18 @@ func scrubFrom(s *metapb.Scrub) core.Scrub {
 		out.Damaged = append(out.Damaged, block.Range{Offset: r.GetOffset(), Length: r.GetLength()})
 	}
 	return out
+}
+
+// ReportRestore implements primary.Metadata.
+func (m Metadata) ReportRestore(ctx context.Context, id block.VolumeID, g block.Generation, r core.ReportRestore) error {
+	_, err := m.API.ReportRestore(ctx, RestoreRequest(id, g, r))
+	return err
+}
+
+// RestoreRequest converts the progress of a live restore to its API request, which is also the command
+// that the Raft log stores.
+func RestoreRequest(id block.VolumeID, g block.Generation, r core.ReportRestore) *metapb.ReportRestoreRequest {
+	return &metapb.ReportRestoreRequest{VolumeId: id.String(), Generation: uint64(g), Filled: r.Filled, Failure: metadata.FailureText(r.Failure), Damaged: r.Damaged}
 }
 
 // ReportStamps implements primary.Metadata.

@@ -1,12 +1,19 @@
 package months
 
 import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
+	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/test/chaos/internal/trial"
 )
 
@@ -41,19 +48,76 @@ func (w *world) deleteBackup() {
 }
 
 func (w *world) restore(source *volume) {
+	if v := w.restored(source, false); v != nil {
+		w.verify(v)
+	}
+}
+
+// restoreLive changes a volume while it is being filled.
+func (w *world) restoreLive(source *volume) {
+	v := w.restored(source, true)
+	if v == nil {
+		return
+	}
+	defer hold(v)()
+	w.update(v)
+	oneOf(w, w.trim, w.movePrimary, w.update)(v)
+	w.await(finishes, func() error {
+		if o := w.seen.find(v.id); o.Filling() {
+			return fmt.Errorf("%s is not filled: %v", v.name, o.GetLoad())
+		}
+		return nil
+	})
+	w.verify(v)
+}
+
+// restored returns a new volume with a backup of the source, or nil if that does not fit.
+func (w *world) restored(source *volume, live bool) *volume {
 	b := w.backupOf(source)
 	v := w.newVolume(b.size())
 	v.content = b.content
-	c := w.cli("backup restore", v.policy(b.id, v.name)...)
+	args, request := v.policy(b.id, v.name), claimRequest(v)
+	if live && *releaseFlag == "" {
+		args, request.Parameters["restoreLive"] = append(args, "--live"), "true"
+	}
+	c := w.cli("backup restore", args...)
 	if v.claim != "" {
-		request := claimRequest(v)
 		request.Parameters["restoreBackup"], request.Parameters["restoreTarget"] = b.id, "default"
 		request.Parameters["restoreNamespace"] = namespace
 		c = w.createClaim(request)
 	}
-	if w.obtain(c, v.anywhere()) {
-		w.adopt(v)
-		w.verify(v)
+	if !w.obtain(c, v.anywhere()) {
+		return nil
+	}
+	w.adopt(v)
+	return v
+}
+
+// attachBackup reads a backup as an NBD export, from the directory of the target.
+func (w *world) attachBackup(v *volume) {
+	if *releaseFlag != "" {
+		return
+	}
+	b := w.backUp(v)
+	_, err := w.once(call{"backup attach", func(ctx context.Context) (string, error) {
+		cmd := exec.CommandContext(ctx, os.Getenv("GABION_BINARY"), "backup", "attach", b.id, "--target", w.memory("backups"))
+		out, err := cmd.StdoutPipe()
+		if err = cmp.Or(err, cmd.Start()); err != nil {
+			return "", err
+		}
+		uri, _ := bufio.NewReader(out).ReadString('\n') // ParseURI refuses an empty line
+		target, err := client.ParseURI(strings.TrimSpace(uri))
+		var conn *client.Client
+		if err == nil {
+			conn, err = client.Dial(ctx, target, client.Config{})
+		}
+		if err == nil {
+			err = errors.Join(b.compare(conn), conn.Close())
+		}
+		return "", errors.Join(err, cmd.Process.Signal(os.Interrupt), cmd.Wait())
+	}})
+	if err != nil {
+		w.Must(exact.broken("the attached backup %s of %s: %v", b.id, v.name, err))
 	}
 }
 

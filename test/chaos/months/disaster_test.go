@@ -44,9 +44,41 @@ func (w *world) restoreVouched(volumes []*volume, results map[string]error) (fai
 	return failure
 }
 
-// restoreElsewhere works on a copy of the repository. A restore records and repairs damage, which the
-// cluster under test must find by itself.
+// restoreAll restores the whole cluster elsewhere with one command. A volume that has never had a claim
+// or a standby has no rival for its name, so it must return with its newest backup.
+func (w *world) restoreAll() {
+	v := w.pick(func(v *volume) bool {
+		o := w.seen.find(v.id)
+		return hasNoRival(v) && v.claim == "" && o.GetClaim() == nil && o.GetClaimState() == nil && o.GetLoad() == nil && !v.clone
+	})
+	if v == nil || *releaseFlag != "" {
+		return
+	}
+	b, dir := vouchedBackup{w.backUp(v).id, v.name, []content{v.content}}, w.memory(w.newName("fresh"))
+	w.during(func() {
+		err := elsewhere(w.Ctx, w.memory("backups"), dir, func(s *cluster.Server, target string) error {
+			_, refusals := s.CLI(w.Ctx, "backup", "restore", "--all", "--default-policy", "--replicas=1", "--target", target)
+			if err := b.compare(w.Ctx, s, filepath.Join(dir, b.id)); err != nil {
+				return exact.broken("%s after a restore of all volumes: %v", b.volume, errors.Join(err, refusals))
+			}
+			return nil
+		})
+		w.Must(errors.Join(err, os.RemoveAll(dir)))
+	}, func() {})
+}
+
 func restoreElsewhere(ctx context.Context, repository, dir string, backups []vouchedBackup, results map[string]error) error {
+	return elsewhere(ctx, repository, dir, func(s *cluster.Server, target string) error {
+		for _, b := range backups {
+			results[b.id] = b.restore(ctx, s, target, filepath.Join(dir, b.id))
+		}
+		return nil
+	})
+}
+
+// elsewhere runs f with a fresh cluster and a copy of the repository. A restore records and repairs
+// damage, which the cluster under test must find by itself.
+func elsewhere(ctx context.Context, repository, dir string, f func(s *cluster.Server, target string) error) error {
 	target := filepath.Join(dir, "backups")
 	for _, f := range filesIn(repository) {
 		link := target + f.path[len(repository):]
@@ -60,16 +92,18 @@ func restoreElsewhere(ctx context.Context, repository, dir string, backups []vou
 		return err
 	}
 	defer s.Kill()
-	for _, b := range backups {
-		results[b.id] = b.restore(ctx, s, target, filepath.Join(dir, b.id))
-	}
-	return nil
+	return f(s, target)
 }
 
 func (b vouchedBackup) restore(ctx context.Context, s *cluster.Server, target, file string) error {
 	if _, err := s.CLI(ctx, "backup", "restore", b.id, b.volume, "--default-policy", "--replicas=1", "--target", target); err != nil {
 		return err
 	}
+	return b.compare(ctx, s, file)
+}
+
+// compare checks the restored volume against the model.
+func (b vouchedBackup) compare(ctx context.Context, s *cluster.Server, file string) error {
 	if _, err := s.CLI(ctx, "volume", "export", b.volume, file); err != nil {
 		return err
 	}

@@ -59,6 +59,9 @@ func operations() []operation {
 		{"back up", 2, anyTime, on(isVolume, func(w *world, v *volume) { w.backUp(v) }), "backup create"},
 		{"delete a backup", 1, anyTime, (*world).deleteBackup, "backup verify, backup delete"},
 		{"restore", 2, anyTime, on(isVolume, (*world).restore), "backup restore"},
+		{"restore live", 2, alone, on(isVolume, (*world).restoreLive), ""},
+		{"restore all", 1, alone, (*world).restoreAll, ""},
+		{"attach a backup", 1, anyTime, on(isVolume, (*world).attachBackup), "backup attach"},
 		{"restore in place", 3, anyTime, on(isVolume, (*world).damageAndRestore), ""},
 		{"upgrade the repository", 1, anyTime, (*world).upgradeRepository, "backup upgrade"},
 		{"standby", 1, anyTime, on(hasNoRival, (*world).standby), "standby create, standby promote"},
@@ -86,7 +89,7 @@ func operations() []operation {
 }
 
 // readOnly has the commands and calls that change nothing in the cluster.
-const readOnly = `backup attach, backup list, backup policy list, completion bash, completion fish, completion powershell,
+const readOnly = `backup list, backup policy list, completion bash, completion fish, completion powershell,
 	completion zsh, credentials list, csi check-uninstall, disk list, doctor, events, metadata backup,
 	node list, node ready, node show, recovery status, rescue assemble, rescue list, snapshot diff,
 	snapshot group list, snapshot list, standby list, status, support-bundle, tls status, top, ui,

@@ -3,6 +3,7 @@ package node_test
 import (
 	"context"
 	"crypto/sha256"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -56,6 +57,46 @@ func TestNamespaceReturnsAfterADisaster(t *testing.T) {
 	})
 
 	s.sameTokens(s.applyWithTokens(class, names), written)
+}
+
+// One chunk of the backup is held back, so the restore cannot finish while the pod works.
+func TestPodUsesALiveRestore(t *testing.T) {
+	t.Parallel()
+	s := newSpace(t)
+	s.claim("data", "64Mi")
+	s.pod("writer", script("vm-a", "cd /data; head -c 6000000 /dev/urandom >large; sha256sum large >sum; sync large sum .; cat sum", "data"))
+	s.comes("writer", corev1.PodSucceeded)
+	out, err := there.Servers[0].CLI(t.Context(), "backup", "create", s.volume("data").Name, "--target", "cluster://default", "-o", "json")
+	var made struct{ ID string }
+	s.check(errors.Join(err, json.Unmarshal([]byte(out), &made)))
+	var chunk string // of the large file alone, because nothing else is incompressible
+	s.check(filepath.Walk(there.Backups, func(path string, info os.FileInfo, err error) error {
+		if err == nil && info.Size() >= 1<<20 && strings.Contains(path, made.ID[:8]) {
+			chunk = path
+		}
+		return err
+	}))
+	s.check(os.Rename(chunk, chunk+"~"))
+
+	class := s.classWith(map[string]string{"restoreTarget": "default", "restoreBackup": made.ID, "restoreNamespace": s.name, "restoreLive": "true"})
+	s.claim("copy", "64Mi", func(c *corev1.PersistentVolumeClaimSpec) { c.StorageClassName = &class })
+	s.pod("early", script("vm-a", "cd /copy; cp sum again; sync again .; cat sum", "copy"))
+	s.comes("early", corev1.PodSucceeded)
+	filling := func(ctx context.Context) error {
+		r, err := there.API.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Name: s.volume("copy").Name}})
+		if s.check(err); r.GetVolume().Filling() {
+			return fmt.Errorf("%d bytes are missing", r.GetVolume().Missing().Bytes())
+		}
+		return nil
+	}
+	if read, written := s.log("early"), s.log("writer"); read != written || filling(t.Context()) == nil {
+		t.Errorf("the pod read %q, want %q; or the restore has finished", read, written)
+	}
+
+	s.check(os.Rename(chunk+"~", chunk))
+	s.until("the restore finished", filling)
+	s.pod("late", script("vm-a", "cd /copy; sha256sum -c again", "copy"))
+	s.comes("late", corev1.PodSucceeded)
 }
 
 // A namespace is deleted by mistake. After one command, the same manifests bring its data back.
@@ -114,13 +155,18 @@ func (s *space) restoringClass() string {
 	s.cli("backup", "create", "seed", "--target", "cluster://default")
 	config, err := os.ReadFile(filepath.Join(there.Backups, "gabion-backup.json"))
 	s.check(err)
+	return s.classWith(map[string]string{
+		"restoreTarget": "default", "restoreBackup": "latest", "backupSchedule": "@yearly",
+		"restoreMissing": "empty", "restoreRepository": fmt.Sprintf("%.8x", sha256.Sum256(config)),
+	})
+}
+
+// classWith makes a class with the namespace's name.
+func (s *space) classWith(parameters map[string]string) string {
+	s.Helper()
 	classes := there.Client.StorageV1().StorageClasses()
-	_, err = classes.Create(s.Context(), &storagev1.StorageClass{
-		ObjectMeta: metav1.ObjectMeta{Name: s.name}, Provisioner: driver.Name,
-		Parameters: map[string]string{
-			"restoreTarget": "default", "restoreBackup": "latest", "backupSchedule": "@yearly",
-			"restoreMissing": "empty", "restoreRepository": fmt.Sprintf("%.8x", sha256.Sum256(config)),
-		},
+	_, err := classes.Create(s.Context(), &storagev1.StorageClass{
+		ObjectMeta: metav1.ObjectMeta{Name: s.name}, Provisioner: driver.Name, Parameters: parameters,
 	}, metav1.CreateOptions{})
 	s.check(err)
 	s.Cleanup(func() { s.check(classes.Delete(context.Background(), s.name, metav1.DeleteOptions{})) })

@@ -14,6 +14,7 @@ func snapshots() []lab.Scenario {
 	return []lab.Scenario{
 		{Name: "flushed-snapshot", Run: flushedSnapshot, Timeout: 5 * time.Minute},
 		{Name: "postgresql-group", Run: postgresqlGroup, Database: true, Once: true, Memory: 2048, Timeout: 15 * time.Minute},
+		{Name: "postgresql-live-restore", Run: postgresqlLiveRestore, Database: true, Once: true, Memory: 2048, Timeout: 15 * time.Minute},
 	}
 }
 
@@ -99,4 +100,47 @@ func postgresqlGroup(t *lab.T) {
 		data.Down()
 		log.Down()
 	}
+}
+
+// postgresqlLiveRestore: PostgreSQL recovers from a backup under load, and passes its checks, while a slow
+// live restore is unfinished. The backup lacks a chunk of another file, so that the restore cannot finish.
+func postgresqlLiveRestore(t *lab.T) {
+	t.LoadDriver()
+	t.InstallPostgreSQL()
+	backups, targets := filepath.Join(t.Dir, "backups"), filepath.Join(t.Dir, "targets.yaml")
+	t.Write(targets, "targets: {default: {url: "+backups+"}}\n")
+	s, p := t.Server("--backup-targets", targets, "--backup-rate", "1MiB/s"), t.Plugin()
+	original := t.Volume(p, p, lab.VolumeSpec{Name: "original", Size: 192 * mib})
+	mount := original.Up("pod")
+	t.Sh("dd", "if=/dev/urandom", "of="+filepath.Join(mount, "other"), "bs=1M", "count=4", "conv=fsync")
+	db := t.Database("original", mount)
+	db.Init()
+	db.Start()
+	db.InitPgbench()
+	db.Query("CHECKPOINT")
+	var least, most lab.Commits
+	bench := db.Pgbench()
+	bench.During("a snapshot", func() {
+		_, least = bench.Record()
+		s.CLI("snapshot", "create", original.Name, "under-load", "--timeout", "2m")
+		most, _ = bench.Record()
+	})
+	db.Kill()
+	bench.Wait()
+	original.Down()
+
+	var made struct{ ID string }
+	t.Check(json.Unmarshal([]byte(s.CLI("backup", "create", "under-load", "--init", "--target", backups, "-o", "json")), &made), "the backup")
+	t.Check(os.Remove(strings.Fields(t.Sh("find", backups, "-type", "f", "-size", "+1023k"))[0]), "removing an incompressible chunk")
+	s.CLI("backup", "restore", made.ID, "restored", "--live", "--replicas", "1", "--target", "default")
+	restored := t.Volume(p, p, lab.VolumeSpec{Name: "restored", Size: 192 * mib})
+	db = t.Database("restored", restored.Adopt(s).Up("check"))
+	t.Logf("before the recovery: %s", s.CLI("volume", "show", "restored"))
+	db.Recover()
+	db.CheckPgbench(least, most)
+	db.CheckAndStop()
+	if list := s.CLI("volume", "list"); !strings.Contains(list, "(filling)") {
+		t.Errorf("the restore has finished: %s", list)
+	}
+	restored.Down()
 }

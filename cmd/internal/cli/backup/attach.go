@@ -54,7 +54,7 @@ func attachCommand(a *app.App) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		reader, err := repo.OpenReader(ctx, b.ID)
+		reader, err := repo.OpenReader(ctx, b.ID, backup.NewReadCache())
 		if err != nil {
 			return err
 		}

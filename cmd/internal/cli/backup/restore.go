@@ -27,6 +27,10 @@ NAME is then optional.
 The new volume has the original's size and policy, except where flags say
 otherwise. A copy in the cluster that still has the original gets no schedules.
 
+With --live, the command returns as soon as the volume can be attached. The
+servers then fill it, and fetch first what its clients need. TARGET must be one
+of the servers' targets.
+
 With --in-place, NAME is an existing, detached volume or its NAMESPACE/CLAIM. It
 keeps its id, size and policy, and a new snapshot keeps its old content. If that
 does not fit or is lost, the restore is refused. --discard gives it up for good,
@@ -45,6 +49,7 @@ type restoration struct {
 	file                                        transfer.Destination
 	options                                     transfer.Options
 	all, group, inPlace, discard, defaultPolicy bool
+	live                                        bool
 	prefix, yes                                 string
 }
 
@@ -71,6 +76,7 @@ func restoreCommand(a *app.App) *cobra.Command {
 	r.which, r.volume = addSelectorFlags(cmd), addNewVolumeFlags(cmd, "backup")
 	f.StringVar(&r.file.Path, "file", "", "write a raw image to this `FILE` or block device instead of creating a volume")
 	f.BoolVar(&r.file.Overwrite, "force", false, forceHelp)
+	f.BoolVar(&r.live, "live", false, "make the volume usable at once, and fill it in the background")
 	f.BoolVar(&r.inPlace, "in-place", false, "replace the content of the existing volume NAME, and keep a snapshot of it")
 	f.BoolVar(&r.discard, "discard", false, "with --in-place: keep no snapshot of the old content, and replace an unfinished restore")
 	f.StringVar(&r.yes, "yes", "", "with --in-place: confirm the backup of another volume with its `ID` instead of prompting")
@@ -116,6 +122,8 @@ func (r *restoration) checkFlags() error {
 		return process.Usagef("--force needs --file: to replace the content of a volume, use --in-place")
 	case r.inPlace && (several || r.prefix != "" || toFile || newVolume || r.options.AllowIncomplete):
 		return process.Usagef("--in-place gives one volume a whole backup: omit --file, --group, --all, --prefix, --allow-incomplete and the flags of a new volume")
+	case r.live && (toFile || r.inPlace || r.options.AllowIncomplete):
+		return process.Usagef("--live fills a new volume from a finished backup: omit --file, --in-place and --allow-incomplete")
 	case !r.inPlace && r.discard:
 		return process.Usagef("--discard needs --in-place")
 	case !r.inPlace && r.yes != "":

@@ -112,7 +112,7 @@ func (s *selector) wants(b succession.Backup) bool {
 func (r *restoration) restoreEach(ctx context.Context, c transfer.Cluster, repo repository, backups []backup.Backup, failures error) error {
 	requests := make([]creation, len(backups))
 	for i, b := range backups {
-		restored := func(v *metapb.Volume) bool { return v.GetLoad().Content() == "backup "+b.ID }
+		restored := func(v *metapb.Volume) bool { return v.GetLoad().BackupID() == b.ID }
 		_, err := app.CheckRestoredName(ctx, c.API, r.prefix+b.VolumeName, restored)
 		if err == nil {
 			requests[i], err = r.request(ctx, c, b, r.prefix+b.VolumeName)
@@ -140,5 +140,5 @@ func (r *restoration) restoreEach(ctx context.Context, c transfer.Cluster, repo 
 	if failures != nil {
 		failures = app.WithAdvice(failures, app.RestoreAdvice)
 	}
-	return errors.Join(failures, r.app.PrintVolumes(volumes, "is ready"))
+	return errors.Join(failures, r.app.PrintVolumes(volumes, app.Choose(slices.ContainsFunc(volumes, (*metapb.Volume).Filling), stillFilling, "is ready")))
 }

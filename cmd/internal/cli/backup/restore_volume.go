@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -22,6 +23,8 @@ type restoredView struct {
 	view.Volume
 	Missing backup.Ranges `json:"missing,omitempty"`
 }
+
+const stillFilling = "can be attached; `gabion volume show` shows the progress of its restore"
 
 // restoreVolume restores a backup into a new volume. chosen means that the user has not given the backup's id.
 func (r *restoration) restoreVolume(ctx context.Context, repo repository, b backup.Backup, name string, chosen bool) error {
@@ -41,6 +44,9 @@ func (r *restoration) restoreVolume(ctx context.Context, repo repository, b back
 			return err
 		}
 		line := app.Label(v) + app.Choose(missing == nil, " is ready", " can be attached, but is incomplete")
+		if v.Filling() {
+			line = app.Label(v) + " " + stillFilling
+		}
 		return printResult(r.app, restoredView{view.VolumeOf(v), missing}, line, missing, "volume "+text.Quote(name), checkFileSystem)
 	})
 }
@@ -51,7 +57,7 @@ func (r *restoration) restoreVolume(ctx context.Context, repo repository, b back
 func (r *restoration) begun(ctx context.Context, c transfer.Cluster, repo repository, chosen backup.Backup, name string) (backup.Backup, error) {
 	v, err := c.LookUp(ctx, &metapb.VolumeRef{Name: name})
 	id := v.GetLoad().BackupID()
-	if !v.Loading() && !r.all || id == chosen.ID || !backup.IsOfVolume(id, chosen.VolumeID) {
+	if !v.Loading() && !v.Filling() && !r.all || id == chosen.ID || !backup.IsOfVolume(id, chosen.VolumeID) {
 		return chosen, err
 	}
 	earlier, err := usable(ctx, repo, id)
@@ -105,13 +111,21 @@ func (r *restoration) request(ctx context.Context, c transfer.Cluster, b backup.
 
 // create restores a backup, and then gives the volume its rate limits. It returns an incomplete volume
 // together with its error.
-func (r *restoration) create(ctx context.Context, c transfer.Cluster, repo repository, b backup.Backup, in creation) (*metapb.Volume, error) {
-	v, result := repo.RestoreTo(ctx, c, b.ID, in.CreateVolumeRequest, r.options)
+func (r *restoration) create(ctx context.Context, c transfer.Cluster, repo repository, b backup.Backup, in creation) (v *metapb.Volume, err error) {
+	var result error
+	switch target, ofServers := repo.(named); {
+	case !r.live:
+		v, result = repo.RestoreTo(ctx, c, b.ID, in.CreateVolumeRequest, r.options)
+	case ofServers:
+		v, result = c.RestoreLive(ctx, target.Target, b.ID, in.CreateVolumeRequest)
+	default:
+		return nil, process.Usagef("--live needs the name of a target of the servers, because they read the backup: see --backup-targets of `gabion server`")
+	}
 	lacksLimit := in.limits.GetIops() > 0 && v.Wanted().GetIops() == 0 || in.limits.GetThroughput() > 0 && v.Wanted().GetThroughput() == 0
 	if result != nil && backup.MissingIn(result) == nil || !lacksLimit {
 		return v, result
 	}
-	v, err := r.app.Ask(ctx, func(ctx context.Context, c *client.Client) (*metapb.Volume, error) {
+	v, err = r.app.Ask(ctx, func(ctx context.Context, c *client.Client) (*metapb.Volume, error) {
 		return c.SetVolumePolicy(ctx, &metapb.SetVolumePolicyRequest{Volume: &metapb.VolumeRef{Id: v.GetId()}, Changes: in.limits})
 	})
 	return v, cmp.Or(err, result)

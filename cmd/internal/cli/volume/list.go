@@ -113,7 +113,7 @@ func sizeCell(v *view.Volume) string {
 	if v.Standby != nil {
 		return block.FormatSize(size) + "(standby)"
 	}
-	return fmt.Sprintf("%s(%s)", block.FormatSize(size), app.Choose(l.State == view.LoadRunning, l.State, "load-"+l.State))
+	return fmt.Sprintf("%s(%s)", block.FormatSize(size), app.Choose(l.State == view.LoadRunning || l.State == view.LoadFilling, l.State, "load-"+l.State))
 }
 
 // volumeFilter holds the filters of `gabion volume list`. An empty field passes every volume.

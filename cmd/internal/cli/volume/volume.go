@@ -171,12 +171,22 @@ type movedView struct {
 }
 
 func releaseCommand(a *app.App) *cobra.Command {
-	return &cobra.Command{
-		Use: "release NAME", Short: "Keep a volume whose restore or import a quorum recovery has suspended",
+	var yes string
+	cmd := &cobra.Command{
+		Use: "release NAME", Short: "Keep a volume whose restore or import cannot finish",
 		Long: `Keep a volume whose restore or import a quorum recovery has suspended, and make it
 usable as it is. The recovered metadata cannot tell whether the volume was
-complete, so run this only if you know that it was. Otherwise delete the volume.`,
+complete, so run this only if you know that it was. Otherwise delete the volume.
+
+It also ends a live restore that has failed or is suspended, and keeps what clients
+have written. All data that the volume still lacks then reads as zeros.`,
 		RunE: a.VolumeAction(func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
+			if v := found.GetVolume(); v.Filling() {
+				warning := fmt.Sprintf("the %s that %s still lacks will read as zeros for good", block.FormatSize(v.Missing().Bytes()), app.Label(v))
+				if err := a.Confirm(app.VolumeConfirmation(v, warning), yes); err != nil {
+					return err
+				}
+			}
 			v, err := c.UpdateLoad(ctx, &metapb.UpdateLoadRequest{VolumeId: found.GetVolume().GetId(), Step: metapb.UpdateLoadRequest_RELEASE})
 			if err != nil {
 				return err
@@ -184,4 +194,6 @@ complete, so run this only if you know that it was. Otherwise delete the volume.
 			return a.PrintVolume(v, app.Label(v)+" is ready")
 		}),
 	}
+	cmd.Flags().StringVar(&yes, "yes", "", "confirm the end of a live restore with the volume's `NAME` instead of prompting (for scripts)")
+	return cmd
 }

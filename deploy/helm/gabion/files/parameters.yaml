@@ -40,3 +40,4 @@ restoreBefore: {}
 restoreCluster: {}
 restoreIgnore: {}
 restoreMissing: {}
+restoreLive: {}
