@@ -164,13 +164,8 @@ func (v *View) ReplicaSets(id block.VolumeID) (sets [][]string) {
 
 // DiskTypes counts the replicas of a volume's extent groups by the type of their disks.
 func (v *View) DiskTypes(id block.VolumeID) placement.TypeTally {
-	counts, tally := map[diskNumber]int{}, placement.TypeTally{}
-	for _, r := range entries(v.lookup(id).extentGroups) {
-		for _, n := range r[:r.count()] {
-			counts[n]++
-		}
-	}
-	for n, replicas := range counts {
+	tally := placement.TypeTally{}
+	for n, replicas := range v.lookup(id).extentGroups.perDisk {
 		tally.Add(v.Disk(v.numbered[n-1]), replicas)
 	}
 	return tally

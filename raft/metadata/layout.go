@@ -58,16 +58,14 @@ func (v *View) Intact(id block.VolumeID) (disks []string, intact bool) {
 	if !ok || slices.ContainsFunc(vol.records, func(m *metapb.Replica) bool { return isOut(m) && vol.hasDataOn(v.number(m.DiskId)) }) {
 		return nil, false
 	}
-	wanted, holds := int(vol.Wanted().GetReplicas()), map[diskNumber]bool{}
-	for _, r := range entries(vol.extentGroups) {
+	wanted := int(vol.Wanted().GetReplicas())
+	for r := range values(vol.extentGroups) {
 		if r.count() != wanted {
 			return nil, false
 		}
-		for _, n := range r[:wanted] {
-			if !holds[n] {
-				holds[n], disks = true, append(disks, v.Disk(v.numbered[n-1]).Id)
-			}
-		}
+	}
+	for n := range vol.extentGroups.perDisk {
+		disks = append(disks, v.Disk(v.numbered[n-1]).Id)
 	}
 	slices.Sort(disks)
 	return disks, true

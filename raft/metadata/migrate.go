@@ -290,8 +290,8 @@ type Content struct {
 	Volumes      []block.VolumeID // that own these extent groups, sorted
 }
 
-// Contents returns the content of each disk for which keep is true, by disk id. It scans all extent
-// groups of the volumes that use such a disk.
+// Contents returns the content of each disk for which keep is true, by disk id. It scans all
+// volumes if there is such a disk.
 func (v *View) Contents(keep func(*metapb.Disk) bool) map[string]Content {
 	chosen := map[diskNumber]string{}
 	for d := range values(v.disks) {
@@ -304,18 +304,9 @@ func (v *View) Contents(keep func(*metapb.Disk) bool) map[string]Content {
 		return all
 	}
 	for id, vol := range entries(v.volumes) {
-		if vol.pending() || !slices.ContainsFunc(vol.records, func(m *metapb.Replica) bool { return chosen[v.number(m.DiskId)] != "" }) {
-			continue
-		}
-		for _, r := range entries(vol.extentGroups) {
-			for _, n := range r[:r.count()] {
-				if disk := chosen[n]; disk != "" {
-					c := all[disk]
-					if c.ExtentGroups++; len(c.Volumes) == 0 || c.Volumes[len(c.Volumes)-1] != id {
-						c.Volumes = append(c.Volumes, id)
-					}
-					all[disk] = c
-				}
+		for n, groups := range vol.extentGroups.perDisk {
+			if disk := chosen[n]; disk != "" && !vol.pending() {
+				all[disk] = Content{all[disk].ExtentGroups + int64(groups), append(all[disk].Volumes, id)}
 			}
 		}
 	}

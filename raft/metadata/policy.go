@@ -161,10 +161,9 @@ func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
 	if m == nil {
 		return noReplica(v, c.DiskId)
 	}
-	before, disk, admitted := v.extentGroups, d.number(c.DiskId), d.admittedDisks(v)
-	for n := range admitted { // the primary may not have noticed a failure yet
-		admitted[n] = admitted[n] && inService(d.Disk(d.numbered[n-1]))
-	}
+	before, disk := v.extentGroups, d.number(c.DiskId)
+	// The primary may not have noticed a failure yet.
+	admitted := d.disksWhere(v, func(m *metapb.Replica) bool { return admittedNow(v, m) && inService(d.diskOf(m)) })
 	for _, index := range c.ExtentGroups {
 		r, _ := v.extentGroups.Get(block.GroupIndex(index))
 		if !r.has(disk) {
@@ -186,9 +185,4 @@ func (d *draft) dropReplica(v *volume, c *metapb.DropReplica) error {
 		d.pruneMove(v, c.ExtentGroups...)
 	}
 	return nil
-}
-
-// admittedDisks returns the disks of the replicas that are in sync and admitted in this generation.
-func (v *View) admittedDisks(vol *volume) map[diskNumber]bool {
-	return v.disksWhere(vol, func(m *metapb.Replica) bool { return admittedNow(vol, m) })
 }

@@ -183,11 +183,7 @@ func (d *draft) withoutDisk(v *volume, from disk) (*volume, error) {
 
 // trustedDisks returns the disks of the in-sync replicas that were not rolled back.
 func (v *View) trustedDisks(vol *volume) map[diskNumber]bool {
-	trusted := make(map[diskNumber]bool, len(vol.records))
-	for _, m := range vol.records {
-		trusted[v.number(m.DiskId)] = !isOut(m) && !m.RolledBack
-	}
-	return trusted
+	return v.disksWhere(vol, func(m *metapb.Replica) bool { return !isOut(m) && !m.RolledBack })
 }
 
 // regrant returns a volume's next grant. The primary stays, unless only other nodes seem to have a
