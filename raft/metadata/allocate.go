@@ -142,10 +142,7 @@ func (d *draft) replicaForExtentGroup(v *volume, id string, number diskNumber, n
 // ReplicaSets returns placement.Request.Sets: the distinct disk lists of a volume's extent groups,
 // as they will be after its move unless that is paused.
 func (v *View) ReplicaSets(id block.VolumeID) (sets [][]string) {
-	vol, ok := v.volumes.Get(id)
-	if !ok {
-		return nil
-	}
+	vol := v.lookup(id)
 	moving := map[uint32]bool{}
 	for _, index := range v.activeMove(vol).GetExtentGroups() {
 		moving[index] = true

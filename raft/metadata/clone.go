@@ -283,9 +283,7 @@ func (d *draft) cancelClone(v *volume) {
 	if !v.pending() {
 		return
 	}
-	id, _ := parseVolume(v.clonedFrom())
-	source, _ := d.volumes.Get(id) // a source cannot be deleted while a clone is pending
-	next := source.changed()
+	next := d.lookupText(v.clonedFrom()).changed() // a source cannot be deleted while a clone is pending
 	next.PendingClones = without(next.PendingClones, v.Id)
 	if next.Overwrite.GetSnapshotId() == v.Id {
 		next.cancelOverwrite()

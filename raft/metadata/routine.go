@@ -11,8 +11,7 @@ func (d *draft) isRoutine(e *metapb.Event) bool {
 	if d.routine || e.Type == FlushRequested {
 		return true
 	}
-	id, _ := parseVolume(e.VolumeId)
-	v := d.lookup(id)
+	v := d.lookupText(e.VolumeId)
 	if d.isRoundEvent(v, e.Type) {
 		return true
 	}

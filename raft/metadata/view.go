@@ -125,12 +125,12 @@ func (v *View) Disks() []*metapb.Disk {
 // DisksByNumber are the ids of all disks, in the order of the numbers by which extent groups name them.
 func (v *View) DisksByNumber() iter.Seq[block.DiskID] { return slices.Values(v.numbered) }
 
-// lookup returns the live volume of an id, or else one whose fields are all nil.
+// lookup returns the live volume of an id, or else one without a message, records or extent groups.
 func (v *View) lookup(id block.VolumeID) *volume {
 	if vol, ok := v.volumes.Get(id); ok {
 		return vol
 	}
-	return new(volume)
+	return &volume{extentGroups: newExtentGroups()}
 }
 
 // lookupText is like lookup, for an id that the state holds as text.
@@ -253,11 +253,7 @@ func (v *View) KnowsRack(rack string) bool {
 
 // ExtentGroup returns an extent group of a volume, or nil if it is not allocated.
 func (v *View) ExtentGroup(id block.VolumeID, index block.GroupIndex) *metapb.ExtentGroup {
-	vol, ok := v.volumes.Get(id)
-	if !ok {
-		return nil
-	}
-	if r, allocated := vol.extentGroups.Get(index); allocated {
+	if r, allocated := v.lookup(id).extentGroups.Get(index); allocated {
 		return v.extentGroup(index, r)
 	}
 	return nil
@@ -266,11 +262,7 @@ func (v *View) ExtentGroup(id block.VolumeID, index block.GroupIndex) *metapb.Ex
 // ExtentGroups yields the allocated extent groups of a volume by index, building each on demand.
 func (v *View) ExtentGroups(id block.VolumeID) iter.Seq[*metapb.ExtentGroup] {
 	return func(yield func(*metapb.ExtentGroup) bool) {
-		vol, ok := v.volumes.Get(id)
-		if !ok {
-			return
-		}
-		for index, r := range entries(vol.extentGroups) {
+		for index, r := range entries(v.lookup(id).extentGroups) {
 			if !yield(v.extentGroup(index, r)) {
 				return
 			}
@@ -289,17 +281,12 @@ func (v *View) extentGroup(index block.GroupIndex, r replicas) *metapb.ExtentGro
 }
 
 // ExtentGroupCount is the number of allocated extent groups of a volume.
-func (v *View) ExtentGroupCount(id block.VolumeID) int {
-	if vol, ok := v.volumes.Get(id); ok {
-		return vol.extentGroups.Len()
-	}
-	return 0
-}
+func (v *View) ExtentGroupCount(id block.VolumeID) int { return v.lookup(id).extentGroups.Len() }
 
 // AllocatedExtents is the number of extents in a volume's allocated extent groups.
 func (v *View) AllocatedExtents(id block.VolumeID) int64 {
-	vol, ok := v.volumes.Get(id)
-	if !ok || vol.extentGroups.Len() == 0 {
+	vol := v.lookup(id)
+	if vol.extentGroups.Len() == 0 {
 		return 0
 	}
 	g := v.Geometry()
