@@ -43,7 +43,8 @@ func Decode(r io.Reader) (*View, error) {
 		return nil, corrupt("%v", err)
 	}
 	defer z.Close()
-	d := &decoder{r: bufio.NewReaderSize(z, 1<<16), digest: sha256.New(), load: newLoader(level)}
+	d := &decoder{r: bufio.NewReaderSize(z, 1<<16), digest: sha256.New(), load: &loader{v: draft{View: *emptyView()}}}
+	d.load.v.level = rules(level)
 	if err := d.all(); err != nil {
 		return nil, err
 	}
@@ -112,12 +113,9 @@ func (d *decoder) next() (*metapb.SnapshotRecord, error) {
 
 // loader builds a View from the records of a snapshot, in their order.
 type loader struct {
-	v     *View
+	v     draft
 	stage int // of the newest record; records come in rising stages
 
-	disks           *immutable.SortedMapBuilder[block.DiskID, disk]
-	volumes         *immutable.SortedMapBuilder[block.VolumeID, *volume]
-	names           *immutable.SortedMapBuilder[string, block.VolumeID]
 	current         *volume // whose extent groups come next
 	extentGroups    *immutable.SortedMapBuilder[block.GroupIndex, replicas]
 	lastExtentGroup int64
@@ -136,17 +134,6 @@ const (
 	stageArchive
 	stageOutages
 )
-
-func newLoader(level uint32) *loader {
-	v := emptyView()
-	v.level = rules(level)
-	return &loader{
-		v:       v,
-		disks:   immutable.NewSortedMapBuilder[block.DiskID, disk](byDisk{}),
-		volumes: immutable.NewSortedMapBuilder[block.VolumeID, *volume](byVolume{}),
-		names:   immutable.NewSortedMapBuilder[string, block.VolumeID](byString{}),
-	}
-}
 
 func (l *loader) add(record *metapb.SnapshotRecord) error {
 	switch k := record.GetKind().(type) {
@@ -216,11 +203,10 @@ func (l *loader) addDisk(d *metapb.Disk) error {
 	if err != nil {
 		return corrupt("%v", err)
 	}
-	if _, ok := l.disks.Get(id); ok {
+	if l.v.Disk(id) != nil {
 		return corrupt("disk %s is listed twice", id)
 	}
-	l.v.numbered = append(l.v.numbered, id)
-	l.disks.Set(id, disk{Disk: d, number: diskNumber(len(l.v.numbered))})
+	l.v.setDisk(id, d)
 	return l.enter(stageDisks)
 }
 
@@ -231,10 +217,10 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 		return corrupt("%v", err)
 	}
 	v := &volume{id: id, Volume: r.Volume, grant: r.Grant, records: r.Replicas, attachments: r.Attachments, move: r.Move}
-	if _, ok := l.volumes.Get(id); ok {
+	if _, ok := l.v.volumes.Get(id); ok {
 		return corrupt("volume %s is listed twice", id)
 	}
-	if _, ok := l.names.Get(v.Name); ok {
+	if _, ok := l.v.names.Get(v.Name); ok {
 		return corrupt("two volumes are called %q", v.Name)
 	}
 	if err := cmp.Or(v.Policy.Validate(), v.Wanted().Validate()); err != nil {
@@ -243,11 +229,8 @@ func (l *loader) addVolume(r *metapb.SnapshotVolume) error {
 	if v.Format == metapb.Volume_FORMAT_UNSPECIFIED { // a snapshot of level 1 omits it
 		v.Format = metapb.Volume_NONE
 	}
-	l.volumes.Set(id, v)
-	l.names.Set(v.Name, id)
-	sums := draft{View: *l.v}
-	sums.account(v)
-	*l.v = sums.View
+	l.v.volumes, l.v.names = l.v.volumes.Set(id, v), l.v.names.Set(v.Name, id)
+	l.v.account(v)
 	l.current, l.lastExtentGroup = v, -1
 	l.extentGroups = immutable.NewSortedMapBuilder[block.GroupIndex, replicas](byExtentGroup{})
 	return l.enter(stageVolumes)
@@ -291,9 +274,8 @@ func (l *loader) finish() (*View, error) {
 	if l.stage == stageNone {
 		return nil, corrupt("it has no head")
 	}
-	l.v.disks, l.v.volumes, l.v.names = l.disks.Map(), l.volumes.Map(), l.names.Map()
-	if err := Check(l.v); err != nil {
+	if err := Check(&l.v.View); err != nil {
 		return nil, corrupt("%v", err)
 	}
-	return l.v, nil
+	return &l.v.View, nil
 }
