@@ -80,7 +80,7 @@ func (n *Node) Whereabouts() map[string]string {
 var errOther = errors.New("another member answered at its address")
 
 func (t *transport) send(id hraft.ServerID, target hraft.ServerAddress, call func(hraft.ServerAddress) error, answer *hraft.RPCHeader) error {
-	at := t.moved.now(id, target)
+	at := t.node.moved.now(id, target)
 	if at == t.LocalAddr() {
 		return errOther
 	}
@@ -115,7 +115,7 @@ func (t *transport) InstallSnapshot(id hraft.ServerID, target hraft.ServerAddres
 	if err := t.appendNow(id, target, beat, new(hraft.AppendEntriesResponse)); err != nil {
 		return err
 	}
-	return t.NetworkTransport.InstallSnapshot(id, t.moved.now(id, target), args, resp, data)
+	return t.NetworkTransport.InstallSnapshot(id, t.node.moved.now(id, target), args, resp, data)
 }
 
 // TimeoutNow implements hraft.Transport.

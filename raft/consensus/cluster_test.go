@@ -398,7 +398,7 @@ func TestSlowLogKeepsTheLeader(t *testing.T) {
 	n := c.leader()
 	for timeouts, hung := range map[int]bool{2: false, 5: true} {
 		n.logs.writing.Store(time.Now().Add(-time.Duration(timeouts) * n.config.Timing.Election).UnixNano())
-		if n.trans.hangs() != hung {
+		if n.withholds() != hung {
 			t.Errorf("heartbeats withheld after %d election timeouts: %v", timeouts, !hung)
 		}
 	}

@@ -140,26 +140,26 @@ var (
 
 // AppendEntries implements hraft.Transport.
 func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) error {
-	if err := t.hold(id, args); err != nil {
+	if err := t.node.hold(id, args); err != nil {
 		return err
 	}
 	err := t.appendNow(id, target, args, resp)
 	if err != nil || !resp.Success {
-		t.followers.doubt(string(id))
+		t.node.followers.doubt(string(id))
 	}
 	return err
 }
 
 // appendNow makes a call without holding it, and records the answer.
 func (t *transport) appendNow(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) error {
-	if t.hangs() {
+	if t.node.withholds() {
 		return errHangs
 	}
-	call := t.followers.sent.Add(1)
+	call := t.node.followers.sent.Add(1)
 	if err := t.appendEntries(id, target, args, resp); err != nil {
 		return err
 	}
-	t.followers.record(string(id), call, args, resp)
+	t.node.followers.record(string(id), call, args, resp)
 	if resp.Success || resp.NoRetryBackoff || resp.Term != args.Term || len(args.Entries) == 0 {
 		return nil
 	}

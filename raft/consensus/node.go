@@ -150,8 +150,7 @@ func (n *Node) start(c contents, votes hraft.StableStore) error {
 			// raft cannot be shut down. Batches do what is needed here.
 			MaxRPCsInFlight: 1,
 		}),
-		hangs: n.withholds, hold: n.hold, patient: n.patient,
-		moved: &n.moved, followers: &n.followers, checkHeartbeat: n.checkHeartbeat,
+		node: n,
 	}
 	config := n.config.raft()
 	if err := n.bootstrap(c, config, trans); err != nil {

@@ -253,14 +253,7 @@ func (s *stream) reach(address string, timeout time.Duration) (net.Conn, error) 
 // can store nothing would otherwise keep its followers waiting for ever.
 type transport struct {
 	*hraft.NetworkTransport
-	hangs func() bool
-	moved *moved
-
-	followers      *followers
-	hold           func(hraft.ServerID, *hraft.AppendEntriesRequest) error // sees every call to a follower first
-	checkHeartbeat func(claim) error                                       // sees every heartbeat first
-	patient        func() bool                                             // this node accepts slow heartbeats
-
+	node     *Node
 	answered sync.Map // by hraft.ServerID: the time.Time of its last answer
 }
 

@@ -39,7 +39,7 @@ func (cs *claims) add(c claim) bool {
 func (t *transport) SetHeartbeatHandler(handle func(hraft.RPC)) {
 	t.NetworkTransport.SetHeartbeatHandler(func(rpc hraft.RPC) {
 		if beat, ok := rpc.Command.(*hraft.AppendEntriesRequest); ok {
-			if err := t.checkHeartbeat(claim{string(beat.ID), string(beat.Addr), beat.Term}); err != nil {
+			if err := t.node.checkHeartbeat(claim{string(beat.ID), string(beat.Addr), beat.Term}); err != nil {
 				rpc.Respond(new(hraft.AppendEntriesResponse), err)
 				return
 			}
@@ -50,7 +50,7 @@ func (t *transport) SetHeartbeatHandler(handle func(hraft.RPC)) {
 		select {
 		case a := <-answer:
 			if resp, ok := a.Response.(*hraft.AppendEntriesResponse); ok {
-				resp.NoRetryBackoff = t.patient() // Raft has no use for the field in a heartbeat
+				resp.NoRetryBackoff = t.node.patient() // Raft has no use for the field in a heartbeat
 			}
 			rpc.RespChan <- a
 		default: // Raft has shut down
