@@ -12,7 +12,6 @@ import (
 	"net"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -150,8 +149,7 @@ func (s *server) ready(ctx context.Context) error {
 type list struct {
 	servers []*server
 	names   *names
-	mu      sync.Mutex
-	current int // the one that answered last
+	current atomic.Int64 // the one that answered last
 }
 
 func (l *list) close() {
@@ -162,19 +160,12 @@ func (l *list) close() {
 }
 
 func (l *list) pick() (*server, int) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.servers[l.current], l.current
+	at := int(l.current.Load())
+	return l.servers[at], at
 }
 
 // pass advances to the next server, unless another call already has.
-func (l *list) pass(from int) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.current == from {
-		l.current = (from + 1) % len(l.servers)
-	}
-}
+func (l *list) pass(from int) { l.current.CompareAndSwap(int64(from), int64((from+1)%len(l.servers))) }
 
 const (
 	firstPause = 20 * time.Millisecond
@@ -251,8 +242,8 @@ func refused(err error) bool {
 }
 
 func answered(err error) bool {
-	var e *metapb.Error
-	return errors.As(err, &e) && e.Answered()
+	e, ok := errors.AsType[*metapb.Error](err)
+	return ok && e.Answered()
 }
 
 // retryable reports whether repeating a call after err is right.
