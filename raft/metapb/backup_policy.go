@@ -38,16 +38,7 @@ func tierRow(tier, key, periods string, in func(*Policy) **uint32) PolicyParamet
 			n, ok := parse(text)
 			return ok && n <= MaxKeep
 		}},
-		field: policyField{
-			isSet: func(p *Policy) bool { return *in(p) != nil },
-			get:   func(p *Policy, _ []string) string { return formatNumber(**in(p)) },
-			set: func(p *Policy, _ []string, value string) {
-				*in(p) = nil
-				if n, ok := parse(value); ok {
-					*in(p) = new(n)
-				}
-			},
-		},
+		field: optionalField(in, parse, formatNumber),
 	}
 }
 

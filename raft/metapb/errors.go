@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
@@ -25,13 +26,15 @@ var (
 	ErrInternal    = errors.New("internal server error") // a bug; see the server's log
 )
 
-// table maps sentinels to gRPC codes. Reasons are stable names on the wire. The first matching row
-// wins, so the sentinels that let the caller assume the least come first.
-var table = []struct {
+type mapping struct {
 	sentinel error
 	code     codes.Code
 	reason   string
-}{
+}
+
+// table maps sentinels to gRPC codes. Reasons are stable names on the wire. The first matching row
+// wins, so the sentinels that let the caller assume the least come first.
+var table = []mapping{
 	{block.ErrUnknown, codes.Aborted, "UNKNOWN_OUTCOME"},
 	{block.ErrStale, codes.Aborted, "SUPERSEDED"},
 	{ErrPageToken, codes.Aborted, "PAGE_TOKEN"}, // the code CSI asks for
@@ -82,7 +85,7 @@ func ToStatus(err error) error {
 		return err
 	}
 	code, reason := codes.Internal, "INTERNAL"
-	switch row := find(err); {
+	switch row := slices.IndexFunc(table, func(m mapping) bool { return errors.Is(err, m.sentinel) }); {
 	case row >= 0:
 		code, reason = table[row].code, table[row].reason
 	case errors.Is(err, context.DeadlineExceeded):
@@ -207,15 +210,6 @@ func details(err error) map[string]string {
 		all[d.key] = d.value
 	}
 	return all
-}
-
-func find(err error) int {
-	for i, row := range table {
-		if errors.Is(err, row.sentinel) {
-			return i
-		}
-	}
-	return -1
 }
 
 // ParseVolumeID is block.ParseUUID for a field of a request.

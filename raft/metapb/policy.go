@@ -291,12 +291,10 @@ func (r PolicyParameter) Set(p *Policy, value string) { r.field.set(p, r.Values,
 func (r PolicyParameter) isSet(p *Policy) bool { return p != nil && r.field.isSet(p) }
 
 // Text is Get for the parameter with the given flag. It panics if there is no such parameter.
-func (x *Policy) Text(flag string) string { return parameterOf(flag).Get(x) }
-
-func parameterOf(flag string) PolicyParameter {
+func (x *Policy) Text(flag string) string {
 	for _, r := range policyTable {
 		if r.Flag == flag {
-			return r
+			return r.Get(x)
 		}
 	}
 	panic(fmt.Sprintf("no policy parameter has the flag %q", flag))
@@ -416,15 +414,20 @@ func boolField(in func(*Policy) *bool) policyField {
 	}
 }
 
-// optionalBoolField is a boolean that can be set to false, as opposed to unset.
 func optionalBoolField(in func(*Policy) **bool) policyField {
+	parse := func(text string) (bool, bool) { return text == "true", text == "true" || text == "false" }
+	return optionalField(in, parse, strconv.FormatBool)
+}
+
+// optionalField is a field whose zero value differs from unset.
+func optionalField[T any](in func(*Policy) **T, parse func(string) (T, bool), format func(T) string) policyField {
 	return policyField{
 		isSet: func(p *Policy) bool { return *in(p) != nil },
-		get:   func(p *Policy, _ []string) string { return strconv.FormatBool(**in(p)) },
-		set: func(p *Policy, names []string, value string) {
+		get:   func(p *Policy, _ []string) string { return format(**in(p)) },
+		set: func(p *Policy, _ []string, text string) {
 			*in(p) = nil
-			if slices.Contains(names, value) {
-				*in(p) = new(value == "true")
+			if value, ok := parse(text); ok {
+				*in(p) = &value
 			}
 		},
 	}

@@ -57,21 +57,12 @@ func (r rate) syntax() *valueSyntax {
 }
 
 func (r rate) field(in func(*Policy) **uint64) policyField {
-	return policyField{
-		isSet: func(p *Policy) bool { return *in(p) != nil },
-		get: func(p *Policy, _ []string) string {
-			if n := **in(p); n > 0 {
-				return r.format(n)
-			}
-			return Unlimited
-		},
-		set: func(p *Policy, _ []string, text string) {
-			*in(p) = nil
-			if n, ok := r.value(text); ok {
-				*in(p) = &n
-			}
-		},
-	}
+	return optionalField(in, r.value, func(n uint64) string {
+		if n > 0 {
+			return r.format(n)
+		}
+		return Unlimited
+	})
 }
 
 // DropRemovedLimits unsets the limits that are 0 and the schedules that are "none", which turns a
