@@ -91,26 +91,6 @@ func awaitListener(ctx context.Context, addresses []string, dial func(ctx contex
 		block.ErrUnavailable, strings.Join(addresses, ", "), errs[0])
 }
 
-// VolumePages calls visit with each page of a listing. It modifies the request's StartingToken.
-func VolumePages(ctx context.Context, c metapb.MetadataClient, in *metapb.ListVolumesRequest, visit func(*metapb.ListVolumesResponse)) error {
-	for {
-		page, err := c.ListVolumes(ctx, in)
-		if err != nil {
-			return err
-		}
-		visit(page)
-		if in.StartingToken = page.GetNextToken(); in.StartingToken == "" {
-			return nil
-		}
-	}
-}
-
-// ListVolumes returns the volumes of all pages, or with an error those that it has read.
-func ListVolumes(ctx context.Context, c metapb.MetadataClient, in *metapb.ListVolumesRequest) (all []*metapb.Volume, err error) {
-	err = VolumePages(ctx, c, in, func(page *metapb.ListVolumesResponse) { all = append(all, page.GetVolumes()...) })
-	return all, err
-}
-
 // ContactTimeout bounds one attempt to contact a service that may be down.
 const ContactTimeout = 3 * time.Second
 
@@ -138,4 +118,10 @@ func Retry(ctx context.Context, f func() error) error {
 func Transient(err error) bool {
 	return errors.Is(err, block.ErrUnavailable) || errors.Is(err, block.ErrShutdown) || errors.Is(err, block.ErrUnknown) ||
 		errors.Is(err, context.DeadlineExceeded)
+}
+
+// Leaderless reports whether no leader confirmed a status. Its counts of live nodes and disks, and
+// its space, then mean nothing.
+func Leaderless(r *metapb.GetStatusResponse) bool {
+	return slices.ContainsFunc(r.GetCauses(), func(c *metapb.Cause) bool { return c.GetKind() == "NoQuorum" })
 }

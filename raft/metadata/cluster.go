@@ -110,6 +110,25 @@ func checkNode(n *metapb.Node) error {
 		n.NbdAddress, n.NbdSocket, n.Process, n.Version, n.Directory)
 }
 
+func (d *draft) cordonNode(c *metapb.CordonNode) (*metapb.Node, error) {
+	n := d.Node(c.Name)
+	if n == nil {
+		return nil, fmt.Errorf("%w: node %.300q is not registered", block.ErrNotFound, c.Name)
+	}
+	if n.Cordoned == c.Cordoned {
+		return n, nil
+	}
+	n = proto.CloneOf(n)
+	n.Cordoned = c.Cordoned
+	d.nodes = d.nodes.Set(n.Name, n)
+	if n.Cordoned {
+		d.emit(&metapb.Event{Type: NodeCordoned, Node: n.Name}, "node %q was cordoned: it gets no new data or primaries", n.Name)
+	} else {
+		d.emit(&metapb.Event{Type: NodeUncordoned, Node: n.Name}, "node %q is no longer cordoned", n.Name)
+	}
+	return n, nil
+}
+
 func (d *draft) putDisks(c *metapb.PutDisks) error {
 	if d.Node(c.Node) == nil {
 		return fmt.Errorf("%w: node %.300q is not registered", block.ErrNotFound, c.Node)

@@ -10,6 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/remedy"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 )
 
 // addDisk records a disk before its node reports it, so that it has its type before it can receive
@@ -118,4 +119,20 @@ func DiskName(d *metapb.Disk) string {
 		location = d.LastNode() + ":" + location
 	}
 	return fmt.Sprintf("%s (%.8s)", location, d.GetId())
+}
+
+func (d *draft) setDiskType(c *metapb.SetDiskType) (*metapb.Disk, error) {
+	id, old, err := d.findDisk(c.DiskId)
+	if err := cmp.Or(metapb.ValidateDiskType(c.Type), err); err != nil {
+		return nil, err
+	}
+	if old.AssignedType == c.Type {
+		return old.Disk, nil
+	}
+	next := proto.CloneOf(old.Disk)
+	next.AssignedType = c.Type
+	d.setDisk(id, next)
+	d.emit(&metapb.Event{Type: DiskTypeChanged, Node: next.Node, DiskId: next.Id},
+		"the type of disk %s is %s now", next.Id, cmp.Or(placement.DiskType(next), "unknown"))
+	return next, nil
 }

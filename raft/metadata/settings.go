@@ -76,3 +76,12 @@ func (d *draft) setDefaultReplicas(replicas uint32) error {
 	d.emit(&metapb.Event{Type: defaultReplicasChanged}, "the default number of replicas changed from %d to %d: existing volumes keep theirs", was, replicas)
 	return nil
 }
+
+// tick adds the command's time to the clock record; see CLOCKS.md.
+func (d *draft) tick() {
+	s := d.editSettings()
+	if s.Clock == nil {
+		s.Clock = &metapb.ClockRecord{TickedAt: d.time}
+	}
+	s.Clock = s.Clock.Ticked(d.time)
+}

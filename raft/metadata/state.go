@@ -100,6 +100,14 @@ type draft struct {
 	routine bool // the command creates or deletes the snapshot of a scheduled backup or a standby
 }
 
+// logPosition returns the position of the command, or nil if its level records none.
+func (d *draft) logPosition() *metapb.Position {
+	if !d.rules.recordsPositions() {
+		return nil
+	}
+	return &metapb.Position{Epoch: d.epoch, Index: d.index}
+}
+
 // changes reports whether anything but the index differs from the previous View. Unchanged objects
 // keep their identity, so comparing pointers suffices.
 func (d *draft) changes(from *View) bool {

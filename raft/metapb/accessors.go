@@ -1,10 +1,12 @@
 package metapb
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 )
 
 // ChangedRanges returns the ranges of a map in the API's form.
@@ -89,3 +91,83 @@ func (x *Volume) BaselineOf(snapshotID string) *Baseline {
 // Missed reports whether a replica has never been in sync, like that of a snapshot which was taken while
 // its disk was out.
 func (x *Replica) Missed() bool { return x.GetState() == Replica_OUT && x.GetIncarnation() == nil }
+
+// Text returns NAMESPACE/NAME, or "" for no claim.
+func (c *Claim) Text() string {
+	if c == nil {
+		return ""
+	}
+	return c.GetNamespace() + "/" + c.GetName()
+}
+
+// Namespace returns the namespace of the volume's claim, or else of the claim that it has lost.
+func (v *Volume) Namespace() string {
+	return cmp.Or(v.GetClaim(), v.GetClaimState().GetFormer()).GetNamespace()
+}
+
+// Displaces reports whether the replicas of a volume with a policy should leave the node. The
+// replicas of a node that is gone are rebuilt instead.
+func (d *Departure) Displaces(p *Policy) bool {
+	return d.GetStage() == Departure_LEAVING || d.GetStage() == Departure_STOPPING && !d.GetReturns() && p.GetReplicas() == 1
+}
+
+// LastNode returns the node that has the disk or, if none has, the one that had it last.
+func (x *Disk) LastNode() string { return cmp.Or(x.GetNode(), x.GetLocation().GetNode()) }
+
+// Place returns the device of a disk that Gabion formatted, and the directory of any other.
+func (x *Disk) Place() string {
+	if x.GetLocation().GetManaged() {
+		return cmp.Or(x.GetLocation().GetDevice(), x.GetPath())
+	}
+	return x.GetPath()
+}
+
+// IsAt reports whether a path on LastNode is the disk's directory, or a name of its device.
+func (x *Disk) IsAt(path string) bool {
+	return path != "" && (path == x.GetPath() || path == x.GetLocation().GetDevice() || path == x.GetLocation().GetAlias())
+}
+
+// TookPlaceOf reports whether the disk is on the node of another, at its directory or device.
+func (x *Disk) TookPlaceOf(old *Disk) bool {
+	return old.LastNode() == x.GetNode() && (old.IsAt(x.Place()) || old.IsAt(x.GetLocation().GetAlias()))
+}
+
+// MaxDamagedRanges limits Scrub.Damaged.
+const MaxDamagedRanges = 32
+
+// WantsChecksums reports whether the policy asks for checksums, which an unset field does.
+func (x *Policy) WantsChecksums() bool { return x == nil || x.Checksums == nil || *x.Checksums }
+
+// FoundDamage reports whether a scrub found lost or conflicting blocks.
+func (x *Scrub) FoundDamage() bool { return x.GetLost() > 0 || x.GetConflicts() > 0 }
+
+// RisesTo reports whether a server process's total shows corruption that is not recorded yet. Every
+// process starts at zero.
+func (x *Corruption) RisesTo(process string, total uint64) bool {
+	return total > x.GetTotal() || total > 0 && process != x.GetProcess()
+}
+
+// IncidentsAfter counts the incidents after a time, in Unix nanoseconds.
+func (x *Corruption) IncidentsAfter(after int64) (n int) {
+	for _, at := range x.GetIncidents() {
+		if at > after {
+			n++
+		}
+	}
+	return n
+}
+
+// maxText bounds free text that a server reports, in bytes.
+const maxText = 1024
+
+// TruncateText shortens free text to a length that the metadata service accepts, and drops invalid
+// UTF-8.
+func TruncateText(s string) string { return text.Truncate(s, maxText) }
+
+// IDTexts returns volume ids in the form that messages carry.
+func IDTexts(ids []block.VolumeID) (texts []string) {
+	for _, id := range ids {
+		texts = append(texts, id.String())
+	}
+	return texts
+}

@@ -3,6 +3,7 @@ package metapb
 import (
 	"fmt"
 	"strings"
+	"time"
 	"unicode"
 	"unicode/utf8"
 
@@ -56,3 +57,22 @@ func (i *Identity) Equal(other *Identity) bool {
 
 // Text returns the mode as users see it: off, preparing, optional or required.
 func (m TLSMode) Text() string { return strings.ToLower(strings.TrimPrefix(m.String(), "TLS_")) }
+
+// The lifetimes of certificates and join tokens.
+const (
+	DefaultCertificateLifetime = 90 * 24 * time.Hour
+	MinCertificateLifetime     = 5 * time.Second
+	MaxCertificateLifetime     = 3650 * 24 * time.Hour
+
+	DefaultJoinTokenLifetime = time.Hour
+	MaxJoinTokenLifetime     = 365 * 24 * time.Hour
+)
+
+// ValidateCertificateLifetime returns ErrInvalid unless certificates can have the lifetime.
+func ValidateCertificateLifetime(d time.Duration) error {
+	if d < MinCertificateLifetime || d > MaxCertificateLifetime {
+		return fmt.Errorf("%w: certificate lifetime %v: must be from %v to %.0fh (10 years)",
+			block.ErrInvalid, d, MinCertificateLifetime, MaxCertificateLifetime.Hours())
+	}
+	return nil
+}

@@ -10,6 +10,43 @@ import (
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// VolumePages calls visit with each page of a listing. It modifies the request's StartingToken.
+func VolumePages(ctx context.Context, c metapb.MetadataClient, in *metapb.ListVolumesRequest, visit func(*metapb.ListVolumesResponse)) error {
+	for {
+		page, err := c.ListVolumes(ctx, in)
+		if err != nil {
+			return err
+		}
+		visit(page)
+		if in.StartingToken = page.GetNextToken(); in.StartingToken == "" {
+			return nil
+		}
+	}
+}
+
+// ListVolumes returns the volumes of all pages, or with an error those that it has read.
+func ListVolumes(ctx context.Context, c metapb.MetadataClient, in *metapb.ListVolumesRequest) (all []*metapb.Volume, err error) {
+	err = VolumePages(ctx, c, in, func(page *metapb.ListVolumesResponse) { all = append(all, page.GetVolumes()...) })
+	return all, err
+}
+
+// ListDeleted returns the deleted volumes that match, the oldest first.
+func ListDeleted(ctx context.Context, c metapb.MetadataClient, match func(*metapb.Volume) bool) ([]*metapb.Volume, error) {
+	list, err := ListVolumes(ctx, c, &metapb.ListVolumesRequest{Deleted: true})
+	list = slices.DeleteFunc(list, func(v *metapb.Volume) bool { return !match(v) })
+	slices.SortStableFunc(list, func(a, b *metapb.Volume) int {
+		return cmp.Compare(a.GetDeletion().GetDeletedAt(), b.GetDeletion().GetDeletedAt())
+	})
+	return list, err
+}
+
+// DeletedAs returns the deleted volumes with an id, a name, a former name or a claim.
+func DeletedAs(ctx context.Context, c metapb.MetadataClient, typed string) ([]*metapb.Volume, error) {
+	return ListDeleted(ctx, c, func(v *metapb.Volume) bool {
+		return typed != "" && slices.Contains([]string{v.GetId(), v.GetName(), v.GetDeletion().GetName(), v.GetClaim().Text()}, typed)
+	})
+}
+
 // Group returns all members of the group snapshot with an id or, failing that, a name, in the order
 // of their sources' names. It returns ErrNotFound if there is none.
 func Group(ctx context.Context, c metapb.MetadataClient, idOrName string) ([]*metapb.Volume, error) {
