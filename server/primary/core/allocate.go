@@ -161,9 +161,7 @@ func (b *allocation) start(c *Core) {
 				groups = append(groups, r.Index)
 			}
 		}
-		rep.allocate = call{running: true, life: rep.life}
-		rep.busy++
-		c.act(AllocateGroups{Replica: rep, ExtentGroups: groups})
+		c.startCall(rep, &rep.allocate, AllocateGroups{Replica: rep, ExtentGroups: groups})
 	}
 }
 

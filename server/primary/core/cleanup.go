@@ -79,9 +79,7 @@ func (c *Core) startCleanup(rep *Replica) {
 		}
 	}
 	rep.migration.unsettled = slices.Clone(all[n:])
-	rep.migration.cleanup = call{running: true, life: rep.life}
-	rep.busy++
-	c.act(a)
+	c.startCall(rep, &rep.migration.cleanup, a)
 }
 
 // Settled takes the result of SettleGroups.

@@ -37,9 +37,9 @@ func (e *expiry) clearIfQuiet(c *Core) {
 }
 
 func (e *expiry) startClear(c *Core, a ClearDirtyBits) {
-	a.Replica.clear = call{running: true, life: a.Replica.life, upto: a.Upto, covers: !a.Expire}
-	a.Replica.busy++
-	c.act(a)
+	k := &a.Replica.clear
+	c.startCall(a.Replica, k, a)
+	k.upto, k.covers = a.Upto, !a.Expire
 }
 
 // Cleared takes the result of ClearDirtyBits.

@@ -4,10 +4,8 @@ func (c *Core) startGrow(rep *Replica) {
 	if rep.size >= c.wantedSize || rep.grow.running || rep.deferred {
 		return
 	}
-	rep.grow = call{running: true, life: rep.life}
 	rep.requestedSize = c.wantedSize
-	rep.busy++
-	c.act(GrowReplica{Replica: rep, Size: rep.requestedSize})
+	c.startCall(rep, &rep.grow, GrowReplica{Replica: rep, Size: rep.requestedSize})
 }
 
 // Grown takes the result of GrowReplica.

@@ -132,9 +132,7 @@ func (l *layouts) send(c *Core) {
 		if l.built == nil || l.built.Serial != l.serial {
 			l.built = l.build(c)
 		}
-		k.call = call{running: true, life: rep.life}
-		rep.busy++
-		c.act(StoreLayout{Replica: rep, Layout: l.built})
+		c.startCall(rep, &k.call, StoreLayout{Replica: rep, Layout: l.built})
 	}
 }
 

@@ -84,10 +84,8 @@ func (l *leases) has(c *Core, rep *Replica, since arrival) bool {
 	left := rep.lease.until - c.clock.exact
 	if left < renewBelow && rep.state >= replicaSealed && !rep.lease.running {
 		l.asked++
-		rep.lease.asked = l.asked
-		rep.lease.call, rep.lease.askedAt = call{running: true, life: rep.life}, c.clock.leaseStart()
-		rep.busy++
-		c.act(AskLease{Replica: rep})
+		rep.lease.asked, rep.lease.askedAt = l.asked, c.clock.leaseStart()
+		c.startCall(rep, &rep.lease.call, AskLease{Replica: rep})
 	}
 	return left > 0
 }

@@ -144,10 +144,8 @@ func (c *Core) allocateTarget() {
 		c.migrationFailed(why)
 	case c.migration.batch.gather(c) && to.mayArrive():
 		to.arrive()
-		to.allocate = call{running: true, life: to.life}
-		to.busy++
 		c.migration.phase = migrationAllocating
-		c.act(ArriveGroups{Replica: to, ExtentGroups: c.migration.batch.groups})
+		c.startCall(to, &to.allocate, ArriveGroups{Replica: to, ExtentGroups: c.migration.batch.groups})
 	}
 }
 

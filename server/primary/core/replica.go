@@ -388,6 +388,13 @@ func (c *Core) live(rep *Replica) {
 	c.wake(opBlocked)
 }
 
+// startCall records a call in the replica's current life, and asks the driver for it.
+func (c *Core) startCall(rep *Replica, k *call, a Action) {
+	*k = call{running: true, life: rep.life}
+	rep.busy++
+	c.act(a)
+}
+
 // answered ends a call and reports whether it succeeded in the replica's current life. A failure
 // takes the replica out of service. Lack of space is the exception, unless a sync reports it.
 func (c *Core) answered(rep *Replica, k *call, what string, err error) bool {

@@ -101,15 +101,13 @@ func (c *Core) startResync(rep *Replica) {
 		c.mirror(rep)
 		return
 	}
-	rep.restore = call{running: true, life: rep.life}
-	rep.busy++
 	groups := c.groupsToRestore(rep)
 	for _, group := range groups {
 		off, end := c.groupRange(group)
 		rep.catchUp.remove(c.geometry, off, end)
 	}
 	rep.restored = slices.Compact(slices.Sorted(slices.Values(slices.Concat(rep.restored, groups))))
-	c.act(RestoreGroups{Replica: rep, ExtentGroups: groups})
+	c.startCall(rep, &rep.restore, RestoreGroups{Replica: rep, ExtentGroups: groups})
 }
 
 // groupsToRestore lists the extent groups in which a replica lacks data that dirty bits do not cover.

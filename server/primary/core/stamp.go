@@ -113,9 +113,7 @@ func (s *stamps) send(c *Core) {
 			lacks = rep.state == replicaLive && k.stored < s.issued
 		}
 		if lacks && rep.host == nil && !k.call.running && !rep.deferred {
-			k.call = call{running: true, life: rep.life}
-			rep.busy++
-			c.act(StoreStamp{Replica: rep, Stamp: s.issued})
+			c.startCall(rep, &k.call, StoreStamp{Replica: rep, Stamp: s.issued})
 		}
 	}
 }
