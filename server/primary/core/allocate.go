@@ -168,12 +168,10 @@ func (b *allocation) start(c *Core) {
 // minParticipants returns how many disks must allocate an extent group before it is committed: the
 // policy's minimum, or fewer if the metadata service has already allowed that by marking replicas out.
 func (b *allocation) minParticipants(c *Core, r ExtentGroup) int {
-	n := 0
-	for _, d := range r.Disks {
-		if rep := c.replicaOn(d); !rep.recorded || rep.inSync() {
-			n++
-		}
-	}
+	n := countFunc(r.Disks, func(d block.DiskID) bool {
+		rep := c.replicaOn(d)
+		return !rep.recorded || rep.inSync()
+	})
 	return max(1, min(n, r.minReplicas()))
 }
 
@@ -194,13 +192,8 @@ func (b *allocation) dropParticipant(c *Core, rep *Replica, cause error) bool {
 }
 
 // count returns how many of the replicas an extent group is placed on.
-func count(replicas []*Replica, r ExtentGroup) (n int) {
-	for _, rep := range replicas {
-		if slices.Contains(r.Disks, rep.Disk) {
-			n++
-		}
-	}
-	return n
+func count(replicas []*Replica, r ExtentGroup) int {
+	return countFunc(replicas, func(rep *Replica) bool { return slices.Contains(r.Disks, rep.Disk) })
 }
 
 // Allocated takes the result of AllocateGroups.

@@ -201,22 +201,10 @@ func (q *commands) decide(c *Core, m Map) {
 func (k *command) in(m Map) bool {
 	switch cmd := k.cmd.(type) {
 	case Takeover:
-		if m.Volume.CacheEpoch != k.epoch || !m.Opened {
-			return false
-		}
-		for _, rec := range cmd.Replicas {
-			if !m.has(rec) {
-				return false
-			}
-		}
-		return true
+		lacks := func(rec ReplicaRecord) bool { return !m.has(rec) }
+		return m.Volume.CacheEpoch == k.epoch && m.Opened && !slices.ContainsFunc(cmd.Replicas, lacks)
 	case CommitExtentGroups:
-		for _, r := range cmd.ExtentGroups {
-			if !m.places(r) {
-				return false
-			}
-		}
-		return true
+		return !slices.ContainsFunc(cmd.ExtentGroups, func(r ExtentGroup) bool { return !m.places(r) })
 	case MarkOut:
 		return !slices.ContainsFunc(m.Replicas, func(rec ReplicaRecord) bool { return rec.Disk == cmd.Disk && rec.In })
 	case MarkIn:
@@ -329,32 +317,31 @@ func (q *commands) refused(c *Core, err error) {
 	}
 }
 
+// pendingAs returns the pending command, if there is one and it is a T.
+func (q *commands) pendingAs[T Command]() (cmd T, ok bool) {
+	if q.pending != nil {
+		cmd, ok = q.pending.cmd.(T)
+	}
+	return cmd, ok
+}
+
 // markOutPending reports whether a MarkOut for the replica is pending.
 func (q *commands) markOutPending(rep *Replica) bool {
-	if q.pending == nil {
-		return false
-	}
-	l, ok := q.pending.cmd.(MarkOut)
+	l, ok := q.pendingAs[MarkOut]()
 	return ok && l.Disk == rep.Disk
 }
 
 // migrationPending reports whether a MoveExtentGroup that targets the replica is pending.
 func (q *commands) migrationPending(c *Core, rep *Replica) bool {
-	if q.pending == nil {
-		return false
-	}
-	_, ok := q.pending.cmd.(MoveExtentGroup)
+	_, ok := q.pendingAs[MoveExtentGroup]()
 	return ok && c.migration.to != nil && (rep == c.migration.to || rep == c.migration.to.host)
 }
 
 // markInPending reports whether a command that marks the replica in is pending.
 func (q *commands) markInPending(c *Core, rep *Replica) bool {
-	if q.pending == nil {
-		return false
-	}
 	if rep.host != nil {
 		return q.migrationPending(c, rep)
 	}
-	j, ok := q.pending.cmd.(MarkIn)
+	j, ok := q.pendingAs[MarkIn]()
 	return ok && j.Replica.Disk == rep.Disk
 }

@@ -39,13 +39,8 @@ func (s *replicaSet) on(disk block.DiskID) bool {
 }
 
 // sources counts the replicas from which an extent group can be copied.
-func (s *replicaSet) sources() (n int) {
-	for _, rep := range s.replicas {
-		if rep.inSync() && isComplete(rep) {
-			n++
-		}
-	}
-	return n
+func (s *replicaSet) sources() int {
+	return countFunc(s.replicas, func(rep *Replica) bool { return rep.inSync() && isComplete(rep) })
 }
 
 // committed returns an extent group's replicas, or nil if it is unallocated.
@@ -162,12 +157,7 @@ func (t *groupTable) holdsPartOf(rep *Replica, off, end int64) bool {
 // keepsTwoWithout reports whether each extent group of a replica has two others that are usable.
 func (t *groupTable) keepsTwoWithout(rep *Replica, usable func(*Replica) bool) bool {
 	return !t.some(func(replicas []*Replica) bool {
-		rest := 0
-		for _, o := range replicas {
-			if o != rep && usable(o) {
-				rest++
-			}
-		}
+		rest := countFunc(replicas, func(o *Replica) bool { return o != rep && usable(o) })
 		return rest < 2 && slices.Contains(replicas, rep)
 	})
 }

@@ -38,11 +38,9 @@ func (c *Core) postponeGrowth(rep *Replica, err error) bool {
 		c.reads.wanted, c.reads.deferred = true, true
 	}
 	c.wantedSize = c.info.Size
-	if c.commands.pending != nil {
-		// Keep the size of an earlier growth that all replicas have completed.
-		if confirm, ok := c.commands.pending.cmd.(ConfirmSize); ok {
-			c.wantedSize = confirm.Size
-		}
+	// Keep the size of an earlier growth that all replicas have completed.
+	if confirm, ok := c.commands.pendingAs[ConfirmSize](); ok {
+		c.wantedSize = confirm.Size
 	}
 	return rep.requestedSize > c.wantedSize
 }

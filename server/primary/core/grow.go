@@ -1,5 +1,7 @@
 package core
 
+import "slices"
+
 func (c *Core) startGrow(rep *Replica) {
 	if rep.size >= c.wantedSize || rep.grow.running || rep.deferred {
 		return
@@ -19,13 +21,6 @@ func (c *Core) Grown(rep *Replica, err error) {
 
 // grown reports whether a growth is pending and every required replica has the new size.
 func (c *Core) grown() bool {
-	if c.wantedSize == c.info.Size {
-		return false
-	}
-	for _, rep := range c.replicas {
-		if rep.required() && (!rep.syncable() || rep.size < c.wantedSize) {
-			return false
-		}
-	}
-	return true
+	lags := func(rep *Replica) bool { return rep.required() && (!rep.syncable() || rep.size < c.wantedSize) }
+	return c.wantedSize != c.info.Size && !slices.ContainsFunc(c.replicas, lags)
 }

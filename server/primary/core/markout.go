@@ -1,6 +1,7 @@
 package core
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -58,10 +59,7 @@ func (c *Core) markedOut(cmd MarkOut) {
 var errLostExtents = fmt.Errorf("%w: the replica has lost extents and needs a resync", block.ErrUnavailable)
 
 func (c *Core) reportMarkedOut(rep *Replica) {
-	why := rep.problem
-	if why == "" {
-		why = "its server or disk restarted"
-	}
+	why := cmp.Or(rep.problem, "its server or disk restarted")
 	c.report(EventMemberLeft, rep.Disk, "the replica on disk %s is marked out until it has resynced: %s", rep.Disk, why)
 	c.endOutage(rep)
 }

@@ -86,16 +86,12 @@ func (c *Core) startMigration() {
 		}
 		return
 	}
-	best, ok := c.nextPlanned()
-	if ok && c.migrationHeld(best) {
-		return
-	}
-	if !ok { // no extent group has a live source
+	if best, ok := c.nextPlanned(); !ok { // no extent group has a live source
 		m.notBefore = c.clock.tick + resyncBackoff
-		return
+	} else if !c.migrationHeld(best) {
+		m.batch, m.phase = c.newBatch(best), migrationPlacing
+		c.act(Replace{ExtentGroup: best})
 	}
-	m.batch, m.phase = c.newBatch(best), migrationPlacing
-	c.act(Replace{ExtentGroup: best})
 }
 
 // Replaced takes the result of Replace.

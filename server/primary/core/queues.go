@@ -1,6 +1,7 @@
 package core
 
 import (
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -186,10 +187,7 @@ func (s *queues) adjustDepth(k queueKind, age int) {
 // tick lifts bounds that are no longer needed. While a replica stands still, its requests
 // fill the queues, so the waiting ones are examined again: they may need other replicas.
 func (s *queues) tick(c *Core) {
-	s.stuck = false
-	for _, rep := range c.replicas {
-		s.stuck = s.stuck || rep.stuck()
-	}
+	s.stuck = slices.ContainsFunc(c.replicas, (*Replica).stuck)
 	for k := range queueKinds {
 		q := &s.of[k]
 		if q.slack++; !s.open(k) {

@@ -85,8 +85,8 @@ func (c *Core) targets(op *Op, set *replicaSet, off, end int64) (list []*Replica
 		}
 		return list, true
 	}
-	alone := op.repair.checksAlone(set)
-	if !alone && !c.replicated(set) && !slices.ContainsFunc(set.replicas, func(rep *Replica) bool { return rep.state == replicaResyncing }) {
+	alone, replicated := op.repair.checksAlone(set), countFunc(set.replicas, (*Replica).required) > 1
+	if !alone && !replicated && !slices.ContainsFunc(set.replicas, func(rep *Replica) bool { return rep.state == replicaResyncing }) {
 		return nil, true
 	}
 	for _, rep := range set.replicas {
@@ -106,17 +106,6 @@ func (c *Core) targets(op *Op, set *replicaSet, off, end int64) (list []*Replica
 		return nil, true
 	}
 	return list, true
-}
-
-// replicated reports whether a set has more than one required replica.
-func (c *Core) replicated(set *replicaSet) bool {
-	n := 0
-	for _, rep := range set.replicas {
-		if rep.required() {
-			n++
-		}
-	}
-	return n > 1
 }
 
 // repairSource returns the replica whose content the others receive. Among the readable replicas it

@@ -116,11 +116,9 @@ func (c *Core) groupsToRestore(rep *Replica) (groups []block.GroupIndex) {
 		return c.groups.allocatedOn(rep)
 	}
 	for _, x := range rep.seal.Lost {
-		if n := len(groups); n == 0 || groups[n-1] != x.GroupOf() {
-			groups = append(groups, x.GroupOf())
-		}
+		groups = append(groups, x.GroupOf())
 	}
-	return groups
+	return slices.Compact(groups)
 }
 
 // Restored takes the result of RestoreGroups.

@@ -192,9 +192,7 @@ func (s *sessions) drained(cn *Conn) {
 		return
 	}
 	cn.in = nil
-	if i := slices.Index(a.conns, cn); i >= 0 {
-		a.conns = slices.Delete(a.conns, i, i+1)
-	}
+	a.conns = slices.DeleteFunc(a.conns, func(o *Conn) bool { return o == cn })
 	if a.gone && len(a.conns) == 0 {
 		s.forget(a.id)
 	}

@@ -32,13 +32,8 @@ func (c *Core) flush(op *Op) {
 		c.setState(op, opAllocating)
 		return
 	}
-	for _, rep := range c.replicas {
-		if rep.needsFlush() && !rep.syncable() {
-			c.setState(op, opBlocked)
-			return
-		}
-	}
-	if !c.layouts.coversFlush(c, op) {
+	missing := func(rep *Replica) bool { return rep.needsFlush() && !rep.syncable() }
+	if slices.ContainsFunc(c.replicas, missing) || !c.layouts.coversFlush(c, op) {
 		c.setState(op, opBlocked)
 		return
 	}

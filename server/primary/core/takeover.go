@@ -25,14 +25,11 @@ func (t *takeover) intact(c *Core, rep *Replica) bool {
 // unreachable ones that are not needed. If an extent group has no intact replica, it raises the cache
 // epoch; the reconciliation may then choose any replica's content.
 func (t *takeover) command(c *Core) Takeover {
-	cmd := Takeover{Replicas: t.replicaList(c)}
-	for _, rep := range c.replicas {
-		if rep.state == replicaSealed && rep.inSync() && !rep.rolledBack() && t.mayHaveLost(c, rep) &&
-			!c.groups.coveredElsewhere(rep, func(o *Replica) bool { return t.upToDate(c, o) }) {
-			cmd.RaiseCacheEpoch = true
-		}
+	losesData := func(rep *Replica) bool {
+		return rep.state == replicaSealed && rep.inSync() && !rep.rolledBack() && t.mayHaveLost(c, rep) &&
+			!c.groups.coveredElsewhere(rep, func(o *Replica) bool { return t.upToDate(c, o) })
 	}
-	return cmd
+	return Takeover{Replicas: t.replicaList(c), RaiseCacheEpoch: slices.ContainsFunc(c.replicas, losesData)}
 }
 
 // upToDate reports whether a replica has all acknowledged data and is live or about to be.
