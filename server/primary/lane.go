@@ -42,7 +42,8 @@ type completion struct {
 var _ block.Completion = (*completion)(nil)
 
 func newLane(v *volume, rep *core.Replica) *lane {
-	l := &lane{v: v, rep: rep, results: new(results), meters: new(replicaMeters), diskMeters: v.m.meters.of(rep.Disk)}
+	l := &lane{v: v, rep: rep, results: new(results), meters: new(replicaMeters)}
+	l.diskMeters = v.m.meters.of(rep.Disk, func() *replicaMeters { return new(replicaMeters) })
 	if host := rep.Host(); host != nil {
 		l.results, l.meters = host.Tag.(*lane).results, host.Tag.(*lane).meters
 	}

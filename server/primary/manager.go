@@ -63,7 +63,7 @@ type Manager struct {
 	lookups, grants, queries, commands callQueue
 	waking                             *workQueue
 	pacer                              pacer
-	meters                             diskMeters
+	meters                             perDisk[*replicaMeters]
 	witness                            *witness
 
 	brokenInvariant func(error) // set by tests; see Core.CheckInvariants

@@ -45,14 +45,6 @@ func (v *volume) slotsFor(group block.GroupIndex) migrationSlots {
 }
 
 func (m *Manager) snapshotSlots(to block.DiskID) migrationSlots {
-	p := &m.pacer
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.snapshotSlots == nil {
-		p.snapshotSlots = map[block.DiskID]chan struct{}{}
-	}
-	if p.snapshotSlots[to] == nil {
-		p.snapshotSlots[to] = make(chan struct{}, maxSnapshotsPerTarget)
-	}
-	return migrationSlots{p.snapshotSlots[to], m.snapshotRebuilds}
+	onTarget := m.pacer.snapshotSlots.of(to, func() chan struct{} { return make(chan struct{}, maxSnapshotsPerTarget) })
+	return migrationSlots{onTarget, m.snapshotRebuilds}
 }

@@ -135,16 +135,10 @@ func accessError(id block.VolumeID, err error) error {
 func (m *Manager) opened(id block.VolumeID) *volume {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	o := m.volumes[id]
-	if o == nil {
-		return nil
-	}
-	select {
-	case <-o.ready:
+	if o := m.volumes[id]; o != nil {
 		return o.v
-	default:
-		return nil
 	}
+	return nil
 }
 
 // open returns the volume that mp describes, opening it if necessary. Concurrent callers share one

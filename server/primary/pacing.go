@@ -36,10 +36,29 @@ type CopyAdvice = pace.Advice
 
 // pacer is a server's state for pacing. The zero value is ready.
 type pacer struct {
+	streams       perDisk[*pace.Streams]
+	snapshotSlots perDisk[chan struct{}] // by target
 	mu            sync.Mutex
-	streams       map[block.DiskID]*pace.Streams
 	busyUntil     map[block.DiskID]time.Duration
-	snapshotSlots map[block.DiskID]chan struct{} // by target
+}
+
+// perDisk has a value for every disk that a Manager has used. The zero value is empty.
+type perDisk[V any] struct {
+	mu     sync.Mutex // a leaf lock
+	byDisk map[block.DiskID]V
+}
+
+// of returns a disk's value, which create makes at the first call.
+func (p *perDisk[V]) of(disk block.DiskID, create func() V) V {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.byDisk == nil {
+		p.byDisk = map[block.DiskID]V{}
+	}
+	if _, exists := p.byDisk[disk]; !exists {
+		p.byDisk[disk] = create()
+	}
+	return p.byDisk[disk]
 }
 
 // BusyDisks returns the disks, local or remote, that this server's clients are using now.
@@ -65,16 +84,7 @@ func (p *pacer) markBusy(replicas []*core.Replica, now time.Duration) {
 }
 
 func (m *Manager) streamTo(disk block.DiskID, work core.Work) *pace.Stream {
-	p := &m.pacer
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.streams == nil {
-		p.streams = map[block.DiskID]*pace.Streams{}
-	}
-	if p.streams[disk] == nil {
-		p.streams[disk] = pace.NewStreams(disk, m.askAdvice)
-	}
-	return p.streams[disk][work]
+	return m.pacer.streams.of(disk, func() *pace.Streams { return pace.NewStreams(disk, m.askAdvice) })[work]
 }
 
 func (m *Manager) askAdvice(ctx context.Context, work core.Work, from, to block.DiskID, reserve bool) (CopyAdvice, error) {

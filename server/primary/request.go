@@ -75,13 +75,17 @@ func (l *lane) reserve(io *core.IO, s *scratch, wait bool) error {
 	return io.Handle.Reserve(&io.IO)
 }
 
-// write starts the IOs of a mutation, unless reserve has returned an error.
+// write starts the IOs of a mutation. If reserve has returned an error for the IO at index failed, it
+// finishes them all unexecuted.
 func (v *volume) write(op *core.Op, failed int, err error, s *scratch) {
-	if err != nil {
-		failOne(op, failed, err, s)
+	if err == nil {
+		start(op, s)
 		return
 	}
-	start(op, s)
+	op.IOs[failed].Err, op.Undone = err, true
+	for i := range op.IOs {
+		s.finished = append(s.finished, &op.IOs[i])
+	}
 }
 
 // start starts the IOs of an op, the remote ones first because they take longest. The op may be
@@ -102,13 +106,5 @@ func start(op *core.Op, s *scratch) {
 				io.Replica.Tag.(*lane).start(io, &s.batch)
 			}
 		}
-	}
-}
-
-// failOne finishes an op that was not executed because its i-th IO failed to start.
-func failOne(op *core.Op, i int, err error, s *scratch) {
-	op.IOs[i].Err, op.Undone = err, true
-	for k := range op.IOs {
-		s.finished = append(s.finished, &op.IOs[k])
 	}
 }

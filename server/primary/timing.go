@@ -1,8 +1,6 @@
 package primary
 
 import (
-	"sync"
-
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/latency"
 	"github.com/gabion-storage/gabion/server/primary/core"
@@ -15,24 +13,6 @@ type replicaMeters struct{ write, flush latency.Meter }
 
 func (m *replicaMeters) read(now latency.Instant) latency.Figures {
 	return latency.Figures{Write: m.write.Read(now), Flush: m.flush.Read(now)}
-}
-
-// diskMeters has the meters of every disk that a Manager has used. The zero value is empty.
-type diskMeters struct {
-	mu     sync.Mutex // a leaf lock
-	byDisk map[block.DiskID]*replicaMeters
-}
-
-func (d *diskMeters) of(disk block.DiskID) *replicaMeters {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.byDisk == nil {
-		d.byDisk = map[block.DiskID]*replicaMeters{}
-	}
-	if d.byDisk[disk] == nil {
-		d.byDisk[disk] = new(replicaMeters)
-	}
-	return d.byDisk[disk]
 }
 
 // writeTimer times the first write of a volume after each tick. The volume's mu guards it.
