@@ -136,6 +136,17 @@ func (e *environment) serve(loop func() error) {
 	})
 }
 
+// atOnce calls f for all items concurrently, and returns the results in their order.
+func atOnce[T, R any](items []T, f func(T) R) []R {
+	results := make([]R, len(items))
+	var calls sync.WaitGroup
+	for i, item := range items {
+		calls.Go(func() { results[i] = f(item) })
+	}
+	calls.Wait()
+	return results
+}
+
 // ownAddress returns the address at which this server reaches its own metadata API.
 func (e *environment) ownAddress() string {
 	own := *e.listeners.metadata.Addr().(*net.TCPAddr)

@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -45,12 +44,7 @@ type epochAnswer struct {
 // askEpochs asks several addresses at once, and returns the answers of the cluster's servers.
 func askEpochs(ctx context.Context, cluster block.ClusterID, addresses []string, useTLS bool) []epochAnswer {
 	addresses = slices.Compact(slices.Sorted(slices.Values(addresses)))
-	answers := make([]epochAnswer, len(addresses))
-	var calls sync.WaitGroup
-	for i, address := range addresses {
-		calls.Go(func() { answers[i] = askEpoch(ctx, cluster, address, useTLS) })
-	}
-	calls.Wait()
+	answers := atOnce(addresses, func(address string) epochAnswer { return askEpoch(ctx, cluster, address, useTLS) })
 	return slices.DeleteFunc(answers, func(a epochAnswer) bool { return a.GetEpochResponse == nil })
 }
 

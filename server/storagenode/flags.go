@@ -58,16 +58,6 @@ func (c *Config) ineffectiveFlags() (list []string) {
 	return list
 }
 
-func (e *environment) logIneffectiveFlags() {
-	for _, problem := range e.ineffectiveFlags() {
-		e.log.Warn("ignoring a flag", "err", problem)
-	}
-}
-
-func (p *controlPlane) bootstrapFlagConditions() []*metapb.Condition {
-	return p.compareBootstrapFlags(p.geometry, p.identity.trust.Stored())
-}
-
 // compareBootstrapFlags warns of each flag that only a new cluster reads, if this one differs.
 func (c *Config) compareBootstrapFlags(geometry block.Geometry, tls *metapb.Security) (list []*metapb.Condition) {
 	warn := func(flag, actual, remedy string) {

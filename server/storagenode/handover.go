@@ -111,8 +111,8 @@ func (s *Server) handOverAll(ctx context.Context) error {
 	}
 	_ = all.Wait()
 	s.control.reportUnserved(led, unserved)
-	if handedOver > 0 {
-		s.awaitSessions(ctx)
+	if handedOver > 0 { // give devices time to reconnect to their new primaries
+		wait.Within(ctx, sessionGrace, handoverPollInterval, func() bool { return s.nbd.Stats().Connections == 0 })
 	}
 	return nil
 }
@@ -156,9 +156,4 @@ func (p *controlPlane) reportUnserved(ctx context.Context, names []string) {
 	if err != nil {
 		p.log.Debug("event not reported", "event", "VolumesWait", "err", err)
 	}
-}
-
-// awaitSessions gives devices time to reconnect to their new primaries.
-func (s *Server) awaitSessions(ctx context.Context) {
-	wait.Within(ctx, sessionGrace, handoverPollInterval, func() bool { return s.nbd.Stats().Connections == 0 })
 }

@@ -187,7 +187,8 @@ func (s *Server) heartbeatDetails() func(*metapb.ReportDisksRequest, []replica.R
 	shortage := &shortageMeter{times: ownThreadTimes, saturated: s.dialer.Saturated}
 	return func(in *metapb.ReportDisksRequest, disks []replica.Report) {
 		in.Conditions = slices.Concat(s.control.epochConditions(), s.backupConditions(), s.control.tlsConditions(),
-			s.control.bootstrapFlagConditions(), host.conditions(), s.disks.deviceConditions(), tracker.current())
+			s.compareBootstrapFlags(s.control.geometry, s.identity.trust.Stored()),
+			host.conditions(), s.disks.deviceConditions(), tracker.current())
 		busy := s.manager.BusyDisks()
 		in.BusyDisks, in.Unready = view.All(block.DiskID.String, busy[:min(len(busy), maxBusyDisks)]), s.Readiness() != nil
 		traffic.addTo(in, time.Now())

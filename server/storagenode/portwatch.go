@@ -119,12 +119,7 @@ func portTargets(v *metadata.View, self string, suspects []string) (targets []*m
 func (s *Server) probePorts(ctx context.Context, nodes []*metapb.Node) (answers map[string]bool, mtus map[string]uint32) {
 	ctx, cancel := context.WithTimeout(ctx, portProbeEvery)
 	defer cancel()
-	errs := make([]error, len(nodes))
-	var probes sync.WaitGroup
-	for i, n := range nodes {
-		probes.Go(func() { errs[i] = s.dialer.Probe(ctx, n.GetReplicaAddress()) })
-	}
-	probes.Wait()
+	errs := atOnce(nodes, func(n *metapb.Node) error { return s.dialer.Probe(ctx, n.GetReplicaAddress()) })
 	answers, mtus = map[string]bool{}, map[string]uint32{}
 	for i, n := range nodes {
 		answers[n.GetName()] = errs[i] == nil

@@ -43,10 +43,8 @@ func (c RecoverConfig) survey(ctx context.Context, from source) []epochAnswer {
 	}
 	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
-	plain := make(chan []epochAnswer)
-	go func() { plain <- askEpochs(ctx, from.Cluster, addresses, false) }()
-	secure := askEpochs(ctx, from.Cluster, addresses, true)
-	return append(secure, <-plain...)
+	ask := func(useTLS bool) []epochAnswer { return askEpochs(ctx, from.Cluster, addresses, useTLS) }
+	return slices.Concat(atOnce([]bool{true, false}, ask)...)
 }
 
 // checkNoQuorum refuses a recovery that is not needed. The server of a surviving directory counts as

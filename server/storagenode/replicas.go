@@ -121,25 +121,21 @@ func (c replicaConnector) SharesScrub(id block.VolumeID, scrub uint64) bool {
 	return lineage.SharesScrub(c.view(), id, scrub)
 }
 
-// localReplicaOpener returns the function that opens local replicas for remote primaries.
-func localReplicaOpener(store *replica.Store) func(context.Context, link.Hello) (replicaio.Local, error) {
-	return func(_ context.Context, h link.Hello) (replicaio.Local, error) {
-		rep, err := store.Replica(image.Description{ID: h.Volume, Name: h.Name, Size: h.Size, Version: h.Version, Policy: maps.Clone(h.Policy)}, h.Disk)
-		if err != nil {
-			return nil, err
-		}
-		rep.SuggestRelatives(h.Relatives)
-		rep.SuggestLineage(h.Lineage)
-		return rep, nil
+// openForRemote opens a local replica for a remote primary.
+func (s *diskSet) openForRemote(_ context.Context, h link.Hello) (replicaio.Local, error) {
+	rep, err := s.store.Replica(image.Description{ID: h.Volume, Name: h.Name, Size: h.Size, Version: h.Version, Policy: maps.Clone(h.Policy)}, h.Disk)
+	if err != nil {
+		return nil, err
 	}
+	rep.SuggestRelatives(h.Relatives)
+	rep.SuggestLineage(h.Lineage)
+	return rep, nil
 }
 
-// describer implements replica.Config.Describe with this server's copy of the metadata.
-func describer(view func() *metadata.View) func(block.VolumeID) (image.Description, bool) {
-	return func(id block.VolumeID) (image.Description, bool) {
-		m, err := adapt.Map(&metapb.VolumeMap{Volume: view().Volume(id)}) // fails for an unknown volume
-		return description(m.Volume), err == nil
-	}
+// describeImage implements replica.Config.Describe with this server's copy of the metadata.
+func (e *environment) describeImage(id block.VolumeID) (image.Description, bool) {
+	m, err := adapt.Map(&metapb.VolumeMap{Volume: e.machine.View().Volume(id)}) // fails for an unknown volume
+	return description(m.Volume), err == nil
 }
 
 // recheckRestartedDisks rechecks closed volumes whenever one of their disks returns with a new

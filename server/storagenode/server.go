@@ -175,7 +175,9 @@ func (s *Server) Run(ctx context.Context) error {
 	if s.Faults != nil {
 		s.log.Warn("faults can be injected over the HTTP port")
 	}
-	s.logIneffectiveFlags()
+	for _, problem := range s.ineffectiveFlags() {
+		s.log.Warn("ignoring a flag", "err", problem)
+	}
 	s.stopping = ctx.Done()
 	err := s.group.Run(ctx)
 	if s.Readmit && isRetired(err) {

@@ -58,7 +58,7 @@ func (s *Server) openDisks(ctx context.Context) (err error) {
 	s.disks.store, err = replica.Open(replica.Config{
 		FS: s.fs, Paths: s.Disks, StateDir: s.Data, Cluster: s.identity.cluster, Epoch: s.identity.epoch, Geometry: s.control.geometry,
 		Mode: s.ImageMode(), Boot: s.boot, Process: s.process, Registry: registry, Log: s.log, Fault: s.Faults,
-		Describe: describer(s.machine.View), ChecksumCache: s.ChecksumCache,
+		Describe: s.describeImage, ChecksumCache: s.ChecksumCache,
 		Preallocation: preallocationRegistry{&s.environment}, UnshareBelow: preallocationRegistry{&s.environment}.unshareBelow,
 		Changed: func(id block.DiskID) {
 			if s.manager == nil { // from reopenFormerDisks
@@ -101,7 +101,7 @@ func (s *Server) startReplicaServer(context.Context) error {
 	s.dialer.TLS = s.identity.trust.Policy(trust.Replica)
 	s.replicaServer = link.New(link.Config{
 		Cluster: s.identity.cluster.InEpoch(s.identity.epoch), Guard: s.identity.guards[trust.Replica],
-		Open: localReplicaOpener(s.disks.store), Log: s.log, Fault: s.Faults, Budget: s.budget,
+		Open: s.disks.openForRemote, Log: s.log, Fault: s.Faults, Budget: s.budget,
 	})
 	s.serve(func() error { return s.replicaServer.Serve(context.Background(), s.listeners.replica) })
 	return nil

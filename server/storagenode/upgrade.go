@@ -11,7 +11,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -121,12 +120,7 @@ func (g startGuard) check(ctx context.Context, nodes []*metapb.Node) error {
 			others[n.GetMetadataAddress()] = n
 		}
 	}
-	found := make([]string, len(others))
-	var probes sync.WaitGroup
-	for i, n := range slices.Collect(maps.Values(others)) {
-		probes.Go(func() { found[i] = g.obstacle(ctx, n) })
-	}
-	probes.Wait()
+	found := atOnce(slices.Collect(maps.Values(others)), func(n *metapb.Node) string { return g.obstacle(ctx, n) })
 	found = slices.DeleteFunc(found, func(problem string) bool { return problem == "" })
 	if err := ctx.Err(); err != nil || len(found) == 0 {
 		return err
