@@ -50,7 +50,7 @@ func (p *pass) checkBlank(ctx context.Context, d device) error {
 	if node := p.node(d.name()); !p.means(node, d) {
 		return refusal(d, "it is not also visible as %s, so it could not be found after a reboot: mount the host's /dev into the container", node)
 	}
-	out, wipefsErr := p.read(ctx, d, "wipefs", "--no-act", "--noheadings", "--output", "TYPE", d.path)
+	out, wipefsErr := p.reader(d).run(ctx, "wipefs", "--no-act", "--noheadings", "--output", "TYPE", d.path)
 	if types := slices.Compact(slices.Sorted(strings.FieldsSeq(out))); len(types) > 0 {
 		return refusal(d, "it has a signature (%s): %s", strings.Join(types, ", "), eraseAdvice(d))
 	}

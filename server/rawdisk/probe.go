@@ -42,17 +42,13 @@ func parseSuperblock(output string) superblock {
 	return superblock{uuid, fields["LABEL"]}
 }
 
-func (h *Host) read(ctx context.Context, d device, program string, args ...string) (string, error) {
-	return h.reader(d).run(ctx, program, args...)
-}
-
 func (h *Host) reader(d device) runner {
 	return runner{limit: h.readLimit, device: d.path, sys: d.sys}
 }
 
 func (h *Host) superblock(ctx context.Context, d device) (superblock, error) {
-	out, err := h.read(ctx, d, "blkid", "-p", "-o", "export", d.path)
-	if exit := new(exec.ExitError); errors.As(err, &exit) && slices.Contains([]int{2, 8}, exit.ExitCode()) {
+	out, err := h.reader(d).run(ctx, "blkid", "-p", "-o", "export", d.path)
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok && slices.Contains([]int{2, 8}, exit.ExitCode()) {
 		return superblock{}, nil // none, or several; checkBlank finds out more
 	}
 	return parseSuperblock(out), err
