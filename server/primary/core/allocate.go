@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -350,4 +351,70 @@ func (b *allocation) mayBeAllocated(set setIndex) bool {
 func (b *allocation) addingReplicas() bool {
 	return b.phase == allocProposed &&
 		slices.ContainsFunc(b.replicas, func(rep *Replica) bool { return !rep.recorded })
+}
+
+// ErrTooLarge from a placement, an allocation or a growth means that an image file would pass the
+// largest file of its file system. The disk is healthy, and waiting does not help.
+
+// tooLarge fails the requests that wait for an extent group beyond the limit with ErrNoSpace,
+// whatever the on-full policy. The error does not say which group of a batch is beyond it, so the
+// groups of a larger batch are first retried one at a time.
+func (b *allocation) tooLarge(c *Core, err error) {
+	if len(b.batch) > 1 {
+		b.returnBatch(c, nil)
+		b.singly = len(b.wanted)
+		return
+	}
+	if !b.limitReported {
+		b.limitReported = true
+		c.report("FileSizeLimit", block.DiskID{}, "writes at offset %d fail with ENOSPC: %v", int64(b.batch[0])<<c.groups.shift, err)
+	}
+	b.returnBatch(c, fmt.Errorf("%w: %v", block.ErrNoSpace, err))
+}
+
+// A preallocated volume also gets the extent groups that no write has asked for. The disks
+// do the rest; see server/image/PREALLOCATION.md.
+
+const (
+	// preallocationBatch is small because a batch goes to one replica set, which must hold it all.
+	preallocationBatch = 16
+	preallocationRetry = 5 * time.Second
+)
+
+// preallocation is the position of that work.
+type preallocation struct {
+	next      block.GroupIndex // all earlier extent groups are committed
+	notBefore time.Duration    // a committed allocation resets it
+}
+
+// lacksGroups reports whether a preallocated volume has extent groups left to allocate. A volume that
+// was never written stays without groups, which the format guard relies on.
+func (b *allocation) lacksGroups(c *Core) bool {
+	if !c.info.Preallocate {
+		return false
+	}
+	p := &b.preallocation
+	for c.groups.committed(p.next) != nil {
+		p.next++
+	}
+	return int64(p.next)<<c.groups.shift < c.info.Size &&
+		slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.groups > 0 })
+}
+
+// wantPreallocation requests the next batch, unless writes are waiting for one.
+func (b *allocation) wantPreallocation(c *Core) {
+	p := &b.preallocation
+	if !b.lacksGroups(c) || len(b.wanted) > 0 || c.clock.tick < p.notBefore {
+		return
+	}
+	switch {
+	case b.mayAllocateAhead(c):
+		off := int64(p.next) << c.groups.shift
+		b.want(c, off, min(c.info.Size, off+preallocationBatch<<c.groups.shift))
+	case slices.ContainsFunc(c.replicas, func(rep *Replica) bool { return rep.room.full }):
+		c.reads.want() // no event says that a disk is below the high-water mark again
+	default:
+		return
+	}
+	p.notBefore = c.clock.tick + preallocationRetry
 }

@@ -1,6 +1,7 @@
 package core
 
 import (
+	"slices"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -60,4 +61,147 @@ func (s *shortage) waiting(c *Core) int {
 		n += c.count[opAllocating]
 	}
 	return n
+}
+
+// The primary asks the planner what to do about a full disk. See "Full disks" in
+// server/primary/REPLICAS.md.
+
+// Limits on how long a write waits if the on-full policy is to fail it.
+const (
+	answerTimeout = 2 * time.Second // for the planner's answer
+	remedyTimeout = time.Minute     // for the remedy to take effect
+)
+
+// refusal is the state of the reports about one disk that refuses writes, or about a placement that
+// finds no disk.
+type refusal struct {
+	disk    block.DiskID // zero for the placement
+	err     error        // of the last refusal
+	due     bool         // an op was refused since the last report
+	asking  bool         // ReportFull is under way
+	askedAt time.Duration
+	lastAt  time.Duration // of the last refusal
+	remedy  Remedy        // the last answer
+	expires time.Duration // until then, the answer holds and no report is sent
+}
+
+// advises reports whether r is the planner's current answer.
+func (f *refusal) advises(r Remedy, now time.Duration) bool { return f.remedy == r && now < f.expires }
+
+// refuses records that the disk had no room.
+func (f *refusal) refuses(err error, now time.Duration) { f.err, f.lastAt = err, now }
+
+// recent reports whether the disk refused a write in the last two rounds of retries.
+func (f *refusal) recent(now time.Duration) bool { return f.err != nil && now-f.lastAt <= 2*RetryEvery }
+
+// refusalOf returns the state for a disk, or for the placement if the disk is zero.
+func (s *shortage) refusalOf(c *Core, disk block.DiskID) *refusal {
+	if disk.IsZero() {
+		return &c.allocation.refusal
+	}
+	return &c.replicaOn(disk).refusal
+}
+
+// noteRefusal records that a disk, or the placement, had no room for an op.
+func (s *shortage) noteRefusal(c *Core, op *Op, disk block.DiskID, err error) {
+	f := s.refusalOf(c, disk)
+	f.refuses(err, c.clock.tick)
+	f.disk, f.due = disk, true
+	if op.refusal == nil {
+		op.refusedAt = c.clock.tick
+	}
+	op.refusal = f
+}
+
+// park parks an op that a disk refused. Its request fails instead if it may not wait.
+func (s *shortage) park(c *Core, op *Op, disk block.DiskID, err error) {
+	s.noteRefusal(c, op, disk, err)
+	if repairs := op.repair != nil; s.givesUp(c, op) {
+		if c.finish(op, err); !repairs {
+			return
+		}
+	}
+	s.note(c, disk)
+	c.setState(op, opSpace)
+}
+
+// givesUp reports whether a request that was refused fails now.
+func (s *shortage) givesUp(c *Core, op *Op) bool {
+	f := op.refusal
+	switch {
+	case f == nil || op.Req == nil || c.info.WaitWhenFull:
+		return false
+	case c.clock.tick-op.refusedAt >= remedyTimeout:
+		return true
+	case op.repair != nil: // the write is being undone or completed
+		return false
+	}
+	return f.advises(RemedyNone, c.clock.tick) || f.asking && c.clock.tick-f.askedAt >= answerTimeout
+}
+
+// failRefused fails the parked requests that may wait no longer.
+func (s *shortage) failRefused(c *Core) {
+	for _, state := range []opState{opSpace, opAllocating} {
+		var next *Op
+		for op := c.lists[state].head; op != nil; op = next {
+			if next = op.next; s.givesUp(c, op) {
+				c.finish(op, op.refusal.err)
+				if !s.announced && s.waiting(c) == 0 { // it only waited for the answer
+					*s = shortage{}
+				}
+			}
+		}
+	}
+}
+
+// refusedGroups lists the extent groups of the refused ops that are parked or being retried.
+func (s *shortage) refusedGroups(c *Core, f *refusal) (groups []block.GroupIndex) {
+	for _, list := range c.lists {
+		for op := list.head; op != nil; op = op.next {
+			if op.refusal != f {
+				continue
+			}
+			for r := block.GroupIndex(op.window.off >> c.groups.shift); int64(r)<<c.groups.shift < op.window.end; r++ {
+				set := c.groups.committed(r)
+				if (set == nil || set.on(f.disk)) && len(groups) < MaxGroupsPerAllocation && !slices.Contains(groups, r) {
+					groups = append(groups, r)
+				}
+			}
+		}
+	}
+	return groups
+}
+
+// reportRefusal sends a report if one is due and ops still wait.
+func (s *shortage) reportRefusal(c *Core, f *refusal) {
+	if !f.due || f.asking || c.clock.tick < f.expires {
+		return
+	}
+	f.due = false
+	if groups := s.refusedGroups(c, f); len(groups) > 0 {
+		f.asking, f.askedAt = true, c.clock.tick
+		c.act(ReportFull{Disk: f.disk, ExtentGroups: groups})
+	}
+}
+
+// FullReported takes the result of ReportFull.
+func (c *Core) FullReported(a ReportFull, remedy Remedy, err error) {
+	if c.over != nil {
+		return
+	}
+	if err != nil {
+		remedy = RemedyNone
+	}
+	f := c.shortage.refusalOf(c, a.Disk)
+	f.asking, f.remedy, f.expires = false, remedy, c.clock.tick+RetryEvery
+	c.shortage.failRefused(c)
+}
+
+// marksOutFull reports whether a working replica is to be marked out because it is full. The primary
+// may know before the planner that another has failed or is full, so it counts the rest too.
+func (s *shortage) marksOutFull(c *Core, rep *Replica) bool {
+	if !rep.refusal.advises(RemedyMarkOut, c.clock.tick) || !rep.holdsData() || rep.state != replicaLive || rep.markOutRefused {
+		return false
+	}
+	return c.groups.keepsTwoWithout(rep, func(o *Replica) bool { return isCurrent(o) && !o.refusal.recent(c.clock.tick) })
 }
