@@ -1,6 +1,11 @@
 package primary
 
-import "github.com/gabion-storage/gabion/server/primary/core"
+import (
+	"slices"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/primary/core"
+)
 
 // The driver's part in telling slow replicas from dead ones: it passes on what the replicas observe,
 // and which calls wait for them. The core decides. See "Slow or dead" in LOAD.md.
@@ -33,4 +38,17 @@ func (v *volume) beginStep(rep *core.Replica) (end func()) {
 		defer v.mu.Unlock()
 		v.core.EndStep(rep, began)
 	}
+}
+
+// Dependents returns the open volumes whose requests may wait for a disk: they use a replica on it,
+// or are sealing one, even if the metadata does not name it yet.
+func (m *Manager) Dependents(disk block.DiskID) (ids []block.VolumeID) {
+	for _, v := range m.openVolumes() {
+		v.mu.Lock()
+		if slices.ContainsFunc(v.core.Replicas(), func(rep *core.Replica) bool { return rep.Disk == disk && rep.MayDelay() }) {
+			ids = append(ids, v.id)
+		}
+		v.mu.Unlock()
+	}
+	return ids
 }

@@ -1,6 +1,7 @@
 package primary
 
 import (
+	"context"
 	"math/rand/v2"
 	"sync"
 	"time"
@@ -119,4 +120,68 @@ func (v *volume) readDirtyBits(a core.ReadDirtyBits) (all []block.DirtyExtent, o
 		all = repair.MergeDirtyBits(all, list)
 	}
 	return all, nil, nil
+}
+
+// check carries out a Check and reports its result.
+func (v *volume) check(a core.Check) {
+	began := time.Now()
+	release := v.m.repairSlot(a.Sources[0], a.Targets[len(a.Targets)-1], !a.Turn.IsZero(), a.Resync)
+	buf := repairBuffers.Get().(*[core.RepairStep]byte)
+	k := repair.NewChecker(a, v.core.Generation(), rand.Uint64(), buf[:])
+	v.runTask(k)
+	repairBuffers.Put(buf)
+	release()
+	r := k.Result()
+	if !a.Turn.IsZero() {
+		v.m.endTurn(a.Turn, a.Op.Turn(), a.Length-r.Copied, max(r.Copied, r.Checked), time.Since(began))
+	}
+	v.event(func(c *core.Core) { c.Checked(a, r) })
+}
+
+func (v *volume) listStale(a core.ListStale) {
+	end := v.beginStep(a.Replica)
+	regions, err := a.Replica.Handle.Stale(v.ctx, v.core.Generation())
+	end()
+	v.event(func(c *core.Core) { c.StaleListed(a.Replica, regions, err) })
+}
+
+func (v *volume) reportScrub(a core.ReportScrub) {
+	_, err := queued(v.ctx, v.m.commands, func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, v.m.cfg.Metadata.ReportScrub(ctx, v.id, v.core.Generation(), a.Scrub)
+	})
+	v.event(func(c *core.Core) { c.ScrubReported(a, err) })
+}
+
+func (v *volume) survey(a core.Survey) {
+	repair.Relate(a, v.core.Generation(), blockingDriver{v.m.cfg.Replicas, v}, func() {})
+	var running sync.WaitGroup
+	for _, rep := range a.Of {
+		running.Go(func() {
+			end := v.beginStep(rep)
+			data := repair.FindData(v.ctx, a, v.core.Generation(), rep.Handle)
+			end()
+			v.event(func(c *core.Core) { c.Surveyed(a, rep, data) })
+		})
+	}
+	running.Wait()
+}
+
+// blockingDriver makes the calls of a relation on its caller's goroutine.
+type blockingDriver struct {
+	repair.Lineage
+	v *volume
+}
+
+func (d blockingDriver) Call(rep *core.Replica, do func(context.Context) error, then func(error)) {
+	end := d.v.beginStep(rep)
+	err := do(d.v.ctx)
+	end()
+	then(err)
+}
+
+func (d blockingDriver) ReadGroupMap(id block.VolumeID, group block.GroupIndex, then func(core.Map, error)) {
+	m := d.v.m
+	then(queued(d.v.ctx, m.queries, func(ctx context.Context) (core.Map, error) {
+		return m.cfg.Metadata.ReadGroupMap(ctx, id, group)
+	}))
 }
