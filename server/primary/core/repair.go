@@ -37,7 +37,7 @@ type repair struct {
 	step         *scrubStep        // kindScrub
 	verification *verification     // kindDrop
 
-	// For repairs that precede the deletion of a replica; see verify.go.
+	// For repairs that precede the deletion of a replica; see drop.go.
 	leaving *Replica // that replica
 	spared  bool     // it had no room, so it is only a source
 
