@@ -8,7 +8,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/datafile"
 	"github.com/gabion-storage/gabion/server/image/internal/snapshot"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
-	"github.com/gabion-storage/gabion/server/vfs"
 )
 
 // DamagedChains returns the source of each chain with snapshots that cannot be opened, or that have
@@ -97,10 +96,8 @@ func (d *Disk) examine(id block.VolumeID) error {
 
 // findDataFile returns nil if a volume's image is plain, without opening it.
 func (d *Disk) findDataFile(id block.VolumeID) error {
-	return d.device.InDir(id.String(), func(dir vfs.Dir) error {
-		_, err := dir.Stat(datafile.FileName)
-		return err
-	})
+	_, err := d.device.FromDir(id.String(), datafile.Stat)
+	return err
 }
 
 // noteLostChain records the result of openLogged. An image without extents has nothing to lose: its

@@ -9,12 +9,8 @@ import (
 // StatImage describes the data file of a volume's image. Like ImageExtents, it neither opens the
 // Image nor keeps it from being closed as idle. ErrNotFound includes a logged snapshot, which has
 // no data file; see ChainUsage.
-func (d *Disk) StatImage(id block.VolumeID) (info vfs.Info, err error) {
-	err = d.device.Inspect(id.String(), func(dir vfs.Dir) error {
-		info, err = dir.Stat(datafile.FileName)
-		return err
-	})
-	return info, err
+func (d *Disk) StatImage(id block.VolumeID) (vfs.Info, error) {
+	return d.device.Inspect(id.String(), datafile.Stat)
 }
 
 // ImageWritten returns the bytes written to a volume's image since the disk was opened.

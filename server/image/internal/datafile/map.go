@@ -173,10 +173,9 @@ func (f *File) NextPiece(off, end int64) (next int64, hole bool, err error) {
 
 // OpenForInspection opens the data file in a directory for reading, whether its image is open or
 // not.
-func OpenForInspection(d *device.Device, image string) (f vfs.File, err error) {
-	err = d.Inspect(image, func(dir vfs.Dir) error {
-		f, err = dir.Open(FileName, vfs.ReadOnly)
-		return err
-	})
-	return f, err
+func OpenForInspection(d *device.Device, image string) (vfs.File, error) {
+	return d.Inspect(image, func(dir vfs.Dir) (vfs.File, error) { return dir.Open(FileName, vfs.ReadOnly) })
 }
+
+// Stat describes the data file in an image's directory.
+func Stat(dir vfs.Dir) (vfs.Info, error) { return dir.Stat(FileName) }

@@ -32,22 +32,27 @@ func (d *Device) InDir(image string, use func(vfs.Dir) error) error {
 	return use(dir)
 }
 
-// OpenFile opens a file in an image's directory.
-func (d *Device) OpenFile(image, name string, flag vfs.Flag) (f vfs.File, err error) {
+// FromDir is InDir for a call that has a result.
+func (d *Device) FromDir[T any](image string, get func(vfs.Dir) (T, error)) (result T, err error) {
 	err = d.InDir(image, func(dir vfs.Dir) error {
-		f, err = dir.Open(name, flag)
+		result, err = get(dir)
 		return err
 	})
-	return f, err
+	return result, err
 }
 
-// Inspect is InDir as an operation on the disk.
-func (d *Device) Inspect(image string, read func(vfs.Dir) error) error {
+// OpenFile opens a file in an image's directory.
+func (d *Device) OpenFile(image, name string, flag vfs.Flag) (vfs.File, error) {
+	return d.FromDir(image, func(dir vfs.Dir) (vfs.File, error) { return dir.Open(name, flag) })
+}
+
+// Inspect is FromDir as an operation on the disk.
+func (d *Device) Inspect[T any](image string, get func(vfs.Dir) (T, error)) (result T, err error) {
 	if err := d.Enter(); err != nil {
-		return err
+		return result, err
 	}
 	defer d.Leave()
-	return d.InDir(image, read)
+	return d.FromDir(image, get)
 }
 
 // Subdirectory opens a directory. If create is set, it first makes sure that it exists durably.

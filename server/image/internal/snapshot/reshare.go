@@ -136,10 +136,6 @@ func (h *History) reshareWith(s sharer) (next int64, err error) {
 
 // mayBePreallocated reads an image's policy without opening the image.
 func mayBePreallocated(d *device.Device, image string) bool {
-	var desc volume.Description
-	err := d.InDir(image, func(dir vfs.Dir) (err error) {
-		desc, err = volume.ReadDescription(dir)
-		return err
-	})
+	desc, err := d.FromDir(image, volume.ReadDescription)
 	return err != nil || desc.Preallocated()
 }

@@ -71,11 +71,8 @@ type mapScan struct {
 // due counts a round, and reports whether the scan should run.
 func (s *mapScan) due(last *ScanResult) bool {
 	last.delay = max(0, last.delay-1)
-	err := s.disk.Inspect(s.id.String(), func(dir vfs.Dir) (err error) {
-		s.file, err = dir.Stat(datafile.FileName)
-		return err
-	})
-	switch {
+	var err error
+	switch s.file, err = s.disk.Inspect(s.id.String(), datafile.Stat); {
 	case err != nil: // a logged snapshot has no such file
 		return false
 	case last.backoff > 0:

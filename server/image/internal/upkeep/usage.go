@@ -88,10 +88,8 @@ func (s *chainSurvey) describe() (c usage.Chain, err error) {
 		return c, nil
 	}
 	c.Base = &usage.File{Name: s.base, Account: s.accounts[len(c.Layers)], Edits: s.census.BaseEdits, Layers: c.Layers, Map: s.mapBase}
-	return c, s.history.Disk.InDir(s.base, func(dir vfs.Dir) (err error) {
-		c.Base.Info, err = dir.Stat(datafile.FileName)
-		return err
-	})
+	c.Base.Info, err = s.history.Disk.FromDir(s.base, datafile.Stat)
+	return c, err
 }
 
 // read runs one step that reads the chain's indexes.

@@ -76,12 +76,7 @@ func (s *chainSurvey) withoutBlank(data grid.Ranges) grid.Ranges {
 	if len(data) == 0 || s.base != source.String() { // a retired base frees its blank ranges
 		return data
 	}
-	var desc volume.Description
-	err := d.Inspect(s.base, func(dir vfs.Dir) (err error) {
-		desc, err = volume.ReadDescription(dir)
-		return err
-	})
-	if err != nil || !desc.Preallocated() {
+	if desc, err := d.Inspect(s.base, volume.ReadDescription); err != nil || !desc.Preallocated() {
 		return data
 	}
 	return data.Without(s.blankIn(source, data.Bounds()))

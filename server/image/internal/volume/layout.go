@@ -67,11 +67,7 @@ func (v *Handle) Evidence() (e block.Evidence, err error) {
 	v.layout.turn.Lock()
 	defer v.layout.turn.Unlock()
 	h := v.Headers.Current()
-	err = v.Disk.InDir(v.Name, func(dir vfs.Dir) error {
-		e = ReadEvidence(dir, v.Disk.ID, h)
-		return nil
-	})
-	return e, err
+	return v.Disk.FromDir(v.Name, func(dir vfs.Dir) (block.Evidence, error) { return ReadEvidence(dir, v.Disk.ID, h), nil })
 }
 
 func (v *Handle) abandonLayout() error {
