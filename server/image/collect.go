@@ -33,45 +33,34 @@ func (d *Disk) HasImage(id block.VolumeID) bool { return diskCatalog{d}.Existing
 
 // Image opens a volume's image. Later calls return the same Image until it is closed. ErrNotFound:
 // this disk has no such image. ErrCorrupt, ErrFormat: it cannot be opened.
-func (d *Disk) Image(id block.VolumeID) (*Image, error) {
-	if err := d.device.Enter(); err != nil {
-		return nil, err
-	}
-	defer d.device.Leave()
-	h, err := d.holder(id)
-	if err != nil {
-		return nil, err
-	}
-	defer h.mu.Unlock()
-	return h.open()
+func (d *Disk) Image(id block.VolumeID) (img *Image, err error) {
+	err = d.withHolder(id, func(h *holder) error {
+		img, err = h.open()
+		return err
+	})
+	return img, err
 }
 
 // Arriving returns the migrating extent groups of a volume's image, in order, and its sealed
 // generation. It opens a closed image only once for this check, unless that fails for a reason that
 // may pass. It returns the errors of Image.
 func (d *Disk) Arriving(id block.VolumeID) (groups []block.GroupIndex, g block.Generation, err error) {
-	if err := d.device.Enter(); err != nil {
-		return nil, 0, err
-	}
-	defer d.device.Leave()
-	h, err := d.holder(id)
-	if err != nil {
-		return nil, 0, err
-	}
-	defer h.mu.Unlock()
-	first := h.img.Load() == nil
-	if first && h.looked {
-		return nil, 0, nil
-	}
-	img, err := h.open()
-	h.looked = err == nil || device.NeverOpens(err)
-	if err != nil {
-		return nil, 0, err
-	}
-	groups, g = img.index.Arriving(), img.Generation()
-	if first && !img.hasLeftovers() { // it need not stay open
-		err = h.close(false)
-	}
+	err = d.withHolder(id, func(h *holder) error {
+		first := h.img.Load() == nil
+		if first && h.looked {
+			return nil
+		}
+		img, err := h.open()
+		h.looked = err == nil || device.NeverOpens(err)
+		if err != nil {
+			return err
+		}
+		groups, g = img.index.Arriving(), img.Generation()
+		if first && !img.hasLeftovers() { // it need not stay open
+			return h.close(false)
+		}
+		return nil
+	})
 	return groups, g, err
 }
 
@@ -114,16 +103,7 @@ func (d *Disk) create(desc Description, write func() error) (*Image, error) {
 // quarantine/, unless its snapshots still need them. ErrNotFound: this disk has no such image. The
 // volume must be deleted or reverted, or have a complete replica elsewhere.
 func (d *Disk) Quarantine(id block.VolumeID, reason string) error {
-	if err := d.device.Enter(); err != nil {
-		return err
-	}
-	defer d.device.Leave()
-	h, err := d.holder(id)
-	if err != nil {
-		return err
-	}
-	defer h.mu.Unlock()
-	return d.putAside(h, id, reason)
+	return d.withHolder(id, func(h *holder) error { return d.putAside(h, id, reason) })
 }
 
 // putAside is Quarantine, called with the holder's lock.

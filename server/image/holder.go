@@ -39,19 +39,24 @@ func newHolder(d *Disk, id block.VolumeID) *holder {
 	return h
 }
 
-// holder returns the volume's holder, locked, if the volume has a directory.
-func (d *Disk) holder(id block.VolumeID) (*holder, error) {
+// withHolder is an operation that calls use with the lock of a volume's holder. ErrNotFound: the
+// volume has no directory.
+func (d *Disk) withHolder(id block.VolumeID, use func(*holder) error) error {
+	if err := d.device.Enter(); err != nil {
+		return err
+	}
+	defer d.device.Leave()
 	d.mu.Lock()
 	h := d.holders[id]
 	d.mu.Unlock()
 	if h != nil {
 		h.mu.Lock()
+		defer h.mu.Unlock()
 		if h.Exists.Load() {
-			return h, nil
+			return use(h)
 		}
-		h.mu.Unlock()
 	}
-	return nil, fmt.Errorf("volume %s: %w on disk %s", id, block.ErrNotFound, d.device.Name)
+	return fmt.Errorf("volume %s: %w on disk %s", id, block.ErrNotFound, d.device.Name)
 }
 
 // place returns the volume's holder, creating it if necessary. The directory need not exist.
