@@ -20,16 +20,9 @@ type recordChange struct {
 	paged   uint32
 }
 
-// CheckpointFiles is the files whose content a checkpoint makes durable.
-type CheckpointFiles interface {
-	// WritePages loads some pages of head.sum, and then writes all that are dirty.
-	WritePages(load []int64) error
-	SyncData() error
-	SyncPages() error
-}
-
-// Checkpoint makes the checksums durable, and clears the selected stale bits.
-func (x *Index) Checkpoint(which Selection, files CheckpointFiles) error {
+// Checkpoint makes the checksums durable, and clears the selected stale bits. writePages loads some
+// pages of head.sum, and then writes all that are dirty.
+func (x *Index) Checkpoint(which Selection, writePages func(load []int64) error, syncData, syncPages func() error) error {
 	// A caller that needs durability must wait for a running checkpoint, which clears memory first.
 	if which != NoRegions && !x.hasStale() {
 		return nil
@@ -41,15 +34,15 @@ func (x *Index) Checkpoint(which Selection, files CheckpointFiles) error {
 	if which != NoRegions {
 		uncertain = x.Coverage.someUncertainPages(maxUncertainPages)
 	}
-	if err := files.WritePages(uncertain); err != nil {
+	if err := writePages(uncertain); err != nil {
 		return err
 	}
 	if x.noteStored(plan) {
-		if err := files.SyncData(); err != nil {
+		if err := syncData(); err != nil {
 			return err
 		}
 	}
-	if err := files.SyncPages(); err != nil {
+	if err := syncPages(); err != nil {
 		return err
 	}
 	return x.commitCheckpoint(plan)

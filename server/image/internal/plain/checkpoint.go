@@ -26,23 +26,16 @@ func (i *Image) CanReconcile(chain.Damage) bool { return i.Sums.On() }
 // Checkpoint makes the checksums durable, and clears the selected stale bits. On a full disk, those
 // of IdleExtents stay set, which is safe.
 func (i *Image) Checkpoint(which index.Selection) error {
-	err := i.Index.Checkpoint(which, imageFiles{i})
+	err := i.Index.Checkpoint(which, i.writePages, i.Sync, i.Sums.Sync)
 	if which == index.IdleExtents && errors.Is(err, block.ErrNoSpace) {
 		return nil
 	}
 	return err
 }
 
-// imageFiles gives a checkpoint the files of an image.
-type imageFiles struct{ image *Image }
-
-func (f imageFiles) WritePages(load []int64) error {
-	if err := f.image.Sums.Touch(load); err != nil {
+func (i *Image) writePages(load []int64) error {
+	if err := i.Sums.Touch(load); err != nil {
 		return err
 	}
-	return f.image.Sums.FlushAll()
+	return i.Sums.FlushAll()
 }
-
-func (f imageFiles) SyncData() error { return f.image.Sync() }
-
-func (f imageFiles) SyncPages() error { return f.image.Sums.Sync() }
