@@ -188,7 +188,9 @@ func (d *Disk) used() map[block.VolumeID]int64 {
 }
 
 // stale lists, in order, the regions whose checksums a crash would make uncertain now.
-func (i *Image) stale() []block.DirtyExtent { return i.handle.DirtyBits.Stale() }
+func (i *Image) stale() []block.DirtyExtent {
+	return i.marked(func(s index.Slot) uint64 { return s.Stale & s.Behind })
+}
 
 // ballast returns the part of the reserve that the disk counts as held by its ballast.
 func (d *Disk) ballast() int64 { return d.device.Space.Free() - d.device.Free() }

@@ -161,14 +161,8 @@ func (c *clone) firstLayout() (record []byte, whole bool, err error) {
 	if record, err = l.Encode(); errors.Is(err, block.ErrTooLarge) {
 		return nil, false, nil
 	}
-	return record, volume.IsWhole(l, c.disk.ID, c.Generation, func(groups []block.GroupIndex) (lost []block.ExtentIndex) {
-		for _, r := range groups {
-			for e := r.First(); e < r.First()+block.ExtentsPerGroup && int64(e) < g.Extents(c.Size); e++ {
-				if !c.has(e) {
-					lost = append(lost, e)
-				}
-			}
-		}
-		return lost
-	}), err
+	lost := func(groups []block.GroupIndex) []block.ExtentIndex {
+		return index.Lacking(groups, g.Extents(c.Size), c.has)
+	}
+	return record, volume.IsWhole(l, c.disk.ID, c.Generation, lost), err
 }

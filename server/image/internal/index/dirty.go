@@ -206,13 +206,8 @@ func (d *DirtyBits) Suspect() bool {
 	return d.some(func(r *record) bool { return r.Flags&Suspect != 0 })
 }
 
-// Stale lists, in order, the regions whose checksums a crash would make uncertain now.
-func (d *DirtyBits) Stale() (list []block.DirtyExtent) {
-	return d.dirtyExtents(func(r *record) uint64 { return r.Stale & r.Behind })
-}
-
-// RecentlyStale is Stale without the regions that only the recovery budget keeps marked, which can
-// be the whole volume.
+// RecentlyStale lists, in order, the regions whose checksums a crash would make uncertain now. It
+// omits those that only the recovery budget keeps marked, which can be the whole volume.
 func (d *DirtyBits) RecentlyStale() []block.DirtyExtent {
 	return d.dirtyExtents(func(r *record) uint64 {
 		if d.group(r.Extent).paid {

@@ -49,9 +49,7 @@ var (
 
 // CheckPairing returns an error unless a base that is being opened matches the progress and the
 // base revision of its chain.
-func (hs *Headers) CheckPairing(progress, revision uint64) error { return hs.match(progress, revision) }
-
-func (h *headerSlots) match(progress, revision uint64) error {
+func (h *headerSlots) CheckPairing(progress, revision uint64) error {
 	stored := h.header.Pairing
 	if h.olderLink != h.header.Link { // the other slot is damaged, and may have been newer
 		stored.Revision++

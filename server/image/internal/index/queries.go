@@ -39,11 +39,14 @@ func (x *Index) LastPresent(size int64) int64 {
 // Lost lists the groups' extents, below Size, that have no valid record or lie beyond the end of
 // head.img. If the groups were committed on this disk, it has lost these extents.
 func (x *Index) Lost(extentGroups []block.GroupIndex) []block.ExtentIndex {
-	var lost []block.ExtentIndex
-	extents := x.Geometry.Extents(x.Headers.Size())
+	return Lacking(extentGroups, x.Geometry.Extents(x.Headers.Size()), x.Present)
+}
+
+// Lacking lists the groups' extents that has rejects, in a volume of so many extents.
+func Lacking(extentGroups []block.GroupIndex, extents int64, has func(block.ExtentIndex) bool) (lost []block.ExtentIndex) {
 	for _, r := range extentGroups {
 		for e := r.First(); e < r.First()+block.ExtentsPerGroup && int64(e) < extents; e++ {
-			if !x.Present(e) {
+			if !has(e) {
 				lost = append(lost, e)
 			}
 		}

@@ -100,9 +100,9 @@ func ReadNewestHeader(dir vfs.Dir) (Header, error) {
 // Reader reads an index without changing it. Concurrent writes do no harm, because they leave one
 // of two slots intact. It caches one page pair, and is not safe for concurrent use.
 type Reader struct {
+	headerSlots
 	file     vfs.File
 	geometry block.Geometry
-	stored   headerSlots
 	group    int64 // of pages; -1: none
 	pages    [groupSize]byte
 }
@@ -114,7 +114,7 @@ func NewReader(g block.Geometry) *Reader { return &Reader{geometry: g, group: -1
 // error.
 func (r *Reader) Open(f vfs.File, id block.VolumeID) (err error) {
 	r.file = f
-	r.stored, err = readHeaders(f, r.geometry, id, func(error) {})
+	r.headerSlots, err = readHeaders(f, r.geometry, id, func(error) {})
 	return err
 }
 
@@ -122,13 +122,7 @@ func (r *Reader) Open(f vfs.File, id block.VolumeID) (err error) {
 func (r *Reader) Close() { device.CloseAll(r.file) }
 
 // Header returns the newer header.
-func (r *Reader) Header() Header { return r.stored.header }
-
-// CheckPairing returns an error unless a base matches the progress and the base revision of its
-// chain.
-func (r *Reader) CheckPairing(progress, revision uint64) error {
-	return r.stored.match(progress, revision)
-}
+func (r *Reader) Header() Header { return r.header }
 
 // RangeOf returns the bytes of an extent.
 func (r *Reader) RangeOf(e block.ExtentIndex) grid.Range { return extentRange(r.geometry, e) }
@@ -154,7 +148,7 @@ func (r *Reader) decode(e block.ExtentIndex) (Slot, slotState) {
 // ExtentGroups lists, in order, the extent groups with a record that is present, lost or damaged.
 func (r *Reader) ExtentGroups() (extentGroups []block.GroupIndex, err error) {
 	const groupsPerPage = slotsPerPage / block.ExtentsPerGroup
-	limit := r.geometry.ExtentGroups(r.stored.header.Size)
+	limit := r.geometry.ExtentGroups(r.header.Size)
 	for extentGroup := int64(0); extentGroup < limit; extentGroup++ {
 		if extentGroup%groupsPerPage == 0 {
 			at, err := r.file.SeekData(groupOffset(extentGroup / groupsPerPage))

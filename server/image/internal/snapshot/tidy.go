@@ -209,10 +209,7 @@ func (h *History) removeClosed() error {
 		defer all.Close()
 		err = device.RemoveDir(all, h.ID.String())
 	}
-	if errors.Is(err, block.ErrNotFound) {
-		return nil
-	}
-	return err
+	return device.UnlessMissing(err)
 }
 
 // Swept reports whether no sweep is due or running. It must not be called during Tidy.

@@ -21,32 +21,27 @@ type layoutState struct {
 
 // StoreLayout durably replaces the layout record; see Image.StoreLayout.
 func (v *Handle) StoreLayout(l *block.Layout) error {
-	if err := v.Enter(); err != nil {
-		return err
-	}
-	defer v.Leave()
-	if l.Volume != v.ID {
-		return fmt.Errorf("store the layout record of volume %s: %w: it belongs to volume %s", v.Name, block.ErrInvalid, l.Volume)
-	}
-	v.layout.turn.Lock()
-	defer v.layout.turn.Unlock()
-	err := v.writeLayout(l)
-	if err == nil {
-		err = v.setLayout(l)
-	}
-	if err == nil {
-		err = v.setWhole(IsWhole(l, v.Disk.ID, v.Headers.Current().Content, v.Index.Lost))
-	}
-	err = device.Postponed(err) // the header needs no descriptor or memory
-	if errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrTooLarge) || errors.Is(err, block.ErrFormat) {
-		if failed := v.abandonLayout(); failed != nil { // the cause must not pass for one of these
-			err = fmt.Errorf("%w: %v", block.ErrUnavailable, failed)
+	return v.Operation("store the layout record of volume "+v.Name, func() error {
+		if l.Volume != v.ID {
+			return fmt.Errorf("%w: it belongs to volume %s", block.ErrInvalid, l.Volume)
 		}
-	}
-	if err != nil {
-		return fmt.Errorf("store the layout record of volume %s: %w", v.Name, err)
-	}
-	return nil
+		v.layout.turn.Lock()
+		defer v.layout.turn.Unlock()
+		err := v.writeLayout(l)
+		if err == nil {
+			err = v.setLayout(l)
+		}
+		if err == nil {
+			err = v.setWhole(IsWhole(l, v.Disk.ID, v.Headers.Current().Content, v.Index.Lost))
+		}
+		err = device.Postponed(err) // the header needs no descriptor or memory
+		if errors.Is(err, block.ErrNoSpace) || errors.Is(err, block.ErrTooLarge) || errors.Is(err, block.ErrFormat) {
+			if failed := v.abandonLayout(); failed != nil { // the cause must not pass for one of these
+				return fmt.Errorf("%w: %v", block.ErrUnavailable, failed)
+			}
+		}
+		return err
+	})
 }
 
 // OutdateLayout durably makes the layout record count as not current.
