@@ -378,3 +378,52 @@ func (d *Disk) Congested() bool { return d.device.Congested() }
 
 // Usage is a disk's space in bytes. Both values exclude the reserve.
 type Usage = vfs.Space
+
+// Hooks are a disk's calls to its owner. Each may be nil.
+type Hooks struct {
+	// Go starts the steps of posted operations that may block. It must not run the task itself. By
+	// default a new goroutine runs each.
+	Go func(task func())
+	// FoundDamage is called when DamagedChains or DamagedImages may have grown. It must not block.
+	FoundDamage func()
+	// UnshareBelow returns the used fraction of the disk up to which a preallocated volume copies
+	// its shared blocks. It must not block. By default that is 1, which leaves only the disk's own
+	// mark.
+	UnshareBelow func(block.VolumeID) float64
+}
+
+func (d *Disk) setHooks(h *Hooks) {
+	d.foundDamage = func() {}
+	if h != nil && h.Go != nil {
+		d.device.Spawn = h.Go
+	}
+	if h != nil && h.FoundDamage != nil {
+		d.foundDamage = h.FoundDamage
+	}
+	d.unshareBelow = func(block.VolumeID) float64 { return 1 }
+	if h != nil && h.UnshareBelow != nil {
+		d.unshareBelow = h.UnshareBelow
+	}
+}
+
+// MaxFileSize is the size in bytes of the largest image file that the disk can hold, at most
+// block.MaxVolumeSize. It is 0 if the size could not be measured, as on a full disk.
+func (d *Disk) MaxFileSize() int64 { return d.maxFile }
+
+// maxFileSize finds by bisection the largest volume size that f can be truncated to, or 0 on an
+// error. The limit depends on the file system's type, block size and features, and on
+// RLIMIT_FSIZE; no system call reports it.
+func maxFileSize(f vfs.File) int64 {
+	fits, tooLarge := int64(0), int64(block.MaxVolumeSize/block.SizeQuantum+1) // in quanta
+	for try := tooLarge - 1; try > fits; try = (fits + tooLarge) / 2 {
+		switch err := f.Truncate(try * block.SizeQuantum); {
+		case err == nil:
+			fits = try
+		case errors.Is(err, block.ErrTooLarge):
+			tooLarge = try
+		default:
+			return 0
+		}
+	}
+	return fits * block.SizeQuantum
+}
