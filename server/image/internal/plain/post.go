@@ -1,6 +1,7 @@
 package plain
 
 import (
+	"errors"
 	"sync"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -211,4 +212,29 @@ func (p *posted) free() {
 	}
 	*p = posted{}
 	postings.Put(p)
+}
+
+// postDurable queues the write with its sync, if that leaves the image nothing else to sync. If it
+// returns false, it had no effect. "Commits" in IO.md has the rules.
+func (p *posted) postDurable() bool {
+	i, w := p.op.image, p.op.io
+	if i.WriteCount.Unsynced() || i.FaultArmed(faultpoint.DiskSync) || !i.Disk.BeginDurable() {
+		return false
+	}
+	p.durable = true // first, because the write may complete at once
+	if i.Data.Raw.PostDurable(w.Data, w.Offset, p) {
+		return true
+	}
+	p.durable = false
+	i.Disk.EndSync(false)
+	return false
+}
+
+// endDurable ends the instance if the sync has failed. Repeating the write then reports that.
+func (p *posted) endDurable(err error) {
+	d := p.op.image.Disk
+	p.op.image.countSync()
+	if d.EndSync(err == nil); err != nil && !errors.Is(err, vfs.ErrWouldBlock) {
+		_ = d.SyncFailed(err)
+	}
 }

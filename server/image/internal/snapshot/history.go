@@ -12,6 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
+	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -272,4 +273,32 @@ func (h *History) Reinstate() {
 	h.Linked.Store(true)
 	h.Retired.Exists.Store(false)
 	h.attach(nil) // a borrower that has just looked under the old name looks again
+}
+
+// chainDevice implements chain.Device.
+type chainDevice struct{ *device.Device }
+
+func (d chainDevice) Sync(sync func() error) error {
+	if err := d.Err(); err != nil {
+		return err
+	}
+	d.RecordSyncs.Add(1)
+	if err := d.SyncIndex(sync); err != nil {
+		return d.Fail(err)
+	}
+	return d.Err()
+}
+
+func (d chainDevice) WriteFailed(err error) error {
+	return d.FailUnlessFull(device.Postponed(err))
+}
+
+func (d chainDevice) ReadFailed(err error) error {
+	d.NoteReadError(err)
+	return d.ProbeDevice(vfs.AlignedBuffer(grid.Grain))
+}
+
+// ReadDataFile reads and describes blocks of a data file, without verifying them.
+func ReadDataFile(d *device.Device, f vfs.File, parts []chain.Blocks) error {
+	return chain.ReadFile(chainDevice{d}, f, parts)
 }

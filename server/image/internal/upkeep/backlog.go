@@ -1,6 +1,7 @@
 package upkeep
 
 import (
+	"maps"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -182,4 +183,33 @@ func (b *Backlog) record(e block.ExtentIndex, now Progress) {
 	b.total.Reserved += now.Reserved - old.Reserved
 	b.total.Ready += now.Ready - old.Ready
 	b.total.Blank += now.Blank - old.Blank
+}
+
+// recountBatch extents earn a pause of recountPause between two counts.
+const (
+	recountBatch = 100
+	recountPause = 100 * time.Millisecond
+)
+
+// recountDue reports whether writes may have outdated the blank bytes, given Disk.ImageWritten.
+func (b *Backlog) recountDue(written int64) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.total.Blank > 0 && written != b.counted &&
+		time.Since(b.countedAt) >= time.Duration(len(b.extents)/recountBatch)*recountPause
+}
+
+// recountBlank counts the blank bytes, which a clone does not copy. It makes no system call.
+func (pa *Preallocator) recountBlank() {
+	b := pa.backlog
+	b.counted, b.countedAt = pa.Entry.Written.Load(), time.Now()
+	b.mu.Lock()
+	extents := maps.Clone(b.extents)
+	b.mu.Unlock()
+	for e, p := range extents {
+		if p.Blank > 0 {
+			p.Blank = min(p.Blank, pa.BlankIn(pa.Index.RangeOf(e).Clip(grid.Range{End: pa.Size()})).Size())
+			b.record(e, p)
+		}
+	}
 }
