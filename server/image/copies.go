@@ -40,14 +40,9 @@ func (i *Image) RemoveClones() {
 	}
 }
 
-// Replacing calls install with the lock of the clone's volume, once that has no image, unless may
+// replace calls install with the lock of the clone's volume, once that has no image, unless may
 // returns an error. An existing image must come from an earlier attempt, because the volume is not
 // used until an attempt has succeeded.
-func (c diskCatalog) Replacing(clone block.Clone, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error {
-	d := c.disk
-	return d.device.BeforeClose(func() error { return d.replace(clone, aborted, may, install) })
-}
-
 func (d *Disk) replace(c block.Clone, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error {
 	h := d.place(c.Volume)
 	select {

@@ -177,7 +177,7 @@ func Open(fs vfs.FS, c Config) (*Disk, error) {
 	}
 	d.device.Direct = d.mode == Direct
 	d.histories = snapshot.NewHistories(d.device, diskCatalog{d}, d.cache)
-	d.plain.Cache, d.copies.Histories, d.copies.Installer = d.cache, d.histories, diskCatalog{d}
+	d.plain.Cache, d.copies.Histories, d.copies.Replace = d.cache, d.histories, d.replace
 	d.setHooks(c.Hooks)
 	if err := d.open(c); err != nil {
 		return nil, d.device.AbortOpen(err)

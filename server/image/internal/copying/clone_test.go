@@ -43,14 +43,14 @@ func newLab(t *testing.T, reflink bool) *lab {
 	d.Reflink = reflink
 	l := &lab{t: t, images: volumetest.New(d)}
 	l.plain.Cache = sums.NewCache(new(sums.Budget))
-	l.shared.Histories, l.shared.Installer = snapshot.NewHistories(d.Device, l.images, l.plain.Cache), l
+	l.shared.Histories, l.shared.Replace = snapshot.NewHistories(d.Device, l.images, l.plain.Cache), l.replace
 	l.source = l.create(volumetest.A)
 	testkit.Check(t, volumetest.Write(l.source, 0, "abc"))
 	return l
 }
 
-// Replacing implements Installer, for volumes without an image.
-func (l *lab) Replacing(clone block.Clone, _ <-chan struct{}, _ func() error, install func(*volume.Entry) error) error {
+// replace is a Replacer for volumes without an image.
+func (l *lab) replace(clone block.Clone, _ <-chan struct{}, _ func() error, install func(*volume.Entry) error) error {
 	return install(l.images.EntryFor(clone.Volume))
 }
 

@@ -148,7 +148,7 @@ func (c *clone) publish(may func() error, done func()) error {
 
 // replacing calls install once the new volume has no image, unless may returns an error.
 func (c *clone) replacing(may func() error, install func(*volume.Entry) error) error {
-	return c.from.shared.Installer.Replacing(c.Clone, c.Done(), may, install)
+	return c.disk.BeforeClose(func() error { return c.from.shared.Replace(c.Clone, c.Done(), may, install) })
 }
 
 // firstLayout returns the clone's encoded layout record, and whether the clone is whole. A clone

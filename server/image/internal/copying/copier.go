@@ -13,19 +13,16 @@ import (
 // Shared is what the copiers of one disk share.
 type Shared struct {
 	Histories *snapshot.Histories
-	Installer Installer
+	Replace   Replacer
 
 	attempts atomic.Uint64 // clones started; gives each a unique directory name
 	sharing  sharing
 }
 
-// Installer makes room for the image of a new volume.
-type Installer interface {
-	// Replacing calls install once the volume of a clone has no image, and keeps that from being
-	// opened meanwhile. It gives up if may returns an error, which it must do after aborted is
-	// closed.
-	Replacing(clone block.Clone, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error
-}
+// Replacer makes room for the image of a new volume. It calls install once the volume of a clone has
+// no image, and keeps that from being opened meanwhile. It gives up if may returns an error, which it
+// must do after aborted is closed.
+type Replacer func(clone block.Clone, aborted <-chan struct{}, may func() error, install func(*volume.Entry) error) error
 
 // Copier makes the clones of one open image, and fills it. It is safe for concurrent use.
 type Copier struct {
