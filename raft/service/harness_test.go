@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
 	"log/slog"
 	"net"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/fault"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/client"
@@ -106,7 +108,7 @@ func newWorld(t *testing.T, config ...func(*Config)) *world {
 // withStubs completes a Config for a server without disks, volumes, backups or TLS.
 func withStubs(c Config) Config {
 	none := fmt.Errorf("%w: this server has only metadata", block.ErrPrecondition)
-	c.Authority = noTLS{}
+	c.Authority, c.Authenticator = noTLS{}, plainOnly{socket.Fixed(nil)}
 	c.HandOver = func(context.Context, block.VolumeID, string) error { return none }
 	c.HandOverIfSmooth = func(context.Context, block.VolumeID, string, string) error { return none }
 	c.ChangeDisk = func(context.Context, *metapb.ChangeDiskRequest) (block.DiskID, error) { return block.DiskID{}, none }
@@ -123,6 +125,14 @@ type noTLS struct{ access.Authority }
 
 func (noTLS) Stored() *metapb.Security             { return nil }
 func (noTLS) Describe() (*metapb.ServerTLS, error) { return nil, block.ErrUnsupported }
+
+// plainOnly is the Authenticator of such a server.
+type plainOnly struct{ socket.DialPolicy }
+
+func (plainOnly) Mode() metapb.TLSMode { return metapb.TLSMode_TLS_OFF }
+func (plainOnly) Identify(*tls.ConnectionState) (*metapb.Identity, error) {
+	return nil, block.ErrPermission
+}
 
 func (w *world) start() {
 	w.t.Helper()

@@ -62,7 +62,7 @@ func (s *Service) newLeader() *leader.Leader {
 		Clock: c.Clock, Log: c.Log, Lifetime: s.lifetime, Go: s.background,
 
 		DownAfter: c.DownAfter, RebuildAfter: c.RebuildAfter, LocalityAfter: c.LocalityAfter,
-		ScrubInterval: c.ScrubInterval, IncidentSpacing: c.IncidentSpacing, CorruptionLimit: c.CorruptionLimit,
+		ScrubInterval: c.ScrubInterval, CorruptionLimit: c.CorruptionLimit,
 
 		ProcessAt: s.peers.processAt, HandOver: s.peers.askToHandOver,
 		DiffImages: s.peers.askToDiff, ListImages: s.peers.askToListImages,

@@ -38,8 +38,7 @@ type Config struct {
 	Log       *slog.Logger
 	Faults    *fault.Set // may be nil
 
-	// Without these, the server supports only plain connections.
-	Guard         *socket.Guard
+	Guard         *socket.Guard // nil: the server accepts only plain connections
 	Authenticator access.Authenticator
 
 	Authority     access.Authority
@@ -48,9 +47,11 @@ type Config struct {
 	// Parameters of a new cluster. An existing cluster ignores them.
 	ExtentSize      int64  // bytes; 0: block.DefaultExtentSize
 	DefaultReplicas uint32 // 0: 3
-	Overcommit      uint32 // provisioned bytes per byte of capacity; 0: the default of raft/placement
-	// UpdateOvercommit makes this server, while it leads, apply Overcommit to an existing cluster.
-	UpdateOvercommit bool
+
+	// Overcommit is the provisioned bytes per byte of capacity; 0: the default of raft/placement. While
+	// this server leads, it applies to an existing cluster too.
+	Overcommit uint32
+
 	// DeleteRetention is how long a deleted volume can be undeleted. If it is nil, the
 	// InitialDeleteRetention of the server that created the cluster applies.
 	DeleteRetention        *time.Duration
@@ -91,8 +92,6 @@ type Config struct {
 	// drained, at most metadata.MaxIncidents; 0 disables both. Servers default to
 	// DefaultCorruptionLimit.
 	CorruptionLimit int
-	// IncidentSpacing is the least time between two incidents of a disk; 0 means 10 minutes.
-	IncidentSpacing time.Duration
 	// Clock is for tests; nil means time.Now. It provides timestamps and drives failure detection.
 	// Safety does not depend on it.
 	Clock func() time.Time
@@ -152,7 +151,6 @@ func assemble(c Config) *Service {
 	c.ExtentSize = cmp.Or(c.ExtentSize, block.DefaultExtentSize)
 	c.DefaultReplicas = cmp.Or(c.DefaultReplicas, 3)
 	c.DownAfter = cmp.Or(c.DownAfter, 10*time.Second)
-	c.IncidentSpacing = cmp.Or(c.IncidentSpacing, 10*time.Minute)
 	c.CorruptionLimit = min(max(c.CorruptionLimit, 0), metadata.MaxIncidents)
 	if c.Clock == nil {
 		c.Clock = time.Now
@@ -173,11 +171,9 @@ func (s *Service) startRounds() {
 	l.WhileLeading(access.LoopEvery, func(ctx context.Context, _ uint64) {
 		l.LogRetry("cannot update the TLS state; retrying", security.Round(ctx))
 	})
-	if c.UpdateOvercommit {
-		l.WhileLeading(leader.MaintainEvery, func(ctx context.Context, _ uint64) {
-			l.LogRetry("cannot change the overcommit ratio; retrying", s.updateOvercommit(ctx, c.Overcommit))
-		})
-	}
+	l.WhileLeading(leader.MaintainEvery, func(ctx context.Context, _ uint64) {
+		l.LogRetry("cannot change the overcommit ratio; retrying", s.updateOvercommit(ctx, c.Overcommit))
+	})
 	l.WhileLeading(leader.MaintainEvery, func(ctx context.Context, _ uint64) {
 		l.LogRetry("cannot set a declared backup policy; retrying", s.setDeclaredPolicies(ctx))
 	})

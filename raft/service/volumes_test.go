@@ -639,7 +639,7 @@ func TestUsed(t *testing.T) {
 func TestOvercommitFollowsTheLeader(t *testing.T) {
 	t.Parallel()
 	ratio := uint32(2)
-	w := newWorld(t, func(c *Config) { c.Overcommit, c.UpdateOvercommit = ratio, true })
+	w := newWorld(t, func(c *Config) { c.Overcommit = ratio })
 	w.register("n1", disk(1, 10*gib))
 	w.create("large", 15*gib)
 

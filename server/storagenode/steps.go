@@ -47,7 +47,7 @@ func (s *Server) startService(ctx context.Context) error {
 		Surveys:          s.surveyor.Surveys,
 		HandOverIfSmooth: s.handOverIfQuick,
 		ScrubInterval:    s.ScrubInterval, CorruptionLimit: int(s.CorruptionLimit),
-		Overcommit: s.OvercommitLimit, UpdateOvercommit: true,
+		Overcommit:      s.OvercommitLimit,
 		DeleteRetention: s.deleteRetention(), InitialDeleteRetention: units.Day,
 
 		Guard: s.identity.guards[trust.Metadata], Authenticator: s.identity.trust,

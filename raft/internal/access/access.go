@@ -49,7 +49,7 @@ type Authenticator interface {
 type Gate struct {
 	Env
 	Guard         *socket.Guard
-	Authenticator Authenticator   // nil: every peer is plain
+	Authenticator Authenticator
 	Lifetime      context.Context // of the server; its end interrupts handshakes
 
 	strangers strangerHosts
@@ -108,7 +108,7 @@ func (g *Gate) Authorize(ctx context.Context, method string) (Call, error) {
 	case !known:
 		err = fmt.Errorf("%w: no caller may call %.100q", block.ErrPermission, rpc)
 	case !c.TLS:
-		err = needsTLS(rpc, g.enforcedMode())
+		err = needsTLS(rpc, g.Authenticator.Mode())
 	case c.Identity == nil:
 		err = channel.Refusal(fmt.Errorf("%w: %s requires a client certificate, but no certificate was presented: %s", block.ErrPermission, rpc, useCredentials))
 	default:
@@ -166,13 +166,6 @@ func needsTLS(action string, mode metapb.TLSMode) error {
 		return fmt.Errorf("%w: %s needs TLS, which is still being enabled: see `gabion tls status`", block.ErrPrecondition, action)
 	}
 	return fmt.Errorf("%w: %s needs a TLS connection: %s", block.ErrPermission, action, useCredentials)
-}
-
-func (g *Gate) enforcedMode() metapb.TLSMode {
-	if g.Authenticator == nil {
-		return metapb.TLSMode_TLS_OFF
-	}
-	return g.Authenticator.Mode()
 }
 
 // Audit logs a recorded call with its outcome. It omits the request's fields of type bytes, since

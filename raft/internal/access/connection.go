@@ -50,7 +50,7 @@ var errStrangerBytes = fmt.Errorf("%w: a connection without a valid certificate 
 // connection is an accepted connection. It is also the credentials.AuthInfo of its calls.
 type connection struct {
 	net.Conn
-	auth     Authenticator // nil: every peer is plain
+	auth     Authenticator
 	entry    *socket.Entry
 	admitted context.Context // ends when the peer is locked out, for good; its cause is the reason
 	lockOut  context.CancelCauseFunc
@@ -96,7 +96,7 @@ func (c *connection) admit() error {
 	if c.stranger = err != nil || byAnonymous.contains(caller); c.stranger {
 		return nil
 	}
-	if err := c.entry.Admit(); err != nil || c.auth == nil {
+	if err := c.entry.Admit(); err != nil {
 		return err
 	}
 	c.unwatch = socket.Watch(c.auth, func() { _, _ = c.identify() })
@@ -109,7 +109,6 @@ func (c *connection) identify() (caller channel.Caller, err error) {
 	switch state := c.entry.State(); {
 	case c.admitted.Err() != nil:
 		err = context.Cause(c.admitted)
-	case c.auth == nil:
 	case state != nil:
 		caller.TLS = true
 		if caller.Identity, err = c.auth.Identify(state); caller.Identity != nil {

@@ -19,6 +19,9 @@ import (
 // incidentWindow is how long an incident of corruption counts against its disk.
 const incidentWindow = 7 * 24 * time.Hour
 
+// incidentSpacing is the least time between two incidents of a disk.
+const incidentSpacing = 10 * time.Minute
+
 func windowStart(now time.Time) int64 { return now.Add(-incidentWindow).UnixNano() }
 
 // Incidents counts the incidents of corruption that count against a disk now.
@@ -35,9 +38,8 @@ func Corrupting(d *metapb.Disk, limit int, now time.Time) bool {
 // corrupting data. See "Disks that corrupt data" in DESIGN.md.
 type CorruptionMonitor struct {
 	Env
-	Limit   int           // of a disk's incidents; 0: none
-	Spacing time.Duration // the least time between two incidents of a disk
-	OnDrain func()        // called when a drain has started
+	Limit   int    // of a disk's incidents; 0: none
+	OnDrain func() // called when a drain has started
 }
 
 // Record commits the rises in a heartbeat's totals. After a failure the next heartbeat shows them
@@ -50,7 +52,7 @@ func (m *CorruptionMonitor) Record(ctx context.Context, v *metadata.View, node *
 		}
 		c := &metapb.RecordCorruption{
 			DiskId: d.GetId(), Process: node.GetProcess(), Total: total, Limit: uint32(m.Limit),
-			MergeAfter: m.Clock().Add(-m.Spacing).UnixNano(), CountAfter: windowStart(m.Clock()),
+			MergeAfter: m.Clock().Add(-incidentSpacing).UnixNano(), CountAfter: windowStart(m.Clock()),
 		}
 		if _, err := m.Propose(ctx, &metapb.Command{Kind: &metapb.Command_RecordCorruption{RecordCorruption: c}}); err != nil {
 			m.Log.Warn("cannot record a disk's corruption; will retry", "disk_id", d.GetId(), "err", err)

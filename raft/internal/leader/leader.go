@@ -30,8 +30,8 @@ type Config struct {
 	Go func(func(context.Context))
 
 	// The server's settings, as in service.Config.
-	DownAfter, RebuildAfter, LocalityAfter, ScrubInterval, IncidentSpacing time.Duration
-	CorruptionLimit                                                        int
+	DownAfter, RebuildAfter, LocalityAfter, ScrubInterval time.Duration
+	CorruptionLimit                                       int
 
 	// Calls to the server of a node.
 	ProcessAt  func(context.Context, *metapb.Node) (string, error)
@@ -103,7 +103,7 @@ func New(c Config) *Leader {
 	l.Overwrites = &Overwrites{Env: env, RollBack: c.RollBack}
 	l.Exporters = &Exporters{Env: env, Revoke: c.Revoke, NewToken: c.NewToken, Go: c.Go}
 	l.Scrubs = &ScrubScheduler{Env: env, Interval: c.ScrubInterval}
-	l.Corruption = &CorruptionMonitor{Env: env, Limit: c.CorruptionLimit, Spacing: c.IncidentSpacing, OnDrain: l.Mover.Wake}
+	l.Corruption = &CorruptionMonitor{Env: env, Limit: c.CorruptionLimit, OnDrain: l.Mover.Wake}
 	l.Recovery = &Recovery{Env: env, ListImages: c.ListImages, Term: func() uint64 {
 		state, _ := c.Consensus.Leadership()
 		return state.Term
