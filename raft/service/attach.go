@@ -19,12 +19,10 @@ import (
 
 // attachmentAPI gives consumers access to volumes, and takes it away.
 type attachmentAPI struct {
-	store     *store
-	confirmer *confirmer
+	env
 	selector  *leader.Selector
 	exporters *leader.Exporters
 	mover     *leader.Mover
-	lifetime  context.Context
 }
 
 func isNotFound(err error) bool { return errors.Is(err, block.ErrNotFound) }

@@ -25,7 +25,7 @@ type Census struct {
 // Census returns nil unless this server leads. It does not wait for a quorum.
 func (s *statusAPI) Census() *Census {
 	v := s.store.view()
-	term, leads := s.beginTerm()
+	term, leads := s.store.beginTerm()
 	if !leads || v.Cluster() == nil {
 		return nil
 	}

@@ -5,18 +5,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/raft/internal/barrier"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -25,20 +22,12 @@ import (
 
 // snapshotAPI creates snapshots, group snapshots and clones, and compares snapshots.
 type snapshotAPI struct {
-	store     *store
-	peers     *peers
-	observer  *observer
-	confirmer *confirmer
-	nodes     *liveness.Tracker
-	space     *leader.Accountant
+	env
 	clones    *leader.CloneCollector
 	reclaimer *leader.Reclaimer
 	flusher   *leader.Flusher
 	barrier   *barrier.Table
 	logRetry  func(msg string, err error)
-	faults    *fault.Set
-	log       *slog.Logger
-	lifetime  context.Context
 }
 
 // CutVolume implements the API. It commits the snapshot or clone as pending, then waits for the

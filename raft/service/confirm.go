@@ -7,7 +7,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -15,11 +14,8 @@ import (
 
 // confirmer waits for a volume's primary to confirm an intent that is committed.
 type confirmer struct {
-	store    *store
-	observer *observer
-	nodes    *liveness.Tracker
+	env
 	selector *leader.Selector
-	lifetime context.Context
 }
 
 // confirmTimeout is how long the leader waits for a confirmation before it probes the primary.

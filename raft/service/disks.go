@@ -20,15 +20,9 @@ import (
 
 // diskAPI adds, drains, swaps and removes disks.
 type diskAPI struct {
-	store    *store
-	peers    *peers
-	observer *observer
-	remover  *remover
-	nodes    *liveness.Tracker
-	prober   *liveness.Prober
-	space    *leader.Accountant
-	mover    *leader.Mover
-	lifetime context.Context
+	env
+	remover *remover
+	mover   *leader.Mover
 
 	swapMu sync.Mutex // keeps two swaps from relying on each other's disks
 }

@@ -11,7 +11,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -20,9 +19,7 @@ import (
 
 // eventAPI records and lists events.
 type eventAPI struct {
-	store     *store
-	consensus *consensus.Node
-	lifetime  context.Context
+	env
 
 	limiter limiter
 }

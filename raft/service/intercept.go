@@ -3,7 +3,6 @@ package service
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"runtime/debug"
 	"time"
 
@@ -24,14 +23,9 @@ import (
 
 // interceptor authorizes each call, and passes it to its handler or to the leader.
 type interceptor struct {
-	store     *store
-	peers     *peers
-	consensus *consensus.Node
-	gate      *access.Gate
-	started   <-chan struct{}
-	created   time.Time
-	log       *slog.Logger
-	lifetime  context.Context
+	env
+	gate    *access.Gate
+	created time.Time
 }
 
 const (
@@ -190,13 +184,13 @@ func (s *interceptor) awaitStart(ctx context.Context, method string) {
 	default:
 		return
 	}
-	if s.started == nil {
+	if s.config.Started == nil {
 		return
 	}
 	ctx, cancel := halfOf(ctx, startTimeout-time.Since(s.created))
 	defer cancel()
 	select {
-	case <-s.started:
+	case <-s.config.Started:
 	case <-ctx.Done():
 	case <-s.lifetime.Done():
 	}

@@ -7,22 +7,14 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // localAPI answers for this server itself, whether or not it leads.
 type localAPI struct {
-	store            *store
-	consensus        *consensus.Node
-	security         *access.Manager
-	process          string
-	changeDisk       func(context.Context, *metapb.ChangeDiskRequest) (block.DiskID, error)
-	diffImages       func(context.Context, *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error)
-	listImages       func(context.Context, *metapb.ListImagesRequest) (*metapb.ListImagesResponse, error)
-	handOver         func(ctx context.Context, id block.VolumeID, to string) error
-	handOverIfSmooth func(ctx context.Context, id block.VolumeID, to, why string) error
+	env
+	security *access.Manager
 }
 
 // ChangeDisk implements the API, for the disks of this server.
@@ -30,13 +22,13 @@ func (s *localAPI) ChangeDisk(ctx context.Context, in *metapb.ChangeDiskRequest)
 	if err := s.checkOwnName(in.GetNode()); err != nil {
 		return nil, err
 	}
-	id, err := s.changeDisk(ctx, in)
+	id, err := s.config.ChangeDisk(ctx, in)
 	return &metapb.ChangeDiskResponse{Disk: id.String()}, err
 }
 
 // DiffImages implements the API, for the disks of this server.
 func (s *localAPI) DiffImages(ctx context.Context, in *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error) {
-	return s.diffImages(ctx, in)
+	return s.config.DiffImages(ctx, in)
 }
 
 // ListImages implements the API, for the disks of this server.
@@ -44,7 +36,7 @@ func (s *localAPI) ListImages(ctx context.Context, in *metapb.ListImagesRequest)
 	if epoch := s.store.view().Epoch(); epoch != in.GetEpoch() {
 		return nil, fmt.Errorf("%w: this server's state is of metadata epoch %d, not %d", block.ErrUnavailable, epoch, in.GetEpoch())
 	}
-	return s.listImages(ctx, in)
+	return s.config.ListImages(ctx, in)
 }
 
 // HandOver implements the API, for the volumes of this server.
@@ -57,9 +49,9 @@ func (s *localAPI) HandOver(ctx context.Context, in *metapb.HandOverRequest) (*m
 		return nil, err
 	}
 	if in.GetIfSmooth() {
-		return &metapb.HandOverResponse{}, s.handOverIfSmooth(ctx, id, in.GetTo(), in.GetWhy())
+		return &metapb.HandOverResponse{}, s.config.HandOverIfSmooth(ctx, id, in.GetTo(), in.GetWhy())
 	}
-	return &metapb.HandOverResponse{}, s.handOver(ctx, id, in.GetTo())
+	return &metapb.HandOverResponse{}, s.config.HandOver(ctx, id, in.GetTo())
 }
 
 // GetProgress implements the API.
@@ -69,7 +61,7 @@ func (s *localAPI) GetProgress(_ context.Context, in *metapb.GetProgressRequest)
 	}
 	p := s.consensus.Progress()
 	return &metapb.GetProgressResponse{
-		LastContact: int64(p.LastContact), LastTerm: p.LastTerm, LastIndex: p.LastIndex, Process: s.process,
+		LastContact: int64(p.LastContact), LastTerm: p.LastTerm, LastIndex: p.LastIndex, Process: s.config.Process,
 		DataProblem: strings.ToValidUTF8(p.Problem, ""), DataWarning: strings.ToValidUTF8(p.Warning, ""),
 	}, nil
 }

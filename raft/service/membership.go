@@ -5,11 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
@@ -20,24 +18,15 @@ import (
 
 // nodeAPI registers nodes, takes their heartbeats, and lets them stop or leave.
 type nodeAPI struct {
-	store      *store
-	peers      *peers
-	observer   *observer
+	env
 	remover    *remover
-	consensus  *consensus.Node
 	security   *access.Manager
-	nodes      *liveness.Tracker
-	prober     *liveness.Prober
 	serving    *liveness.Serving
 	traffic    *liveness.Traffic
 	mover      *leader.Mover
 	pacer      *leader.Pacer
 	corruption *leader.CorruptionMonitor
-	beginTerm  func() (term uint64, leads bool)
 	logRetry   func(msg string, err error)
-	downAfter  time.Duration
-	clock      func() time.Time
-	log        *slog.Logger
 }
 
 // Locate implements the API.
@@ -94,10 +83,10 @@ func (s *nodeAPI) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) 
 	case v.Node(in.GetName()) == nil || !recent:
 	case at.IsZero():
 		return nil, fmt.Errorf("%w: the leader of the metadata service is new, and does not know yet whether node %q is up: try again in %v",
-			block.ErrPrecondition, in.GetName(), s.downAfter)
+			block.ErrPrecondition, in.GetName(), s.config.DownAfter)
 	default:
 		return nil, fmt.Errorf("%w: node %q is up (last heartbeat %v ago): stop its server first; it counts as down after %v without a heartbeat",
-			block.ErrPrecondition, in.GetName(), s.clock().Sub(at).Round(time.Second), s.downAfter)
+			block.ErrPrecondition, in.GetName(), s.clock().Sub(at).Round(time.Second), s.config.DownAfter)
 	}
 	disks, _ := toDrain(v, &metapb.DrainRequest{Node: in.GetName()}) // none for an unknown node
 	if err := checkHasSpare(v, in.GetName(), disks); err != nil {

@@ -4,13 +4,11 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -18,29 +16,21 @@ import (
 
 // observer gathers what the leader knows, as the input of a diagnosis.
 type observer struct {
-	store           *store
-	consensus       *consensus.Node
-	nodes           *liveness.Tracker
-	space           *leader.Accountant
-	selector        *leader.Selector
-	mover           *leader.Mover
-	exporters       *leader.Exporters
-	recovery        *leader.Recovery
-	downAfter       time.Duration
-	rebuildAfter    time.Duration
-	scrubInterval   time.Duration
-	corruptionLimit int
-	surveys         func() []*metapb.TargetSurvey
-	clock           func() time.Time
+	env
+	selector  *leader.Selector
+	mover     *leader.Mover
+	exporters *leader.Exporters
+	recovery  *leader.Recovery
 
 	meter diagnosis.Meter
 }
 
 // observe returns the input of a diagnosis, without the leader's work.
 func (s *observer) observe(v *metadata.View) *diagnosis.Input {
+	c := s.config
 	return &diagnosis.Input{
-		View: v, Nodes: &s.nodes.Observations, Now: s.clock(), Shares: s.exporters.Problems(), Surveys: s.surveys(),
-		DownAfter: s.downAfter, RebuildAfter: s.rebuildAfter, ScrubInterval: s.scrubInterval, CorruptionLimit: s.corruptionLimit,
+		View: v, Nodes: &s.nodes.Observations, Now: s.clock(), Shares: s.exporters.Problems(), Surveys: c.Surveys(),
+		DownAfter: c.DownAfter, RebuildAfter: c.RebuildAfter, ScrubInterval: c.ScrubInterval, CorruptionLimit: c.CorruptionLimit,
 		Space: sync.OnceValue(func() *space.Account { return s.space.Last(v) }),
 	}
 }

@@ -2,22 +2,49 @@ package service
 
 import (
 	"context"
+	"log/slog"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/fault"
+	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/channel"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
+	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
+// env is what every part of the service may use. The leader's loops are not in it: each part names
+// those that it needs.
+type env struct {
+	config    *Config
+	store     *store
+	peers     *peers
+	observer  *observer
+	confirmer *confirmer
+	consensus *consensus.Node
+	nodes     *liveness.Tracker
+	prober    *liveness.Prober
+	space     *leader.Accountant
+	clock     func() time.Time
+	faults    *fault.Set
+	log       *slog.Logger
+	lifetime  context.Context
+}
+
 // connect creates the parts of the service. The leader and the handlers call each other, so the
 // leader gets methods of parts that are filled in afterwards. Nothing runs before connect returns.
 func (s *Service) connect() {
-	c := s.config
+	c := &s.config
 	s.store, s.peers, s.observer = new(store), new(peers), new(observer)
 	l := s.newLeader()
 	s.leader = l
+	e := env{
+		config: c, store: s.store, peers: s.peers, observer: s.observer, confirmer: new(confirmer),
+		consensus: c.Consensus, nodes: l.Nodes, prober: l.Prober, space: l.Space,
+		clock: c.Clock, faults: c.Faults, log: c.Log, lifetime: s.lifetime,
+	}
 	*s.store = store{
 		machine: c.Machine, consensus: c.Consensus, space: l.Space, beginTerm: l.BeginTerm, background: s.background,
 		clock: c.Clock, faults: c.Faults, lifetime: s.lifetime,
@@ -26,16 +53,15 @@ func (s *Service) connect() {
 		store: s.store, consensus: c.Consensus, policy: c.Authenticator, lifetime: s.lifetime,
 		conns: map[string]*channel.Channel{},
 	}
-	*s.observer = observer{
-		store: s.store, consensus: c.Consensus, nodes: l.Nodes, space: l.Space, selector: l.Selector, mover: l.Mover,
-		exporters: l.Exporters, recovery: l.Recovery, downAfter: c.DownAfter, rebuildAfter: c.RebuildAfter,
-		scrubInterval: c.ScrubInterval, corruptionLimit: c.CorruptionLimit, clock: c.Clock, surveys: c.Surveys,
-	}
+	*s.observer = observer{env: e, selector: l.Selector, mover: l.Mover, exporters: l.Exporters, recovery: l.Recovery}
+	*e.confirmer = confirmer{env: e, selector: l.Selector}
 
-	env := access.Env{Name: c.Consensus.Name(), Leads: s.store.leads, View: s.store.view, Read: s.store.read, Cluster: s.store.cluster, Log: c.Log}
-	gate := &access.Gate{Env: env, Guard: c.Guard, Authenticator: c.Authenticator, Lifetime: s.lifetime}
+	accessEnv := access.Env{
+		Name: c.Consensus.Name(), Leads: s.store.leads, View: s.store.view, Read: s.store.read, Cluster: s.store.cluster, Log: c.Log,
+	}
+	gate := &access.Gate{Env: accessEnv, Guard: c.Guard, Authenticator: c.Authenticator, Lifetime: s.lifetime}
 	s.security = &access.Manager{
-		Env: env, Authority: c.Authority, Nodes: l.Nodes, DownAfter: c.DownAfter, Clock: c.Clock,
+		Env: accessEnv, Authority: c.Authority, Nodes: l.Nodes, DownAfter: c.DownAfter, Clock: c.Clock,
 		Propose: s.store.propose, Peer: s.peers.peer, Readmit: s.readmitFor,
 		BeforeDeadline: func(ctx context.Context) (context.Context, context.CancelFunc) {
 			return beforeDeadline(ctx, s.lifetime)
@@ -46,12 +72,8 @@ func (s *Service) connect() {
 	}
 	s.securityAPI = s.security
 
-	s.connectVolumes(gate)
-	s.connectCluster(gate)
-	front := &interceptor{
-		store: s.store, peers: s.peers, consensus: c.Consensus, gate: gate, started: c.Started, created: time.Now(),
-		log: c.Log, lifetime: s.lifetime,
-	}
+	s.connectHandlers(e, gate)
+	front := &interceptor{env: e, gate: gate, created: time.Now()}
 	s.server = front.newServer()
 }
 
@@ -78,69 +100,37 @@ func (s *Service) newLeader() *leader.Leader {
 	})
 }
 
-// connectVolumes fills in the handlers of the calls that concern a volume.
-func (s *Service) connectVolumes(gate *access.Gate) {
-	c, l := s.config, s.leader
-	confirmer := &confirmer{
-		store: s.store, observer: s.observer, nodes: l.Nodes, selector: l.Selector, lifetime: s.lifetime,
-	}
-	s.volumeAPI = volumeAPI{
-		store: s.store, observer: s.observer, confirmer: confirmer, nodes: l.Nodes, traffic: &l.Traffic, space: l.Space,
-		keepTime: l.KeepTime, deleteRetention: c.DeleteRetention, clock: c.Clock, faults: c.Faults,
-	}
-	s.attachmentAPI = attachmentAPI{
-		store: s.store, confirmer: confirmer, selector: l.Selector, exporters: l.Exporters, mover: l.Mover, lifetime: s.lifetime,
-	}
+// connectHandlers fills in the groups of handlers.
+func (s *Service) connectHandlers(e env, gate *access.Gate) {
+	l := s.leader
+	s.volumeAPI = volumeAPI{env: e, traffic: &l.Traffic, keepTime: l.KeepTime}
+	s.attachmentAPI = attachmentAPI{env: e, selector: l.Selector, exporters: l.Exporters, mover: l.Mover}
 	s.snapshotAPI = snapshotAPI{
-		store: s.store, peers: s.peers, observer: s.observer, confirmer: confirmer, nodes: l.Nodes, space: l.Space,
-		clones: l.Clones, reclaimer: l.Reclaimer, flusher: l.Flusher, barrier: l.Barrier, logRetry: l.LogRetry,
-		faults: c.Faults, log: c.Log, lifetime: s.lifetime,
+		env: e, clones: l.Clones, reclaimer: l.Reclaimer, flusher: l.Flusher, barrier: l.Barrier, logRetry: l.LogRetry,
 	}
 	s.restoreAPI = restoreAPI{
-		store: s.store, confirmer: confirmer, attachments: &s.attachmentAPI, snapshots: &s.snapshotAPI,
+		store: s.store, confirmer: e.confirmer, attachments: &s.attachmentAPI, snapshots: &s.snapshotAPI,
 		events: &s.eventAPI, nodes: l.Nodes, prober: l.Prober, space: l.Space, checks: l.Checks,
-		reclaimer: l.Reclaimer, overwrites: l.Overwrites, clock: c.Clock, log: c.Log, lifetime: s.lifetime,
+		reclaimer: l.Reclaimer, overwrites: l.Overwrites, clock: e.clock, log: e.log, lifetime: s.lifetime,
 	}
-	s.backupAPI = backupAPI{
-		store: s.store, snapshots: &s.snapshotAPI, gate: gate, keepTime: l.KeepTime, runBackupJob: c.RunBackupJob,
-		backupPolicies: c.BackupPolicies, faults: c.Faults, lifetime: s.lifetime,
-	}
+	s.backupAPI = backupAPI{env: e, snapshots: &s.snapshotAPI, gate: gate, keepTime: l.KeepTime}
 	s.primaryAPI = primaryAPI{
-		store: s.store, peers: s.peers, events: &s.eventAPI, consensus: c.Consensus, nodes: l.Nodes, prober: l.Prober,
-		serving: &l.Serving, space: l.Space, selector: l.Selector, mover: l.Mover, growth: l.Growth, pacer: &l.Pacer,
-		reclaimer: l.Reclaimer, scrubs: l.Scrubs, clock: c.Clock, lifetime: s.lifetime,
+		env: e, events: &s.eventAPI, serving: &l.Serving, selector: l.Selector, mover: l.Mover, growth: l.Growth,
+		pacer: &l.Pacer, reclaimer: l.Reclaimer, scrubs: l.Scrubs,
 	}
-}
 
-// connectCluster fills in the handlers of the calls that concern nodes, disks or the whole cluster.
-func (s *Service) connectCluster(gate *access.Gate) {
-	c, l := s.config, s.leader
-	remover := &remover{store: s.store, mover: l.Mover, reclaimer: l.Reclaimer}
+	remover := &remover{env: e, mover: l.Mover, reclaimer: l.Reclaimer}
 	s.nodeAPI = nodeAPI{
-		store: s.store, peers: s.peers, observer: s.observer, remover: remover, consensus: c.Consensus,
-		security: s.security, nodes: l.Nodes, prober: l.Prober, serving: &l.Serving, traffic: &l.Traffic,
-		mover: l.Mover, pacer: &l.Pacer, corruption: l.Corruption, beginTerm: l.BeginTerm, logRetry: l.LogRetry,
-		downAfter: c.DownAfter, clock: c.Clock, log: c.Log,
+		env: e, remover: remover, security: s.security, serving: &l.Serving, traffic: &l.Traffic,
+		mover: l.Mover, pacer: &l.Pacer, corruption: l.Corruption, logRetry: l.LogRetry,
 	}
-	s.diskAPI = diskAPI{
-		store: s.store, peers: s.peers, observer: s.observer, remover: remover, nodes: l.Nodes, prober: l.Prober,
-		space: l.Space, mover: l.Mover, lifetime: s.lifetime,
-	}
-	s.rebalanceAPI = rebalanceAPI{store: s.store, nodes: l.Nodes, mover: l.Mover}
+	s.diskAPI = diskAPI{env: e, remover: remover, mover: l.Mover}
+	s.rebalanceAPI = rebalanceAPI{env: e, mover: l.Mover}
 	s.statusAPI = statusAPI{
-		store: s.store, observer: s.observer, consensus: c.Consensus, security: s.security, nodes: l.Nodes,
-		serving: &l.Serving, traffic: &l.Traffic, space: l.Space, exporters: l.Exporters, scrubs: l.Scrubs,
-		corruption: l.Corruption, beginTerm: l.BeginTerm, started: c.Started,
-		deleteRetention: c.DeleteRetention, lifetime: s.lifetime,
+		env: e, security: s.security, serving: &l.Serving, traffic: &l.Traffic, exporters: l.Exporters,
+		scrubs: l.Scrubs, corruption: l.Corruption,
 	}
-	s.eventAPI = eventAPI{store: s.store, consensus: c.Consensus, lifetime: s.lifetime}
-	s.recoveryAPI = recoveryAPI{
-		store: s.store, peers: s.peers, consensus: c.Consensus, gate: gate, nodes: l.Nodes, prober: l.Prober,
-		recovery: l.Recovery, clock: c.Clock,
-	}
-	s.localAPI = localAPI{
-		store: s.store, consensus: c.Consensus, security: s.security, process: c.Process, changeDisk: c.ChangeDisk,
-		diffImages: c.DiffImages, listImages: c.ListImages, handOver: c.HandOver,
-		handOverIfSmooth: c.HandOverIfSmooth,
-	}
+	s.eventAPI = eventAPI{env: e}
+	s.recoveryAPI = recoveryAPI{env: e, gate: gate, recovery: l.Recovery}
+	s.localAPI = localAPI{env: e, security: s.security}
 }

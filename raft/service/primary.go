@@ -4,12 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
@@ -21,22 +19,15 @@ import (
 
 // primaryAPI chooses the primaries of volumes, and serves their calls.
 type primaryAPI struct {
-	store     *store
-	peers     *peers
+	env
 	events    *eventAPI
-	consensus *consensus.Node
-	nodes     *liveness.Tracker
-	prober    *liveness.Prober
 	serving   *liveness.Serving
-	space     *leader.Accountant
 	selector  *leader.Selector
 	mover     *leader.Mover
 	growth    *leader.Growth
 	pacer     *leader.Pacer
 	reclaimer *leader.Reclaimer
 	scrubs    *leader.ScrubScheduler
-	clock     func() time.Time
-	lifetime  context.Context
 }
 
 func mapOf(v *metadata.View, id block.VolumeID) (*metapb.VolumeMap, error) {

@@ -64,7 +64,7 @@ func (s *nodeAPI) mayRetire(ctx context.Context, n *metapb.Node) error {
 	// A server that sends no heartbeats may still be the one that completes the quorum.
 	if s.nodes.HeardRecently(name) || time.Since(s.consensus.LastAnswer(name)) < raftSilence {
 		return fmt.Errorf("%w: node %q can be readmitted when its old server has been silent for %v: if that still runs, stop it first",
-			block.ErrUnavailable, name, s.downAfter)
+			block.ErrUnavailable, name, s.config.DownAfter)
 	}
 	return nil
 }

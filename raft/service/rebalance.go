@@ -7,7 +7,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -17,8 +16,7 @@ import (
 
 // rebalanceAPI shows and limits the movement of data.
 type rebalanceAPI struct {
-	store *store
-	nodes *liveness.Tracker
+	env
 	mover *leader.Mover
 }
 

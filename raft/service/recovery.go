@@ -10,12 +10,10 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
-	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/inventory"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -23,14 +21,9 @@ import (
 
 // recoveryAPI exports the metadata, and lets an operator accept a loss.
 type recoveryAPI struct {
-	store     *store
-	peers     *peers
-	consensus *consensus.Node
-	gate      *access.Gate
-	nodes     *liveness.Tracker
-	prober    *liveness.Prober
-	recovery  *leader.Recovery
-	clock     func() time.Time
+	env
+	gate     *access.Gate
+	recovery *leader.Recovery
 }
 
 const (

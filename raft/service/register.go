@@ -64,7 +64,7 @@ func (s *nodeAPI) mayRegister(ctx context.Context, v *metadata.View, n *metapb.N
 		if a := n.GetRaftAddress(); a != "" && a == other.GetRaftAddress() && other.GetName() != n.GetName() && s.keepsAddress(ctx, other) {
 			return fmt.Errorf("%w: the Raft address %s of node %q is in use by node %q: choose another address or --raft-port or, "+
 				"if that node's server has stopped, try again when it has been silent for %v",
-				block.ErrInUse, a, n.GetName(), other.GetName(), s.downAfter)
+				block.ErrInUse, a, n.GetName(), other.GetName(), s.config.DownAfter)
 		}
 	}
 	return nil
@@ -197,7 +197,7 @@ func sameDisks(v *metadata.View, node string, disks []*metapb.Disk) bool {
 // messages for every heartbeat. A deposed leader may thus accept heartbeats until it notices. That
 // is harmless: each repeats the node's whole state, and usage reports carry a version.
 func (s *nodeAPI) viewForHeartbeat(ctx context.Context) (*metadata.View, error) {
-	if _, leads := s.beginTerm(); leads {
+	if _, leads := s.store.beginTerm(); leads {
 		if v := s.store.view(); v.Cluster() != nil {
 			return v, nil
 		}

@@ -12,7 +12,7 @@ import (
 
 // remover takes disks out of the cluster, alone or with their node.
 type remover struct {
-	store     *store
+	env
 	mover     *leader.Mover
 	reclaimer *leader.Reclaimer
 }

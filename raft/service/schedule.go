@@ -16,14 +16,10 @@ import (
 
 // backupAPI serves schedules, backup policies and backup jobs.
 type backupAPI struct {
-	store          *store
-	snapshots      *snapshotAPI
-	gate           *access.Gate
-	keepTime       func(ctx context.Context, expiring bool) error
-	runBackupJob   func(context.Context, *metapb.BackupJob, func(*metapb.BackupJobUpdate) error) error
-	backupPolicies func() []*metapb.SetBackupPolicyRequest
-	faults         *fault.Set
-	lifetime       context.Context
+	env
+	snapshots *snapshotAPI
+	gate      *access.Gate
+	keepTime  func(ctx context.Context, expiring bool) error
 }
 
 // CommitSchedule commits a step of a schedule, and returns the volume after it unless the step
@@ -90,5 +86,5 @@ func (s *backupAPI) RunBackupJob(in *metapb.BackupJob, stream grpc.ServerStreami
 	if call.Recorded {
 		s.gate.Audit(call, in, nil)
 	}
-	return s.runBackupJob(ctx, in, stream.Send)
+	return s.config.RunBackupJob(ctx, in, stream.Send)
 }

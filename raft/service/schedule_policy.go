@@ -55,7 +55,7 @@ func (s *backupAPI) ListBackupPolicies(ctx context.Context, _ *metapb.ListBackup
 // checkUndeclared refuses a change that setDeclaredPolicies would undo.
 func (s *backupAPI) checkUndeclared(namespace string) error {
 	same := func(p *metapb.SetBackupPolicyRequest) bool { return p.GetNamespace() == namespace }
-	if !slices.ContainsFunc(s.backupPolicies(), same) {
+	if !slices.ContainsFunc(s.config.BackupPolicies(), same) {
 		return nil
 	}
 	return fmt.Errorf("%w: %s is declared in the file of the servers' --backup-policies, which is the chart's value backups.policies: change or remove it there",
@@ -68,7 +68,7 @@ func (s *backupAPI) setDeclaredPolicies(ctx context.Context) (failed error) {
 	if s.store.view().Cluster() == nil {
 		return nil
 	}
-	for _, in := range s.backupPolicies() {
+	for _, in := range s.config.BackupPolicies() {
 		_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetBackupPolicy{SetBackupPolicy: in}}) // writes no entry without a change
 		failed = errors.Join(failed, err)
 	}

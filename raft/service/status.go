@@ -21,21 +21,13 @@ import (
 
 // statusAPI reports the cluster's health and traffic.
 type statusAPI struct {
-	store           *store
-	observer        *observer
-	consensus       *consensus.Node
-	security        *access.Manager
-	nodes           *liveness.Tracker
-	serving         *liveness.Serving
-	traffic         *liveness.Traffic
-	space           *leader.Accountant
-	exporters       *leader.Exporters
-	scrubs          *leader.ScrubScheduler
-	corruption      *leader.CorruptionMonitor
-	beginTerm       func() (term uint64, leads bool)
-	started         <-chan struct{}
-	deleteRetention *time.Duration
-	lifetime        context.Context
+	env
+	security   *access.Manager
+	serving    *liveness.Serving
+	traffic    *liveness.Traffic
+	exporters  *leader.Exporters
+	scrubs     *leader.ScrubScheduler
+	corruption *leader.CorruptionMonitor
 
 	counts volumeCounts
 }
@@ -87,7 +79,7 @@ func (s *statusAPI) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (
 
 // addDeleted reports the deleted volumes in a status, apart from the others.
 func (s *statusAPI) addDeleted(v *metadata.View, out *metapb.GetStatusResponse) {
-	out.DeleteRetention = int64(deleteRetention(v, s.deleteRetention))
+	out.DeleteRetention = int64(s.config.deleteRetention(v))
 	for vol := range v.Deleted() {
 		out.Volumes--
 		out.DeletedVolumes++
@@ -139,7 +131,7 @@ func (s *statusAPI) Restorability() func(*metapb.Volume) *metapb.Restorability {
 // awaitReports waits for the first heartbeat of every node that counts as up, and the first survey of
 // every target. Until then a new leader knows none of their problems, and a joining server has no disks.
 func (s *statusAPI) awaitReports(ctx context.Context) {
-	if s.started == nil {
+	if s.config.Started == nil {
 		return
 	}
 	ctx, cancel := halfOf(ctx, reportTimeout)
@@ -150,7 +142,7 @@ func (s *statusAPI) awaitReports(ctx context.Context) {
 }
 
 func (s *statusAPI) expectsReport(v *metadata.View) bool {
-	return slices.ContainsFunc(s.observer.surveys(), func(t *metapb.TargetSurvey) bool {
+	return slices.ContainsFunc(s.config.Surveys(), func(t *metapb.TargetSurvey) bool {
 		return t.GetSurveyedAt() == 0 && time.Since(time.Unix(0, t.GetWatchedSince())) < reportTimeout
 	}) || slices.ContainsFunc(v.Nodes(), func(n *metapb.Node) bool {
 		reported, recently := s.nodes.Reported(n.GetName(), reportTimeout)

@@ -11,9 +11,9 @@ import (
 
 // deleteRetention returns how long a volume that is deleted now can be undeleted. The server's
 // flag, which may be nil, overrides the cluster's setting.
-func deleteRetention(v *metadata.View, flag *time.Duration) time.Duration {
-	if flag != nil {
-		return *flag
+func (c *Config) deleteRetention(v *metadata.View) time.Duration {
+	if c.DeleteRetention != nil {
+		return *c.DeleteRetention
 	}
 	return time.Duration(v.Cluster().GetDeleteRetention())
 }
@@ -21,7 +21,7 @@ func deleteRetention(v *metadata.View, flag *time.Duration) time.Duration {
 // purgeTime returns until when a volume that is deleted now is kept, or 0 if it is not. A temporary
 // clone is kept no longer than it has existed, because it fragments its source meanwhile.
 func (s *volumeAPI) purgeTime(v *metadata.View, vol *metapb.Volume) int64 {
-	now, period := s.clock().UnixNano(), int64(deleteRetention(v, s.deleteRetention))
+	now, period := s.clock().UnixNano(), int64(s.config.deleteRetention(v))
 	if period <= 0 {
 		return 0
 	}

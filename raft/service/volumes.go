@@ -7,12 +7,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
@@ -24,16 +22,9 @@ import (
 
 // volumeAPI creates, shows, changes and deletes volumes.
 type volumeAPI struct {
-	store           *store
-	observer        *observer
-	confirmer       *confirmer
-	nodes           *liveness.Tracker
-	traffic         *liveness.Traffic
-	space           *leader.Accountant
-	keepTime        func(ctx context.Context, expiring bool) error
-	deleteRetention *time.Duration
-	clock           func() time.Time
-	faults          *fault.Set
+	env
+	traffic  *liveness.Traffic
+	keepTime func(ctx context.Context, expiring bool) error
 }
 
 // CreateVolume implements the API. If a volume exists with the same name, size, policy and source,
