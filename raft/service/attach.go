@@ -53,10 +53,14 @@ func (s *attachmentAPI) Attach(ctx context.Context, in *metapb.AttachRequest) (*
 	r, err := s.proposeAttach(ctx, vol, func(version uint64) *metapb.Command {
 		return &metapb.Command{Kind: &metapb.Command_AttachVolume{AttachVolume: &metapb.AttachVolume{Attachment: a, Version: version}}}
 	})
-	if err != nil {
+	if a, err = value[*metapb.Attachment](r, err); err != nil {
 		return nil, err
 	}
-	return s.attached(ctx, id, r)
+	v := s.store.view()
+	if vol = v.Volume(id); vol == nil {
+		return nil, fmt.Errorf("%w: volume %s was deleted during the attach", block.ErrNotFound, id)
+	}
+	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.selector.Endpoints(ctx, v, id, ""), ClusterId: v.Cluster().GetClusterId()}, nil
 }
 
 // proposeAttach commits the command for a volume's version, and reads that again if it has changed.
@@ -70,19 +74,6 @@ func (s *attachmentAPI) proposeAttach(ctx context.Context, vol *metapb.Volume, a
 		}
 	}
 	return r, fmt.Errorf("%w: volume %q kept changing during the attach: try again", block.ErrUnavailable, vol.GetName())
-}
-
-func (s *attachmentAPI) attached(ctx context.Context, id block.VolumeID, r metadata.Result) (*metapb.AttachResponse, error) {
-	a, err := value[*metapb.Attachment](r)
-	if err != nil {
-		return nil, err
-	}
-	v := s.store.view()
-	vol := v.Volume(id)
-	if vol == nil {
-		return nil, fmt.Errorf("%w: volume %s was deleted during the attach", block.ErrNotFound, id)
-	}
-	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.selector.Endpoints(ctx, v, id, ""), ClusterId: v.Cluster().GetClusterId()}, nil
 }
 
 // GetAttachment implements the API. An attachment that is being detached counts as absent, because

@@ -44,7 +44,6 @@ func (s *snapshotAPI) CutVolume(ctx context.Context, in *metapb.CutVolumeRequest
 	if err != nil || !vol.GetSource().GetPending() {
 		return vol, err
 	}
-	s.clones.Requested(vol.GetId())
 	return s.awaitClone(ctx, vol)
 }
 
@@ -60,7 +59,7 @@ func (s *snapshotAPI) requestClone(ctx context.Context, v *metadata.View, in *me
 		}
 		r, refusal := s.store.propose(ctx, command)
 		if refusal == nil {
-			vol, err := value[*metapb.Volume](r)
+			vol, err := value[*metapb.Volume](r, nil)
 			if err == nil && r.Changed {
 				s.reclaimForClone(ctx, vol)
 			}
@@ -121,6 +120,7 @@ func sourceOf(v *metadata.View, in *metapb.CutVolumeRequest) (like *metapb.Volum
 // gives up at once if the source gains data on a healthy disk that cannot hold the clone, or if the
 // space for its copy is gone.
 func (s *snapshotAPI) awaitClone(ctx context.Context, vol *metapb.Volume) (*metapb.Volume, error) {
+	s.clones.Requested(vol.GetId())
 	id, source := query.ID(vol.GetId()), query.ID(vol.GetSource().GetVolumeId())
 	var noRoom error
 	refusal := func(v *metadata.View) error {
@@ -247,7 +247,6 @@ func (s *snapshotAPI) AwaitSnapshot(ctx context.Context, id string) (*metapb.Vol
 	if err != nil || !vol.GetSource().GetPending() {
 		return vol, err
 	}
-	s.clones.Requested(id)
 	return s.awaitClone(ctx, vol)
 }
 

@@ -79,11 +79,7 @@ func (s *store) propose(ctx context.Context, c *metapb.Command) (metadata.Result
 
 // proposeVolume is like propose, for a command whose result is a volume.
 func (s *store) proposeVolume(ctx context.Context, c *metapb.Command) (*metapb.Volume, error) {
-	result, err := s.propose(ctx, c)
-	if err != nil {
-		return nil, err
-	}
-	return value[*metapb.Volume](result)
+	return value[*metapb.Volume](s.propose(ctx, c))
 }
 
 // readAndPropose serves a call that consists of one command.
@@ -153,8 +149,11 @@ func (s *store) dryRun(c *metapb.Command) (r metadata.Result, final bool) {
 	return r, r.Err != nil || !r.Changed
 }
 
-// value returns a command's result as type T.
-func value[T proto.Message](r metadata.Result) (T, error) {
+// value returns the result of a command as type T, unless it has failed.
+func value[T proto.Message](r metadata.Result, err error) (v T, _ error) {
+	if err != nil {
+		return v, err
+	}
 	v, ok := r.Value.(T)
 	if !ok {
 		return v, fmt.Errorf("%w: the command's result is a %T", metapb.ErrInternal, r.Value)

@@ -31,11 +31,7 @@ func (s *snapshotAPI) CutGroup(ctx context.Context, in *metapb.CutGroupRequest) 
 	if !in.GetSkipFlush() {
 		s.flushSources(ctx, c)
 	}
-	r, err := s.store.propose(ctx, c)
-	if err != nil {
-		return nil, err
-	}
-	made, err := value[*metapb.CutGroupResponse](r)
+	made, err := value[*metapb.CutGroupResponse](s.store.propose(ctx, c))
 	if err != nil {
 		return nil, err
 	}

@@ -53,12 +53,8 @@ func (s *interceptor) newServer() *grpc.Server {
 }
 
 func (s *interceptor) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (reply any, err error) {
-	defer func() {
-		if p := recover(); p != nil {
-			err = s.panicked(info.FullMethod, p)
-		}
-		err = nameDisksInStatus(s.store.view(), metapb.ToStatus(err))
-	}()
+	defer func() { err = nameDisksInStatus(s.store.view(), metapb.ToStatus(err)) }()
+	defer s.catchPanic(info.FullMethod, &err)
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, defaultDeadline)
@@ -105,12 +101,8 @@ func (s *interceptor) authorize(ctx context.Context, method string) (access.Call
 }
 
 func (s *interceptor) stream(srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
-	defer func() {
-		if p := recover(); p != nil {
-			err = s.panicked(info.FullMethod, p)
-		}
-		err = metapb.ToStatus(err)
-	}()
+	defer func() { err = metapb.ToStatus(err) }()
+	defer s.catchPanic(info.FullMethod, &err)
 	call, err := s.authorize(stream.Context(), info.FullMethod)
 	if err != nil {
 		return err
@@ -118,11 +110,13 @@ func (s *interceptor) stream(srv any, stream grpc.ServerStream, info *grpc.Strea
 	return access.Stream(call, stream, func(stream grpc.ServerStream) error { return handler(srv, stream) })
 }
 
-// panicked logs a panic and returns an error without its details. The request is not logged,
-// because it may hold a token.
-func (s *interceptor) panicked(method string, p any) error {
-	s.log.Error("panic in a metadata call", "method", method, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
-	return fmt.Errorf("%w: in %s; see the server's log for details", metapb.ErrInternal, method)
+// catchPanic, when deferred, logs a panic and turns it into an error without its details. The request
+// is not logged, because it may hold a token.
+func (s *interceptor) catchPanic(method string, err *error) {
+	if p := recover(); p != nil {
+		s.log.Error("panic in a metadata call", "method", method, "panic", fmt.Sprint(p), "stack", string(debug.Stack()))
+		*err = fmt.Errorf("%w: in %s; see the server's log for details", metapb.ErrInternal, method)
+	}
 }
 
 // nameDisksInStatus translates the message of a gRPC status, keeping its code and details.

@@ -76,7 +76,7 @@ func checkAttachmentCount(v *metadata.View, a *metapb.Attachment) error {
 
 // checkVolume runs check on the volume as a command would leave it.
 func checkVolume(v *metadata.View, r metadata.Result, check func(*metadata.View, *metapb.Volume) error) error {
-	vol, err := value[*metapb.Volume](r)
+	vol, err := value[*metapb.Volume](r, nil)
 	if err != nil {
 		return err
 	}

@@ -118,10 +118,7 @@ func (s *primaryAPI) Propose(ctx context.Context, in *metapb.ProposeRequest) (*m
 		markOut.Least = s.minInSync(v, f.GetFence().GetVolumeId(), markOut)
 	}
 	r, index, err := s.store.commit(ctx, &metapb.Command{Kind: &metapb.Command_Fenced{Fenced: f}})
-	if err != nil {
-		return nil, err
-	}
-	vol, err := value[*metapb.Volume](r)
+	vol, err := value[*metapb.Volume](r, err)
 	if err != nil {
 		return nil, err
 	}

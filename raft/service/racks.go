@@ -2,11 +2,13 @@ package service
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -48,37 +50,29 @@ func rackFor(v *metadata.View, nodes *liveness.Tracker, c *metapb.CreateVolume, 
 		return old.GetRack(), nil
 	}
 	if len(requested) > 0 && !slices.ContainsFunc(requested, v.KnowsRack) {
-		return "", &unknownRackError{requested: requested, known: knownRacks(v)}
+		return "", unknownRacks(v, requested)
 	}
 	topology := placement.Cluster{Nodes: nodes.WithLiveness(v.Nodes()), Disks: v.Disks(), Overcommit: v.Cluster().GetOvercommit()}
 	return topology.PickRack(v.ProvisionedSizes(), c.GetPolicy(), c.GetSize(), requested)
 }
 
-// unknownRackError reports that none of the requested racks exists. It wraps block.ErrNoSpace,
-// because CSI expects RESOURCE_EXHAUSTED for a topology that cannot be satisfied, but it omits that
-// error's text: no disk is full.
-type unknownRackError struct{ requested, known []string }
-
-func (e *unknownRackError) Error() string {
-	known := "no node has registered a rack yet"
-	if len(e.known) > 0 {
-		known = "the cluster's racks are " + rackNames(e.known, ", ")
-	}
-	return fmt.Sprintf("no such rack %s: %s", rackNames(e.requested, " or "), known)
-}
-
-func (*unknownRackError) Unwrap() error { return block.ErrNoSpace }
-
-// knownRacks returns the sorted racks of all storage nodes and consumers.
-func knownRacks(v *metadata.View) (racks []string) {
+// unknownRacks reports that none of the requested racks exists. It wraps block.ErrNoSpace, because
+// CSI expects RESOURCE_EXHAUSTED for a topology that cannot be satisfied, but it omits that error's
+// text: no disk is full.
+func unknownRacks(v *metadata.View, requested []string) error {
+	racks := map[string]bool{}
 	for _, n := range v.Nodes() {
-		racks = append(racks, n.GetRack())
+		racks[n.GetRack()] = true
 	}
 	for _, c := range v.Consumers() {
-		racks = append(racks, c.GetRack())
+		racks[c.GetRack()] = true
 	}
-	slices.Sort(racks)
-	return slices.DeleteFunc(slices.Compact(racks), func(rack string) bool { return rack == "" })
+	delete(racks, "")
+	known := "no node has registered a rack yet"
+	if len(racks) > 0 {
+		known = "the cluster's racks are " + rackNames(slices.Sorted(maps.Keys(racks)), ", ")
+	}
+	return text.Error(block.ErrNoSpace, fmt.Sprintf("no such rack %s: %s", rackNames(requested, " or "), known))
 }
 
 // maxNamedRacks bounds a list of racks in a message.
@@ -89,9 +83,9 @@ func rackNames(racks []string, separator string) string {
 	for _, rack := range racks[:min(len(racks), maxNamedRacks)] {
 		quoted = append(quoted, strconv.Quote(rack))
 	}
-	text := strings.Join(quoted, separator)
+	names := strings.Join(quoted, separator)
 	if more := len(racks) - len(quoted); more > 0 {
-		text += fmt.Sprintf(" (and %d more)", more)
+		names += fmt.Sprintf(" (and %d more)", more)
 	}
-	return text
+	return names
 }

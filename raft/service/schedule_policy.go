@@ -25,10 +25,7 @@ func (s *backupAPI) SetBackupPolicy(ctx context.Context, in *metapb.SetBackupPol
 		return nil, err
 	}
 	r, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetBackupPolicy{SetBackupPolicy: in}})
-	if err != nil {
-		return nil, err
-	}
-	return value[*metapb.BackupPolicy](r)
+	return value[*metapb.BackupPolicy](r, err)
 }
 
 // DeleteBackupPolicy implements the API. Deleting a policy that does not exist succeeds.

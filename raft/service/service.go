@@ -218,17 +218,8 @@ func (s *Service) Stop(ctx context.Context) {
 			s.config.Faults.Clear(point)
 		}
 	}
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		s.server.GracefulStop()
-	}()
-	select {
-	case <-done:
-	case <-ctx.Done():
-		s.server.Stop()
-		<-done
-	}
+	defer context.AfterFunc(ctx, s.server.Stop)()
+	s.server.GracefulStop()
 	s.wait.Wait()
 	s.peers.close()
 }

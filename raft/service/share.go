@@ -29,10 +29,7 @@ func (s *attachmentAPI) ShareVolume(ctx context.Context, in *metapb.ShareVolumeR
 	r, err := s.proposeAttach(ctx, vol, func(version uint64) *metapb.Command {
 		return &metapb.Command{Kind: &metapb.Command_Share{Share: &metapb.ShareCommand{VolumeId: vol.GetId(), Version: version, Kind: add}}}
 	})
-	if err != nil {
-		return nil, err
-	}
-	return value[*metapb.ShareClient](r)
+	return value[*metapb.ShareClient](r, err)
 }
 
 // ReportShares implements the API.

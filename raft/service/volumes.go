@@ -54,7 +54,7 @@ func (s *volumeAPI) CreateVolume(ctx context.Context, in *metapb.CreateVolumeReq
 		}
 		r, index, err := s.store.commit(ctx, &metapb.Command{Kind: &metapb.Command_CreateVolume{CreateVolume: c}})
 		if err == nil {
-			return value[*metapb.Volume](r)
+			return value[*metapb.Volume](r, nil)
 		}
 		// Another command may have been applied after the rack was chosen, making the pre-check or
 		// the state machine refuse this one. Choose again. The loop ends because every retry
