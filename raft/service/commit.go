@@ -30,7 +30,10 @@ type store struct {
 	faults     *fault.Set
 	lifetime   context.Context
 
-	attaches pendingAttaches
+	// attaches has a channel for each attach that is being committed, closed when it ends. Their callers
+	// may have given up, so a detach that finds no attachment must wait for them before it succeeds.
+	// Attaches accepted by an earlier leader are resolved before this one reads.
+	attaches leader.Waiters[block.VolumeID, chan struct{}]
 }
 
 // read returns a state that holds everything committed before the call.
@@ -203,4 +206,55 @@ func mayReserve(v *metadata.View, c *metapb.Command) bool {
 		return k.SetPolicy.GetChanges().GetPreallocate() || preallocated(k.SetPolicy.GetVolumeId())
 	}
 	return false
+}
+
+// awaitAttaches waits for the attaches of a volume that are in progress.
+func (s *store) awaitAttaches(ctx context.Context, id block.VolumeID) error {
+	list := s.attaches.Of(id)
+	if list == nil {
+		return nil
+	}
+	wait, cancel := beforeDeadline(ctx, s.lifetime)
+	defer cancel()
+	for _, ended := range list {
+		select {
+		case <-ended:
+		case <-wait.Done():
+			return fmt.Errorf("%w: an attach of volume %s is still being committed: try again", block.ErrUnavailable, id)
+		}
+	}
+	return nil
+}
+
+// applyAttach is apply for an attach. It keeps waiting in the background if the caller gives up, so
+// that awaitAttaches sees the outcome.
+func (s *store) applyAttach(ctx context.Context, volume string, command []byte) (r metadata.Result, index uint64, err error) {
+	id, err := metapb.ParseVolumeID("volume id", volume)
+	if err != nil {
+		return r, 0, err
+	}
+	done := make(chan struct{})
+	remove := s.attaches.Add(id, done)
+	end := func() { remove(); close(done) }
+	if err := ctx.Err(); err != nil { // after Add: either a later call waits, or nothing is proposed
+		end()
+		return r, 0, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
+	}
+	var out struct {
+		r     metadata.Result
+		index uint64
+		err   error
+	}
+	s.background(func(lifetime context.Context) {
+		defer end()
+		if out.err = s.faults.Hit(faultpoint.MetadataLog, volume); out.err == nil {
+			out.r, out.index, out.err = s.apply(lifetime, command)
+		}
+	})
+	select {
+	case <-done:
+		return out.r, out.index, out.err
+	case <-ctx.Done():
+		return r, 0, fmt.Errorf("%w: the command was submitted and may still be committed: %w", block.ErrUnknown, ctx.Err())
+	}
 }

@@ -3,6 +3,7 @@ package leader
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -98,4 +99,34 @@ func (r *Requests) take() (ids map[string]bool) {
 	defer r.mu.Unlock()
 	ids, r.ids = r.ids, nil
 	return ids
+}
+
+// Waiters lists by key the calls that wait for something. The zero value is empty.
+type Waiters[K, W comparable] struct {
+	mu    sync.Mutex
+	byKey map[K][]W
+}
+
+// Add lists a waiter until the returned function is called.
+func (l *Waiters[K, W]) Add(key K, w W) (remove func()) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.byKey == nil {
+		l.byKey = map[K][]W{}
+	}
+	l.byKey[key] = append(l.byKey[key], w)
+	return func() {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if l.byKey[key] = slices.DeleteFunc(l.byKey[key], func(o W) bool { return o == w }); len(l.byKey[key]) == 0 {
+			delete(l.byKey, key)
+		}
+	}
+}
+
+// Of returns a copy of a key's list, or nil.
+func (l *Waiters[K, W]) Of(key K) []W {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Clone(l.byKey[key])
 }

@@ -28,8 +28,7 @@ const (
 type Flusher struct {
 	Env
 
-	mu      sync.Mutex
-	waiting map[flushKey][]*flushWait
+	waiting Waiters[flushKey, *flushWait]
 }
 
 type flushKey struct{ volume, node string }
@@ -79,7 +78,7 @@ func (f *Flusher) Flush(ctx context.Context, v *metadata.View, id block.VolumeID
 // ask requests a flush from one node, and returns what went wrong, or "".
 func (f *Flusher) ask(ctx context.Context, v *metadata.View, a *metapb.Attachment) string {
 	w := &flushWait{after: v.Index(), received: make(chan struct{}, 1), outcome: make(chan *metapb.Flush, 1)}
-	defer f.register(flushKey{a.GetVolumeId(), a.GetNode()}, w)()
+	defer f.waiting.Add(flushKey{a.GetVolumeId(), a.GetNode()}, w)()
 	began := time.Now()
 	event := &metapb.Event{
 		Type: metadata.FlushRequested, VolumeId: a.GetVolumeId(), Node: a.GetNode(),
@@ -107,27 +106,9 @@ func (f *Flusher) ask(ctx context.Context, v *metadata.View, a *metapb.Attachmen
 	}
 }
 
-func (f *Flusher) register(key flushKey, w *flushWait) (unregister func()) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.waiting == nil {
-		f.waiting = map[flushKey][]*flushWait{}
-	}
-	f.waiting[key] = append(f.waiting[key], w)
-	return func() {
-		f.mu.Lock()
-		defer f.mu.Unlock()
-		if f.waiting[key] = slices.DeleteFunc(f.waiting[key], func(o *flushWait) bool { return o == w }); len(f.waiting[key]) == 0 {
-			delete(f.waiting, key)
-		}
-	}
-}
-
 // Report passes a node's answer to the requests that arrived before its event was committed.
 func (f *Flusher) Report(in *metapb.ReportFlushRequest) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for _, w := range f.waiting[flushKey{in.GetVolumeId(), in.GetNode()}] {
+	for _, w := range f.waiting.Of(flushKey{in.GetVolumeId(), in.GetNode()}) {
 		if in.GetIndex() <= w.after {
 			continue
 		}
