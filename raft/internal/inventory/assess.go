@@ -35,7 +35,7 @@ type assessor struct {
 	newest   *block.Layout // the newest record; may be nil
 	base     *block.Layout // the same if it has extent groups, otherwise the stale metadata
 	proof    block.Proof   // zero unless base is a record
-	later    *block.Layout // the stale metadata, if it is newer than the record in base
+	later    block.Layout  // the stale metadata, if it is newer than the record in base; otherwise empty
 	trusted  bool          // base is the stale metadata, and no primary has run since
 	groups   []group
 }
@@ -82,7 +82,7 @@ func (a *assessor) chooseBase(id block.VolumeID) {
 	if a.newest = newest(a.usable); a.newest != nil && len(a.newest.ExtentGroups) > 0 {
 		a.base, a.proof = a.newest, block.Prove(evidence)
 		if a.compareWithMetadata(a.newest) < 0 {
-			a.later = staleLayout(a.view, id)
+			a.later = *staleLayout(a.view, id)
 		}
 		return
 	}
@@ -96,14 +96,6 @@ func (a *assessor) chooseBase(id block.VolumeID) {
 func (a *assessor) compareWithMetadata(l *block.Layout) int {
 	r := a.volume.Recovery
 	return cmp.Or(cmp.Compare(uint64(l.Generation), r.Generation), cmp.Compare(uint64(l.Version), r.Version))
-}
-
-// laterGroups returns the extent groups of metadata that is newer than the record.
-func (a *assessor) laterGroups() []block.LayoutGroup {
-	if a.later == nil {
-		return nil
-	}
-	return a.later.ExtentGroups
 }
 
 // staleLayout returns the replicas and extent groups that the metadata has.
@@ -137,7 +129,7 @@ func (a *assessor) size() int64 {
 // known data may have been written on any disk.
 func (a *assessor) missing() []block.DiskID {
 	disks := map[block.DiskID]bool{}
-	for _, r := range slices.Concat(a.base.ExtentGroups, a.laterGroups()) {
+	for _, r := range slices.Concat(a.base.ExtentGroups, a.later.ExtentGroups) {
 		for _, d := range r.Disks {
 			disks[d] = true
 		}

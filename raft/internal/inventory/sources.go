@@ -29,7 +29,7 @@ func (a *assessor) chooseSources() {
 		a.groups = append(a.groups, a.assessGroup(r, inSync, proven))
 	}
 	complete := a.proof.Complete && !slices.ContainsFunc(a.groups, func(g group) bool { return g.fate == metapb.DoubtfulRange_STALE })
-	for _, r := range a.laterGroups() {
+	for _, r := range a.later.ExtentGroups {
 		if !placed[uint32(r.Index)] && !complete { // otherwise it has no flushed write
 			placed[uint32(r.Index)] = true
 			a.groups = append(a.groups, a.assessGroup(r, nil, false))
@@ -121,7 +121,7 @@ func (a *assessor) lastStamped(disks []block.DiskID) []block.DiskID {
 // superseded reports whether metadata that is newer than the record has a group in sync only on
 // other disks than its sources.
 func (a *assessor) superseded(g group) bool {
-	groups := a.laterGroups()
+	groups := a.later.ExtentGroups
 	i, found := slices.BinarySearchFunc(groups, g.index, func(r block.LayoutGroup, index block.GroupIndex) int { return cmp.Compare(r.Index, index) })
 	return found && !slices.ContainsFunc(groups[i].Disks, func(d block.DiskID) bool { return a.later.Replica(d).In && slices.Contains(g.sources, d) })
 }

@@ -98,7 +98,7 @@ func New(c Config) *Leader {
 	l.Clones = &CloneCollector{Env: env}
 	l.Flusher = &Flusher{Env: env}
 	l.Barrier = barrier.New(rand.Uint64())
-	l.Checks = &SnapshotChecks{View: c.View, Clock: c.Clock, Usable: nodes.Usable, DiffImages: c.DiffImages, Go: c.Go}
+	l.Checks = &SnapshotChecks{Env: env, DiffImages: c.DiffImages, Go: c.Go}
 	l.Reclaimer = &Reclaimer{Env: env, LastPlan: l.Mover.LastPlan}
 	l.Overwrites = &Overwrites{Env: env, RollBack: c.RollBack}
 	l.Exporters = &Exporters{Env: env, Revoke: c.Revoke, NewToken: c.NewToken, Go: c.Go}

@@ -183,9 +183,7 @@ func (m *Mover) observe(v *metadata.View) planner.Observed {
 	for id, w := range m.waiting {
 		o.Waiting = append(o.Waiting, planner.Waiting{Volume: id.Volume, Disk: id.Disk, ExtentGroups: w.groups, At: w.last.Sub(m.began)})
 	}
-	for id := range m.stalled {
-		o.Stalled = append(o.Stalled, planner.Stall{Volume: id.Volume, Disk: id.Disk})
-	}
+	o.Stalled = slices.Collect(maps.Keys(m.stalled))
 	return o
 }
 

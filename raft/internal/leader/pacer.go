@@ -45,6 +45,8 @@ func (p *Pacer) Reserve(v *metadata.View, in *metapb.ReserveCopyRequest, now tim
 	rate := v.Rebalance().GetRate()
 	from, stream := query.Disk(v, in.GetFromDisk()), copyStream{in.GetNode(), to.GetId()}
 	involved := []string{in.GetNode(), to.GetNode(), from.GetNode()}
+	p.mu.Lock() // for the three methods below
+	defer p.mu.Unlock()
 	out := &metapb.ReserveCopyResponse{
 		Limited: rate > 0, Contenders: uint32(p.contenders(stream, involved, now)),
 		Rebuilding: p.othersRebuild(stream, []string{from.GetId(), to.GetId()}, in.GetRebuild(), now),
@@ -85,8 +87,6 @@ func (p *Pacer) setBusy(reporter string, nodes []string, now time.Time) {
 
 // contenders records a stream, and returns the most streams on any of its nodes that is busy.
 func (p *Pacer) contenders(stream copyStream, nodes []string, now time.Time) (most int) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	if p.streams == nil {
 		p.streams = map[string]map[copyStream]time.Time{}
 	}
@@ -102,8 +102,6 @@ func (p *Pacer) contenders(stream copyStream, nodes []string, now time.Time) (mo
 // othersRebuild records a call for a rebuild, and reports whether another stream rebuilds from or
 // to one of its disks.
 func (p *Pacer) othersRebuild(stream copyStream, disks []string, rebuild bool, now time.Time) (others bool) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	if p.rebuilds == nil {
 		p.rebuilds = map[string]map[copyStream]time.Time{}
 	}
@@ -125,8 +123,6 @@ func (p *Pacer) othersRebuild(stream copyStream, disks []string, rebuild bool, n
 
 // nextSlice hands out the next free slice of the rate limit, if one starts within copyHorizon.
 func (p *Pacer) nextSlice(rate int64, now time.Time) (bytes int64, delay time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
 	if delay = max(p.reserved.Sub(now), 0); delay > copyHorizon {
 		return 0, copyHorizon
 	}

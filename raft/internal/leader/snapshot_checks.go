@@ -24,9 +24,7 @@ const (
 // raft/metadata/REVERTS.md. A check outlives its request, because a large snapshot takes longer
 // than clients wait for one call.
 type SnapshotChecks struct {
-	View       func() *metadata.View
-	Clock      func() time.Time
-	Usable     func(*metadata.View, *metapb.Disk) bool
+	Env
 	DiffImages func(context.Context, *metapb.Node, *metapb.DiffImagesRequest) (*metapb.DiffImagesResponse, error)
 	// Go runs a check in the background.
 	Go func(func(context.Context))
@@ -150,7 +148,7 @@ func (s *SnapshotChecks) allWitnessed(c *snapshotCheck) bool {
 func (s *SnapshotChecks) replicas(v *metadata.View, id block.VolumeID, group block.GroupIndex) []*metapb.Replica {
 	disks := v.ExtentGroup(id, group).GetDisks()
 	return slices.DeleteFunc(slices.Clone(v.ReplicaRecords(id)), func(m *metapb.Replica) bool {
-		return m.GetState() != metapb.Replica_IN || !slices.Contains(disks, m.GetDiskId()) || !s.Usable(v, query.Disk(v, m.GetDiskId()))
+		return m.GetState() != metapb.Replica_IN || !slices.Contains(disks, m.GetDiskId()) || !s.Nodes.Usable(v, query.Disk(v, m.GetDiskId()))
 	})
 }
 

@@ -43,7 +43,8 @@ type Observed struct {
 	Retained, Reclaimable func(block.VolumeID) bool
 
 	Waiting []Waiting // in any order
-	Stalled []Stall   // in any order
+	// Stalled has the targets towards which a volume's move has recently made no progress, in any order.
+	Stalled []query.Replica
 	// Overdue has the replicas that have not caught up in time.
 	Overdue map[query.Replica]bool
 
@@ -61,12 +62,6 @@ type Waiting struct {
 	Disk         string        // empty: no disk has room for a new extent group
 	ExtentGroups []uint32      // the extent groups that the writes are for
 	At           time.Duration // of the last report
-}
-
-// Stall names a target disk towards which a volume's move has recently made no progress.
-type Stall struct {
-	Volume block.VolumeID
-	Disk   string
 }
 
 // Result is the outcome of one round of planning.

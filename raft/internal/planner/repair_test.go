@@ -183,14 +183,14 @@ func TestDrain(t *testing.T) {
 			w.fillTo(960, "a2")
 			w.disks["a1"].Drained = true
 			w.expectMoves("v a1>a2 [0] DRAIN")
-			w.stalled = []Stall{{v.id, "a2"}}
+			w.stalled = []query.Replica{{Volume: v.id, Disk: "a2"}}
 			w.expectBlocked("made no progress")
 		}},
 		{"leaves a stalled target only for another", "a1 a2", func(w *world) {
 			v := w.volume("v", "a1", 10)
 			w.disks["a1"].Drained = true
 			w.expectMoves("v a1>a2 [0] DRAIN")
-			w.stalled = []Stall{{v.id, "a2"}}
+			w.stalled = []query.Replica{{Volume: v.id, Disk: "a2"}}
 			w.expectMoves("v a1>a2 [0] DRAIN")
 			w.addDisk("a3", 1000)
 			w.expectMoves("v a1>a3 [0] DRAIN")

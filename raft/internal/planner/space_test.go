@@ -3,6 +3,7 @@ package planner
 import (
 	"testing"
 
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -176,7 +177,7 @@ func TestWaitingWrites(t *testing.T) {
 		{"do not count on a stalled move", "a1 a2 b1 c1", func(w *world) {
 			v := stuck(w, "a1 b1 c1")
 			w.plan()
-			w.stalled = []Stall{{v.id, "a2"}}
+			w.stalled = []query.Replica{{Volume: v.id, Disk: "a2"}}
 			w.expectRemedy("MARK_OUT", "v a1>a2 [1 0] RELIEF!")
 		}},
 	})

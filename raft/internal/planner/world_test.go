@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -74,7 +75,7 @@ type world struct {
 	paused   bool
 
 	waiting []Waiting
-	stalled []Stall
+	stalled []query.Replica
 	now     time.Duration
 	history History
 	reports []report                                                                // one for each second
@@ -304,7 +305,7 @@ func (w *world) advance(v *testVolume) {
 		w.t.Fatalf("volume %s: %v takes a group from %v to %v", v.Name, m, was, g.disks)
 	}
 	if to := w.disks[m.ToDisk]; to != nil && w.measure().used[to.Id] > to.Capacity {
-		g.disks, w.stalled = was, append(w.stalled, Stall{v.id, to.Id})
+		g.disks, w.stalled = was, append(w.stalled, query.Replica{Volume: v.id, Disk: to.Id})
 		return
 	}
 	if m.ExtentGroups, v.move = m.ExtentGroups[1:], m; len(m.ExtentGroups) == 0 {

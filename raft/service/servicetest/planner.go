@@ -25,7 +25,7 @@ type Planner struct {
 
 	history planner.History
 	reports []planner.Waiting
-	stalls  map[planner.Stall]time.Duration // when each expires
+	stalls  map[query.Replica]time.Duration // when each expires
 }
 
 // Plan runs one round, and returns the changes to commit, or nil.
@@ -49,9 +49,9 @@ func (p *Planner) ReportFull(v *metadata.View, topology placement.Cluster, now t
 // Stall records for a minute that a volume's move to a disk makes no progress.
 func (p *Planner) Stall(now time.Duration, volume block.VolumeID, disk string) {
 	if p.stalls == nil {
-		p.stalls = map[planner.Stall]time.Duration{}
+		p.stalls = map[query.Replica]time.Duration{}
 	}
-	p.stalls[planner.Stall{Volume: volume, Disk: disk}] = now + leader.StalledFor
+	p.stalls[query.Replica{Volume: volume, Disk: disk}] = now + leader.StalledFor
 }
 
 // MayMarkOut reports whether the leader accepts a MarkOut for a replica whose disk is full.
@@ -62,7 +62,7 @@ func (p *Planner) MayMarkOut(v *metadata.View, topology placement.Cluster, now t
 func (p *Planner) observe(topology placement.Cluster, now time.Duration) planner.Observed {
 	p.reports = slices.DeleteFunc(p.reports, func(w planner.Waiting) bool { return w.At+leader.WaitingFor <= now })
 	o := planner.Observed{Cluster: topology, Usage: p.Usage, Overdue: p.Overdue, Now: now, History: p.history, Waiting: p.reports}
-	maps.DeleteFunc(p.stalls, func(_ planner.Stall, expires time.Duration) bool { return expires <= now })
+	maps.DeleteFunc(p.stalls, func(_ query.Replica, expires time.Duration) bool { return expires <= now })
 	o.Stalled = slices.Collect(maps.Keys(p.stalls))
 	return o
 }
