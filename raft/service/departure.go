@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/units"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -70,4 +72,31 @@ func (s *nodeAPI) checkStop(v *metadata.View, stop diagnosis.Stop) *metapb.Check
 	observed.Plan = plan
 	obstacle, awaits := observed.StopObstacle(stop, s.observer.quorum(v))
 	return &metapb.CheckStopResponse{Obstacle: obstacle, Awaits: awaits}
+}
+
+// maxMaintenance limits one maintenance period.
+const maxMaintenance = 7 * units.Day
+
+// SetMaintenance implements the API.
+func (s *nodeAPI) SetMaintenance(ctx context.Context, in *metapb.SetMaintenanceRequest) (*metapb.SetMaintenanceResponse, error) {
+	c, period := &metapb.SetMaintenance{Node: in.GetNode()}, time.Duration(in.GetDuration())
+	if period < 0 || period > maxMaintenance {
+		return nil, fmt.Errorf("%w: a maintenance lasts up to %s, not %s: start it again to extend it",
+			block.ErrInvalid, units.FormatDuration(maxMaintenance), units.FormatDuration(period))
+	}
+	v, err := s.store.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	was := v.Settings().GetMaintenanceUntil()
+	if c.Node != "" {
+		was = v.Node(c.Node).GetMaintenanceUntil()
+	}
+	if period > 0 {
+		c.Until = s.clock().Add(period).UnixNano()
+	}
+	if _, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetMaintenance{SetMaintenance: c}}); err != nil {
+		return nil, err
+	}
+	return &metapb.SetMaintenanceResponse{Until: c.Until, Absent: period == 0 && was == 0}, nil
 }

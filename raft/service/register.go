@@ -249,3 +249,27 @@ func (s *nodeAPI) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 	s.logRetry("cannot change the default number of replicas; will retry", s.updateDefaultReplicas(ctx, v, in.GetSettings().GetDefaultReplicas()))
 	return &metapb.ReportDisksResponse{UsageVersion: s.nodes.Usage.Apply(v, in), ProbeNodes: suspects}, nil
 }
+
+// updateDefaultReplicas stores the --default-replicas of a heartbeat, if all servers are up and
+// none has another value.
+func (s *nodeAPI) updateDefaultReplicas(ctx context.Context, v *metadata.View, replicas uint32) error {
+	if replicas == 0 || replicas == v.Cluster().GetDefaultReplicas() || s.nodes.AgreedReplicas(v) != replicas {
+		return nil
+	}
+	c := &metapb.SetDefaultReplicas{Replicas: replicas}
+	_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetDefaultReplicas{SetDefaultReplicas: c}})
+	return err
+}
+
+// updateOvercommit stores the leader's ratio, because the state machine enforces it.
+func (s *nodeAPI) updateOvercommit(ctx context.Context, ratio uint32) error {
+	v := s.store.view()
+	if v.Cluster() == nil || v.Cluster().GetOvercommit() == ratio {
+		return nil
+	}
+	_, err := s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_SetOvercommit{SetOvercommit: &metapb.SetOvercommit{Ratio: ratio}}})
+	if err == nil {
+		s.log.Info("changed the overcommit ratio to this server's --overcommit-limit", "from", v.Cluster().GetOvercommit(), "to", ratio)
+	}
+	return err
+}

@@ -1,3 +1,6 @@
+// Package service implements the metadata API. It resolves names, chooses ids, tokens and times,
+// dry-runs and commits commands, and waits for primaries to confirm them. The state machine is
+// raft/metadata and its replication raft/consensus; see DESIGN.md.
 package service
 
 import (
@@ -97,6 +100,12 @@ type Config struct {
 	Clock func() time.Time
 }
 
+// TokenReviewer checks Kubernetes ServiceAccount tokens.
+type TokenReviewer interface {
+	// Review returns ErrPermission unless the token entitles its holder to the identity.
+	Review(ctx context.Context, token string, id *metapb.Identity) error
+}
+
 // Service is the metadata API of one server. Each embedded part implements the calls of one
 // subject, and holds what those calls need; parts.go connects them.
 type Service struct {
@@ -127,6 +136,19 @@ type Service struct {
 	lifetime context.Context // for work that outlives its caller; ends with Stop
 	stop     func()
 	wait     sync.WaitGroup
+}
+
+// securityAPI is the part of the API that access.Manager implements.
+type securityAPI interface {
+	GetTLS(context.Context, *metapb.GetTLSRequest) (*metapb.GetTLSResponse, error)
+	ConfigureTLS(context.Context, *metapb.ConfigureTLSRequest) (*metapb.Trust, error)
+	RotateCA(context.Context, *metapb.RotateCARequest) (*metapb.Trust, error)
+	CreateJoinToken(context.Context, *metapb.CreateJoinTokenRequest) (*metapb.CreateJoinTokenResponse, error)
+	RevokeJoinTokens(context.Context, *metapb.RevokeJoinTokensRequest) (*metapb.RevokeJoinTokensResponse, error)
+	Enroll(context.Context, *metapb.EnrollRequest) (*metapb.EnrollResponse, error)
+	IssueCredential(context.Context, *metapb.IssueCredentialRequest) (*metapb.IssuedCertificate, error)
+	RenewCredential(context.Context, *metapb.RenewCredentialRequest) (*metapb.IssuedCertificate, error)
+	RevokeCredential(context.Context, *metapb.RevokeCredentialRequest) (*metapb.RevokeCredentialResponse, error)
 }
 
 // New returns a Service and starts its background tasks, which Stop ends.

@@ -16,8 +16,10 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
+	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
+	"github.com/gabion-storage/gabion/raft/placement"
 )
 
 // volumeAPI creates, shows, changes and deletes volumes.
@@ -341,4 +343,54 @@ func requestedPolicy(v *metadata.View, in *metapb.CreateVolumeRequest) *metapb.P
 		defaults.DefaultReplicas = had
 	}
 	return in.GetPolicy().WithDefaults(defaults)
+}
+
+// GetCapacity implements the API. A volume of the reported maximum size can be created immediately.
+// See raft/placement/DESIGN.md for the formula and the meaning of the rack.
+func (s *volumeAPI) GetCapacity(ctx context.Context, in *metapb.GetCapacityRequest) (*metapb.GetCapacityResponse, error) {
+	v, err := s.store.cluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	p := cmp.Or(in.GetPolicy(), &metapb.Policy{Replicas: in.GetReplicas()}).WithDefaults(v.Cluster())
+	if err := p.Validate(); err != nil {
+		return nil, err
+	}
+	c := s.capacityOf(v, p, in.GetRack())
+	return &metapb.GetCapacityResponse{Available: c.Available, MaximumVolumeSize: min(c.MaximumVolumeSize, maxMappedSize(v))}, nil
+}
+
+// capacityOf is the room for volumes of a policy that a consumer in a rack can reach.
+func (s *volumeAPI) capacityOf(v *metadata.View, p *metapb.Policy, rack string) placement.Capacity {
+	if rack != "" && !v.KnowsRack(rack) {
+		return placement.Capacity{}
+	}
+	if p.GetAccess() != metapb.Policy_SAME_RACK {
+		rack = ""
+	}
+	thin := v.CapacityFor(p, rack)
+	if !p.GetPreallocate() {
+		return thin
+	}
+	free := s.space.Current(v).Capacity(p, rack)
+	return placement.Capacity{Available: min(thin.Available, free), MaximumVolumeSize: min(thin.MaximumVolumeSize, free)}
+}
+
+// preallocationOf adds up the progress of a volume's replicas. It returns nil for a thin volume.
+func (s *volumeAPI) preallocationOf(v *metadata.View, vol *metapb.Volume) *metapb.Preallocation {
+	if !vol.Preallocated() {
+		return nil
+	}
+	shares := space.Shares(v, vol)
+	replicas := int64(vol.Wanted().GetReplicas())
+	sum := &metapb.Preallocation{Total: shares.Unplaced * replicas}
+	for disk, share := range shares.Disks {
+		if sum.Total += share; s.nodes.Usable(v, query.Disk(v, disk)) {
+			reported := s.nodes.Usage.Preallocation(vol.GetId(), disk)
+			sum.Reserved += min(share, reported.GetReserved())
+			sum.Ready += min(share, reported.GetReady())
+		}
+	}
+	sum.Total = max(sum.Total, vol.GetWantedSize()*replicas) // replicas may be missing
+	return sum
 }
