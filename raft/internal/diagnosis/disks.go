@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/detail"
 	"github.com/gabion-storage/gabion/internal/fill"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
@@ -258,4 +260,86 @@ func sharedFileSystems(disks []*metapb.Disk) (list []*metapb.Condition) {
 			fmt.Sprintf("A mount may be missing. Move %s to a file system of its own with `gabion disk replace %s PATH`.", last.GetPath(), last.GetId())))
 	}
 	return list
+}
+
+// drive returns a sentence, with a leading space, that tells which drive to pull. It may be empty.
+func drive(d *metapb.Disk) string {
+	switch at := d.GetLocation(); {
+	case at.GetSerial() != "":
+		return fmt.Sprintf(" Its device, %s, has the serial number %s.", at.GetDevice(), at.GetSerial())
+	case at.GetDevice() != "" && !at.GetManaged():
+		return fmt.Sprintf(" Its device is %s.", at.GetDevice())
+	}
+	return ""
+}
+
+// replacement says how to replace a disk, within a sentence.
+func (in *Input) replacement(d *metapb.Disk) string {
+	command := fmt.Sprintf("run `gabion disk replace %s`", query.DiskArgument(in.View, d))
+	switch {
+	case in.View.Node(d.LastNode()) == nil:
+		return fmt.Sprintf("run `gabion disk remove %s`", d.GetId())
+	case !d.GetLocation().GetManaged() && in.Nodes.Failed(in.View, d.GetId()):
+		return "mount an empty file system in its place, and " + command
+	}
+	return command
+}
+
+func (in *Input) failureRemedy(d *metapb.Disk) string {
+	succeeds := func(other *metapb.Disk) bool { return other.GetState() != metapb.Disk_FAILED && other.TookPlaceOf(d) }
+	if d.GetNode() == "" && d.GetLost() && slices.ContainsFunc(in.View.Disks(), succeeds) {
+		return "A new disk has taken its place, so it needs no repair."
+	}
+	repair := "Check the kernel log and the mount. The server reopens the disk automatically once it works."
+	switch {
+	case d.GetNode() == "" && in.View.Node(d.LastNode()) != nil:
+		repair = "If the disk works, run " + addCommand(d) + "."
+	case d.GetNode() == "":
+		repair = "If the disk works, add it to a server."
+	case d.GetLocation().GetManaged():
+		repair = "Check the kernel log. Gabion mounts the disk again automatically once its device works."
+	}
+	return repair + " If it is broken, " + in.replacement(d) + "."
+}
+
+// swapRemedy is the remedy for a disk that awaits its successor.
+func (in *Input) swapRemedy(d *metapb.Disk) string {
+	return fmt.Sprintf("To finish, %s. To use the old disk again, run %s. If no disk will replace it, run `gabion disk remove %s`.",
+		in.replacement(d), addCommand(d), query.DiskArgument(in.View, d))
+}
+
+func addCommand(d *metapb.Disk) string {
+	return fmt.Sprintf("`gabion disk add %s %s`", text.ShellWord(d.LastNode()), text.ShellWord(d.Place()))
+}
+
+// stuckAdvice returns a sentence, with a leading space, for a leaving disk whose data cannot move.
+func (in *Input) stuckAdvice(d *metapb.Disk) string {
+	if d.GetLocation() == nil || in.View.Node(d.LastNode()) == nil {
+		return ""
+	}
+	return " To swap the disk for a new one, " + in.replacement(d) + "."
+}
+
+// lateScrubConditions lists the disks whose scrubs will be overdue.
+func (d *diagnoser) lateScrubConditions() []*metapb.Condition {
+	var list namedList
+	for _, disk := range d.View.Disks() {
+		if late, ok := d.LateScrubs[disk.GetId()]; ok {
+			c := d.lateScrubCondition(disk, late)
+			d.ofDisk(scrubsBehind, disk).explains(c)
+			list.add(func() *metapb.Condition { return c })
+		}
+	}
+	return list.conditions("slowly scrubbed disk", "Raise --scrub-interval, or keep fewer snapshots.")
+}
+
+func (in *Input) lateScrubCondition(disk *metapb.Disk, late leader.LateScrubs) *metapb.Condition {
+	const secondsPerDay = 24 * 60 * 60
+	days := func(seconds float64) int64 { return int64(math.Ceil(seconds / secondsPerDay)) }
+	takes := float64(late.Bytes) / float64(late.Speed)
+	problem := fmt.Sprintf("Scrubs on disk %s will be overdue: %s are due, which takes up to %s at the measured %s/s.",
+		metadata.DiskName(disk), block.FormatSize(late.Bytes), text.Count(days(takes), "day"), block.FormatSize(late.Speed))
+	remedy := fmt.Sprintf("Raise --scrub-interval to %dd on all servers, add disks, or keep fewer snapshots.",
+		days(in.ScrubInterval.Seconds()+takes))
+	return condition(metapb.Condition_WARNING, "disk "+disk.GetId(), problem, remedy)
 }

@@ -2,6 +2,7 @@ package diagnosis
 
 import (
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 	"time"
@@ -338,3 +339,95 @@ func anyServers(n int) string {
 }
 
 func capitalise(s string) string { return strings.ToUpper(s[:1]) + s[1:] }
+
+// portCondition describes a node whose replica port most servers fail to reach.
+func (in *Input) portCondition(n *metapb.Node) *metapb.Condition {
+	var witnesses []string
+	for _, w := range in.View.Nodes() {
+		if in.Nodes.MTUMismatch(w.GetName(), n.GetName()) > 0 {
+			witnesses = append(witnesses, w.GetName())
+		}
+	}
+	if witnesses != nil {
+		return condition(metapb.Condition_ERROR, "node "+n.GetName(), losesLargePackets(witnesses), in.mtuRemedy(witnesses[0], n))
+	}
+	return condition(metapb.Condition_ERROR, "node "+n.GetName(),
+		fmt.Sprintf("The node is up, but other servers cannot reach its replica port, %s.", n.GetReplicaAddress()),
+		"Check the firewall and the network for that port. Its replicas resync automatically when it is reachable.")
+}
+
+// pathCondition describes a node that fails to reach the replica ports of some others.
+func (in *Input) pathCondition(from string, to []string) *metapb.Condition {
+	reached := slices.DeleteFunc(slices.Clone(to), func(node string) bool { return in.Nodes.MTUMismatch(from, node) == 0 })
+	if len(reached) == len(to) {
+		return condition(metapb.Condition_WARNING, "node "+from, losesLargePackets(to), in.mtuRemedy(from, in.View.Node(to[0])))
+	}
+	return condition(metapb.Condition_WARNING, "node "+from,
+		fmt.Sprintf("The node cannot reach the replica port of node %s.", text.FirstFew(to, itemsNamed)),
+		"Check the firewall and the network between these nodes.")
+}
+
+func losesLargePackets(others []string) string {
+	return fmt.Sprintf("Small packets pass between this node and node %s, but large ones are lost. The probable cause is an MTU mismatch.",
+		text.FirstFew(others, itemsNamed))
+}
+
+// mtuRemedy has a ping that is as large as the packets that are lost.
+func (in *Input) mtuRemedy(from string, to *metapb.Node) string {
+	mtu := in.Nodes.MTUMismatch(from, to.GetName())
+	host, _, _ := net.SplitHostPort(to.GetReplicaAddress())
+	headers := 28 // of IP and ICMP
+	if strings.Contains(host, ":") {
+		headers = 48
+	}
+	return fmt.Sprintf("Node %s uses an MTU of %d. Run `ping -M do -s %d %s` on it: if that fails, raise the MTU of the switch ports and tunnels between the nodes, or lower that of the nodes.",
+		from, mtu, max(mtu-headers, 0), text.ShellWord(host))
+}
+
+// cordons lists the cordoned nodes. Each affects the volumes whose replica it keeps from a consumer.
+func (d *diagnoser) cordons() []*metapb.Condition {
+	list := cordonConditions(d.View.Nodes()...)
+	if list == nil {
+		return nil
+	}
+	kept := map[string][]*metapb.Volume{} // by the condition's object
+	for _, vol := range d.View.Volumes(metadata.Position{}, 0) {
+		if n := d.cordonedConsumer(vol); n != nil {
+			object := "node " + n.GetName()
+			kept[object] = append(kept[object], vol)
+		}
+	}
+	for _, x := range list {
+		c := d.newCause(nodeCordoned, x.GetObject())
+		for _, vol := range kept[x.GetObject()] {
+			c.affects(vol, false)
+		}
+		if len(c.volumes) > 0 {
+			x.Problem += " No replica follows its consumers, although their volumes ask for locality."
+		}
+		c.explains(x)
+	}
+	return list
+}
+
+// localityCondition says that a cordon keeps a replica from following the consumer, or is nil.
+func (in *Input) localityCondition(vol *metapb.Volume) *metapb.Condition {
+	n := in.cordonedConsumer(vol)
+	if n == nil {
+		return nil
+	}
+	return volumeCondition(metapb.Condition_WARNING, vol,
+		fmt.Sprintf("No replica follows its consumer, because node %s is cordoned.", n.GetName()), cordonConditions(n)[0].GetRemedy())
+}
+
+// cordonedConsumer returns the cordoned node on which a volume with locality lacks a replica, or nil.
+func (in *Input) cordonedConsumer(vol *metapb.Volume) *metapb.Node {
+	id := query.ID(vol.GetId())
+	n := in.View.Node(query.LocalConsumer(vol, in.View.Attachments(id)).GetNode())
+	local := func(disk string) bool { return query.Disk(in.View, disk).GetNode() == n.GetName() }
+	remote := func(set metadata.ReplicaSet) bool { return !slices.ContainsFunc(set.Disks, local) }
+	if !n.GetCordoned() || !slices.ContainsFunc(in.View.Layout(id).Sets, remote) {
+		return nil
+	}
+	return n
+}
