@@ -103,14 +103,8 @@ func (s *Server) Serve(l net.Listener) error {
 // Stop rejects new calls and lets running ones finish until ctx ends. It then cancels the rest and
 // waits for them.
 func (s *Server) Stop(ctx context.Context) {
-	done := make(chan struct{})
-	go func() { defer close(done); s.grpc.GracefulStop() }()
-	select {
-	case <-done:
-	case <-ctx.Done():
-		s.grpc.Stop()
-		<-done
-	}
+	defer context.AfterFunc(ctx, s.grpc.Stop)()
+	s.grpc.GracefulStop()
 }
 
 // ParseEndpoint returns the path of an endpoint such as unix:///csi/csi.sock. It accepts no other

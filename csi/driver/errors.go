@@ -52,15 +52,12 @@ var table = []struct {
 // code returns the gRPC code of a service's error. A status error, such as the generated one for an
 // unimplemented method, keeps its code.
 func code(err error) codes.Code {
-	if err == nil {
-		return codes.OK
-	}
 	for _, row := range table {
 		if errors.Is(err, row.sentinel) {
 			return row.code
 		}
 	}
-	if s, ok := status.FromError(err); ok {
+	if s, ok := status.FromError(err); ok { // also for nil
 		return s.Code()
 	}
 	return codes.Internal

@@ -56,15 +56,12 @@ func (c *calls) report(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 // tight retry loop does not flood the log.
 func (c *calls) log(ctx context.Context, method string, req any, got codes.Code, text string, took time.Duration) {
 	level := slog.LevelInfo
-	attrs := []slog.Attr{slog.String("method", method)}
-	attrs = append(attrs, about(req)...)
+	attrs := append([]slog.Attr{slog.String("method", method)}, about(req)...)
 	attrs = append(attrs, slog.String("code", got.String()), slog.Duration("took", took))
 	switch {
-	case got == codes.OK:
-		if looks[method] {
-			level = slog.LevelDebug
-		}
-	default:
+	case got == codes.OK && looks[method]:
+		level = slog.LevelDebug
+	case got != codes.OK:
 		level = slog.LevelWarn
 		if got == codes.Internal || got == codes.DataLoss {
 			level = slog.LevelError

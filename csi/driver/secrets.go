@@ -20,23 +20,15 @@ func withoutSecrets(req any) any {
 	if !ok {
 		return req
 	}
-	var secret []protoreflect.FieldDescriptor
-	m.ProtoReflect().Range(func(f protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
+	stripped := m
+	for f := range m.ProtoReflect().Range {
 		if isSecret(f) {
-			secret = append(secret, f)
+			stripped = proto.Clone(stripped)
+			stripped.ProtoReflect().Clear(f)
 		}
-		return true
-	})
-	if len(secret) == 0 {
-		return req
 	}
-	m = proto.Clone(m)
-	for _, f := range secret {
-		m.ProtoReflect().Clear(f)
-	}
-	return m
+	return stripped
 }
-
 func isSecret(f protoreflect.FieldDescriptor) bool {
 	return proto.HasExtension(f.Options(), csispec.E_CsiSecret) && proto.GetExtension(f.Options(), csispec.E_CsiSecret).(bool)
 }
@@ -106,7 +98,7 @@ func replace(text, value, instead string, shortest int) string {
 // hide calls found with each string of a message that may be a secret, its placeholder, and the
 // length of its prefix that is no secret.
 func hide(m protoreflect.Message, found func(value, instead string, public int)) {
-	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+	for f, v := range m.Range {
 		switch name := string(f.Name()); {
 		case f.IsMap() && isSecret(f):
 			eachValue(v.Map(), func(s string) { found(s, "(secret)", 0) })
@@ -128,15 +120,13 @@ func hide(m protoreflect.Message, found func(value, instead string, public int))
 		case !f.IsMap() && f.Message() != nil:
 			hide(v.Message(), found)
 		}
-		return true
-	})
+	}
 }
 
 func eachValue(m protoreflect.Map, f func(string)) {
-	m.Range(func(key protoreflect.MapKey, v protoreflect.Value) bool {
+	for key, v := range m.Range {
 		if s, ok := v.Interface().(string); ok && !kms.NamesKeys(key.String()) {
 			f(s)
 		}
-		return true
-	})
+	}
 }
