@@ -60,8 +60,8 @@ func mountTask(do job, f FileSystem, point string) task {
 // inChild runs a task in a child process and waits for it.
 func inChild(t task) (Content, error) {
 	c, err := children().Run(t)
-	var failed *child.ProcessError
-	if !errors.As(err, &failed) {
+	failed, ok := errors.AsType[*child.ProcessError](err)
+	if !ok {
 		return c, err
 	}
 	if code, exited := tool.ExitCode(failed.Err); exited || failed.NoAnswer {

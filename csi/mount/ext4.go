@@ -11,9 +11,13 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// checkExt4 leaves an error count of 0, so that any later count means that the mount has had an
-// error.
-func checkExt4(device string) error {
+// Check makes the repairs that need no confirmation. XFS recovers at mount time by replaying its
+// log, which this package never clears. An ext4 is left with an error count of 0, so that any later
+// count means that the mount has had an error.
+func (l *Linux) Check(device string, t FS) error {
+	if t != Ext4 {
+		return nil
+	}
 	if err := perform(task{Do: doRecover, Device: device}); err != nil {
 		return err
 	}
@@ -48,8 +52,9 @@ func e2fsck(options, device string) error {
 // full disk, the kernel keeps the journal, whereas e2fsck would empty it. Any other problem is left
 // to e2fsck.
 func recoverExt4(device string) error {
-	if !needsRecovery(device) { // a mount would then discard whatever the journal has
-		return nil
+	const needsRecovery = 0x4
+	if features, err := incompatibleFeatures.read(device); err != nil || features&needsRecovery == 0 {
+		return nil // a mount would then discard whatever the journal has
 	}
 	f := FileSystem{Device: device, Type: Ext4, ReadOnly: true}
 	err := discard(open(f, append(parameters(f), parameter{key: "errors", value: "remount-ro"})))
@@ -58,13 +63,6 @@ func recoverExt4(device string) error {
 			"or else attach the volume elsewhere and run e2fsck", block.ErrIO, device)
 	}
 	return nil
-}
-
-// needsRecovery reports whether the superblock of an ext4 has the feature needs_recovery.
-func needsRecovery(device string) bool {
-	const recovery = 0x4
-	features, err := incompatibleFeatures.read(device)
-	return err == nil && features&recovery != 0
 }
 
 // superblockField is the position of a 32-bit field on the device of an ext4.

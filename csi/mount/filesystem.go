@@ -88,15 +88,6 @@ func syncDevice(device string) error {
 	return nil
 }
 
-// Check makes the repairs that need no confirmation. XFS recovers at mount time by replaying its
-// log, which this package never clears.
-func (l *Linux) Check(device string, t FS) error {
-	if t != Ext4 {
-		return nil
-	}
-	return checkExt4(device)
-}
-
 // Grow expands a mounted file system to the size of its device, and is idempotent. The ext4 tool
 // takes the device, and the XFS tool the mount point.
 func (l *Linux) Grow(device, point string, t FS) error {

@@ -15,9 +15,8 @@ import (
 // returns once the device is closed. Like any open or close, both may block on the device.
 func (l *Linux) Hold(device string) (release func(), err error) {
 	release, err = children().Hold(task{Do: doHold, Device: device})
-	var failed *child.ProcessError
-	switch {
-	case !errors.As(err, &failed):
+	switch failed, ok := errors.AsType[*child.ProcessError](err); {
+	case !ok:
 		return release, err
 	case failed.NoAnswer:
 		return nil, fmt.Errorf("%w: the child process that holds %s open has exited: %w", block.ErrUnavailable, device, err)

@@ -14,50 +14,40 @@ import (
 // MakeDir creates a directory in an existing parent. made is false if the directory already exists.
 // Any other kind of file at path yields ErrPrecondition.
 func (l *Linux) MakeDir(path string) (made bool, err error) {
-	err = os.Mkdir(path, 0o750)
-	if errors.Is(err, fs.ErrExist) {
-		info, err := os.Lstat(path)
-		if err != nil {
-			return false, fmt.Errorf("%w: %s: %w", block.ErrIO, path, err)
-		}
-		if !info.IsDir() {
-			return false, fmt.Errorf("%w: %s is %s, not a directory: remove it", block.ErrPrecondition, path, kind(info))
-		}
-		return false, nil
+	existing, err := afterMake(path, os.Mkdir(path, 0o750))
+	if existing != nil && !existing.IsDir() {
+		return false, fmt.Errorf("%w: %s is %s, not a directory: remove it", block.ErrPrecondition, path, kind(existing))
 	}
-	return err == nil, wrapMake(path, err)
+	return existing == nil && err == nil, err
 }
 
 // MakeFile creates an empty file in an existing parent. made is false if one already exists.
 // Anything else at path, including a non-empty file, yields ErrPrecondition.
 func (l *Linux) MakeFile(path string) (made bool, err error) {
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_EXCL|os.O_WRONLY|unix.O_CLOEXEC, 0o640)
-	if errors.Is(err, fs.ErrExist) {
-		info, err := os.Lstat(path)
-		if err != nil {
-			return false, fmt.Errorf("%w: %s: %w", block.ErrIO, path, err)
-		}
-		if !info.Mode().IsRegular() || info.Size() != 0 {
-			return false, fmt.Errorf("%w: %s is %s: remove it", block.ErrPrecondition, path, kind(info))
-		}
-		return false, nil
-	}
 	if err == nil {
 		err = f.Close()
 	}
-	return err == nil, wrapMake(path, err)
-}
-
-func wrapMake(path string, err error) error {
-	switch {
-	case err == nil:
-		return nil
-	case errors.Is(err, fs.ErrNotExist):
-		return fmt.Errorf("%w: %s: its parent directory is missing", block.ErrPrecondition, path)
+	existing, err := afterMake(path, err)
+	if existing != nil && (!existing.Mode().IsRegular() || existing.Size() != 0) {
+		return false, fmt.Errorf("%w: %s is %s: remove it", block.ErrPrecondition, path, kind(existing))
 	}
-	return fmt.Errorf("%w: %s: %w", block.ErrIO, path, err)
+	return existing == nil && err == nil, err
 }
 
+// afterMake translates the result of creating path. If a file was there already, it returns that.
+func afterMake(path string, err error) (existing fs.FileInfo, _ error) {
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("%w: %s: its parent directory is missing", block.ErrPrecondition, path)
+	}
+	if errors.Is(err, fs.ErrExist) {
+		existing, err = os.Lstat(path)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s: %w", block.ErrIO, path, err)
+	}
+	return existing, nil
+}
 func kind(info fs.FileInfo) string {
 	switch mode := info.Mode(); {
 	case mode.IsDir():

@@ -56,21 +56,22 @@ func (t Table) At(point string) (Entry, bool) {
 
 // FileSystemOf returns the mounts of the file system on a device.
 func (t Table) FileSystemOf(n Number) (list Table) {
-	return t.where(func(e Entry) bool { return e.Number == n && e.Node == Number{} })
+	return t.Where(func(e Entry) bool { return e.Number == n && e.Node == Number{} })
 }
 
 // NodesOf returns the mounts of a device's node. It omits orphaned mounts, because their device
 // number may have been reused.
 func (t Table) NodesOf(n Number) (list Table) {
-	return t.where(func(e Entry) bool { return e.Node == n && !e.Orphaned() })
+	return t.Where(func(e Entry) bool { return e.Node == n && !e.Orphaned() })
 }
 
 // OrphansOf returns the node mounts of removed devices that had number n.
 func (t Table) OrphansOf(n Number) (list Table) {
-	return t.where(func(e Entry) bool { return e.Node == n && e.Orphaned() })
+	return t.Where(func(e Entry) bool { return e.Node == n && e.Orphaned() })
 }
 
-func (t Table) where(keep func(Entry) bool) (list Table) {
+// Where returns the mounts that keep accepts.
+func (t Table) Where(keep func(Entry) bool) (list Table) {
 	for _, e := range t {
 		if keep(e) {
 			list = append(list, e)

@@ -50,11 +50,10 @@ func mustRun(program string, args ...string) error {
 
 // runError translates the error of a program that did not start or was killed.
 func runError(program string, err error) error {
-	var exit *exec.ExitError
-	switch {
+	switch exit, killed := errors.AsType[*exec.ExitError](err); {
 	case errors.Is(err, exec.ErrNotFound):
 		return fmt.Errorf("%w: this host has no %s: install %s", block.ErrUnsupported, program, packages(program))
-	case errors.As(err, &exit):
+	case killed:
 		return fmt.Errorf("%w: %s was terminated (%s): retry the call", block.ErrUnavailable, program, exit)
 	}
 	return fmt.Errorf("%w: %s: %w", block.ErrUnavailable, program, err)
