@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -40,12 +41,8 @@ func isOf(e mount.Entry, volume string) bool { return e.Type == "nfs4" && e.Sour
 // mounts returns all mounts of the volume, and whether one is at the client's own mount point.
 func (c *client) mounts(volume string) (all mount.Table, staged bool, err error) {
 	table, err := host.Table()
-	for _, e := range table {
-		if isOf(e, volume) {
-			all, staged = append(all, e), staged || e.Point == c.point
-		}
-	}
-	return all, staged, err
+	all = table.Where(func(e mount.Entry) bool { return isOf(e, volume) })
+	return all, slices.Contains(all.Points(), c.point), err
 }
 
 // mount mounts the volume through its relay.
@@ -177,8 +174,11 @@ func (c *client) usage(ctx context.Context) (mount.Usage, error) {
 	}
 }
 
-// flush makes the exporter commit what this node has cached.
-func (c *client) flush() error {
+// flush makes the exporter commit what this node has cached, if it has mounted the volume.
+func (c *client) flush(volume string) error {
+	if _, staged, err := c.mounts(volume); !staged {
+		return err
+	}
 	c.busy.Add(1)
 	defer c.busy.Add(-1)
 	if _, err := syncers().Run(c.point); err != nil {

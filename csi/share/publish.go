@@ -3,6 +3,7 @@ package share
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
@@ -98,10 +99,8 @@ func (v *volume) mountedAt(path string) error {
 		return err
 	}
 	resolved, _ := host.Resolve(path) // nothing is mounted at an invalid path
-	for _, e := range all {
-		if e.Point == resolved || e.Point == mountPoint(resolved) {
-			return nil
-		}
+	if points := all.Points(); slices.Contains(points, resolved) || slices.Contains(points, mountPoint(resolved)) {
+		return nil
 	}
 	return fmt.Errorf("%w: volume %s is not mounted at %s", block.ErrNotFound, v.id, path)
 }

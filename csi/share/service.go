@@ -218,14 +218,7 @@ func (s *Service) Guard(id block.VolumeID, a kernel.Attachment) {
 // Flush commits what this node has cached of a shared volume. It may block indefinitely.
 func (s *Service) Flush(id block.VolumeID) error {
 	if v := s.find(id.String()); v != nil {
-		return v.flush()
+		return v.client.flush(id.String())
 	}
 	return nil
-}
-
-func (v *volume) flush() error {
-	if _, staged, err := v.client.mounts(v.id.String()); !staged {
-		return err
-	}
-	return v.client.flush()
 }

@@ -328,7 +328,7 @@ func (v *volume) unmount() error {
 		}
 	}()
 	// An unmount neither writes nor waits for the pages that were changed through a mapping.
-	if err := v.flush(); err != nil {
+	if err := v.client.flush(v.id.String()); err != nil {
 		v.svc.cfg.Log.Warn("unsynced writes to a shared volume are lost", "volume_id", v.id, "err", err)
 	}
 	for ; ; wait.Sleep(ctx, poll) {

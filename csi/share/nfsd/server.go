@@ -44,14 +44,14 @@ type Server struct {
 	output  *bufio.Reader
 
 	mu    sync.Mutex
-	conns map[*net.TCPConn]string // with their clients
+	conns map[string]*net.TCPConn // by client
 	peers map[string]bool         // the clients that may connect
 }
 
 // Start starts a server that runs until ctx ends, or until Stop. It admits no client yet. A stopped
 // server may keep its file system busy until its last requests have finished.
 func Start(ctx context.Context, c Config) (*Server, error) {
-	s := &Server{conns: map[*net.TCPConn]string{}, tracker: newTracker(c.Owners, c.Record)}
+	s := &Server{conns: map[string]*net.TCPConn{}, tracker: newTracker(c.Owners, c.Record)}
 	s.ctx, s.stop = context.WithCancelCause(ctx)
 	var err error
 	if !wait.For(s.ctx, func() { err = s.start(c) }) {
@@ -143,10 +143,10 @@ func (s *Server) Admit(clients map[string]bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.peers = clients
-	for c, client := range s.conns {
+	for client, c := range s.conns {
 		if !clients[client] {
 			_ = c.Close()
-			delete(s.conns, c)
+			delete(s.conns, client)
 		}
 	}
 }
@@ -171,13 +171,10 @@ func (s *Server) Connect(client string) (net.Conn, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", block.ErrUnavailable, err)
 	}
-	for old, of := range s.conns {
-		if of == client {
-			_ = old.Close()
-			delete(s.conns, old)
-		}
+	if old := s.conns[client]; old != nil {
+		_ = old.Close()
 	}
-	s.conns[c] = client
+	s.conns[client] = c
 	return c, nil
 }
 
