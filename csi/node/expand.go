@@ -34,12 +34,9 @@ func (s *Service) parseExpand(in *csispec.NodeExpandVolumeRequest) (r expandRequ
 	return r, nil
 }
 
-// resolvable resolves paths and omits those that cannot be mount points.
+// resolvable resolves paths and omits those that cannot be mount points, such as empty ones.
 func (s *Service) resolvable(paths ...string) (list []string) {
 	for _, p := range paths {
-		if p == "" {
-			continue
-		}
 		if p, err := s.cfg.Mounter.Resolve(p); err == nil {
 			list = append(list, p)
 		}

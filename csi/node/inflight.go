@@ -41,8 +41,6 @@ type flight struct {
 	given     bool // cancelled
 }
 
-func newFlights(log *slog.Logger) *flights { return &flights{log: log, now: map[string]*flight{}} }
-
 // do runs work as the volume's operation, or joins an identical one, and returns its result. If ctx
 // ends first, it returns driver.ErrPending if it was still waiting for another operation, and
 // otherwise ctx's error.

@@ -112,10 +112,10 @@ func (s *Service) takesReads(ctx context.Context, d Device, fs mount.Entry) erro
 	if d.Condition.State != Healthy {
 		return nil
 	}
-	_, err := s.asking.usage(ctx, d.Volume.String(), fs.Point)
+	_, err := s.askUsage(ctx, d, fs.Point)
 	stopped := errors.Is(err, mount.ErrShutDown)
 	if !stopped && !d.ReadOnly { // ext4 shows its shutdown only to a writer
-		err = s.asking.writable(ctx, d.Volume.String(), fs.Point)
+		err = s.askWritable(ctx, d, fs.Point)
 		stopped = errors.Is(err, block.ErrIO)
 	}
 	if stopped {

@@ -79,9 +79,7 @@ func (s *Service) parsePath(id, path, what string) (r pathRequest, err error) {
 	if err := required(id, path, what); err != nil {
 		return r, err
 	}
-	if u, err := block.ParseUUID(id); err == nil {
-		r.id = block.VolumeID{UUID: u}
-	}
+	r.id, _ = parseID(id)
 	r.path, err = s.cfg.Mounter.Resolve(path)
 	if isNotFound(err) {
 		return r, nil

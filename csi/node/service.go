@@ -9,6 +9,7 @@ import (
 	"time"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+	"golang.org/x/sync/singleflight"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/csi/driver"
@@ -48,15 +49,13 @@ type Service struct {
 	csispec.UnimplementedNodeServer
 
 	cfg     Config
-	flights *flights
-	asking  asking
+	flights flights
+	queries singleflight.Group // see ask
 }
-
-var _ csispec.NodeServer = (*Service)(nil)
 
 // New returns a service without accessing the host. The caller must close it.
 func New(cfg Config) *Service {
-	return &Service{cfg: cfg, flights: newFlights(cfg.Log), asking: asking{host: cfg.Mounter}}
+	return &Service{cfg: cfg, flights: flights{log: cfg.Log, now: map[string]*flight{}}}
 }
 
 // Close rejects new calls, cancels those that have not started work on a device, and waits for the

@@ -100,7 +100,10 @@ func (s *Service) staged(f *flight, now facts, r stageRequest) (bool, error) {
 		return false, s.clear(f, r.marker()) // its device is gone, and no pod uses the node
 	}
 	if !mounted && !bound {
-		return false, unusedElsewhere(now, r)
+		if users := now.users(); len(users) > 0 {
+			return false, fmt.Errorf("%w: volume %s is in use at %s and not staged at %s", block.ErrInUse, r.id, users[0].Point, r.point)
+		}
+		return false, nil
 	}
 	unstage := func(why string) error {
 		return fmt.Errorf("%w: volume %s: %s at %s: %s", block.ErrPrecondition, r.id, why, r.point, restage)
@@ -133,14 +136,6 @@ func (s *Service) staged(f *flight, now facts, r stageRequest) (bool, error) {
 	return s.usable(f, now, r, fs)
 }
 
-// unusedElsewhere refuses a volume that is mounted, but not where it is to be staged.
-func unusedElsewhere(now facts, r stageRequest) error {
-	if users := now.users(); len(users) > 0 {
-		return fmt.Errorf("%w: volume %s is in use at %s and not staged at %s", block.ErrInUse, r.id, users[0].Point, r.point)
-	}
-	return nil
-}
-
 // usable reports whether a staged file system works. An unused one is released to be mounted again
 // if it became read-only after an error, or was mounted without its journal.
 func (s *Service) usable(f *flight, now facts, r stageRequest, fs mount.Entry) (bool, error) {
@@ -171,7 +166,7 @@ func (s *Service) takesWrites(ctx context.Context, d Device, fs mount.Entry) err
 		if d.Condition.State != Healthy {
 			return nil
 		}
-		err := s.asking.writable(ctx, d.Volume.String(), fs.Point)
+		err := s.askWritable(ctx, d, fs.Point)
 		if err == nil || ctx.Err() != nil {
 			return ctx.Err()
 		}

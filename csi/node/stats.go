@@ -8,7 +8,6 @@ import (
 	"time"
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
-	"golang.org/x/sync/singleflight"
 
 	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/mount"
@@ -119,7 +118,7 @@ func (s *Service) usage(ctx context.Context, d Device, e mount.Entry) ([]*csispe
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	u, err := s.asking.usage(ctx, d.Volume.String(), e.Point)
+	u, err := s.askUsage(ctx, d, e.Point)
 	switch {
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return nil, []trouble{{csispec.VolumeHealthErrorType_INACCESSIBLE, "FileSystemSilent", "the file system is not responding"}}
@@ -143,28 +142,23 @@ func (s *Service) usage(ctx context.Context, d Device, e mount.Entry) ([]*csispe
 		fmt.Sprintf("the file system has recorded errors (%d since its last check)%s", u.Errors, remedy)}}
 }
 
-// asking runs file system queries, at most one of each kind per path at a time. An unresponsive
-// file system thus blocks one thread per kind, however often it is queried, and callers can time
-// out. Paths do not share results, because they may have different mounts.
-type asking struct {
-	host Mounter
-	now  singleflight.Group // keyed by query, volume and path
-}
-
-func (a *asking) usage(ctx context.Context, volume, point string) (mount.Usage, error) {
-	answer, err := a.ask(ctx, "usage\x00"+volume+"\x00"+point, func() (any, error) { return a.host.Usage(point) })
+func (s *Service) askUsage(ctx context.Context, d Device, point string) (mount.Usage, error) {
+	answer, err := s.ask(ctx, "usage", d, point, func() (any, error) { return s.cfg.Mounter.Usage(point) })
 	u, _ := answer.(mount.Usage)
 	return u, err
 }
 
-func (a *asking) writable(ctx context.Context, volume, point string) error {
-	_, err := a.ask(ctx, "writable\x00"+volume+"\x00"+point, func() (any, error) { return nil, a.host.Writable(point) })
+func (s *Service) askWritable(ctx context.Context, d Device, point string) error {
+	_, err := s.ask(ctx, "writable", d, point, func() (any, error) { return nil, s.cfg.Mounter.Writable(point) })
 	return err
 }
 
-func (a *asking) ask(ctx context.Context, key string, question func() (any, error)) (any, error) {
+// ask runs file system queries, at most one of each kind per path at a time. An unresponsive
+// file system thus blocks one thread per kind, however often it is queried, and callers can time
+// out. Paths do not share results, because they may have different mounts.
+func (s *Service) ask(ctx context.Context, kind string, d Device, point string, query func() (any, error)) (any, error) {
 	select {
-	case r := <-a.now.DoChan(key, question):
+	case r := <-s.queries.DoChan(kind+"\x00"+d.Volume.String()+"\x00"+point, query):
 		return r.Val, r.Err
 	case <-ctx.Done():
 		return nil, ctx.Err()

@@ -98,7 +98,7 @@ func (s *Service) stopped(f *flight, d Device, e mount.Entry) bool {
 	}
 	ctx, cancel := context.WithTimeout(f.ctx, stoppedTimeout)
 	defer cancel()
-	u, err := s.asking.usage(ctx, d.Volume.String(), e.Point)
+	u, err := s.askUsage(ctx, d, e.Point)
 	// Stage checks ext4 before mounting it, so any counted errors are newer than the mount.
 	return errors.Is(err, mount.ErrShutDown) || err == nil && u.Errors > 0 && e.StopsOnError
 }
