@@ -42,8 +42,6 @@ type Attacher struct {
 	logins transit.Logins
 }
 
-var _ node.Unlocker = (*Attacher)(nil)
-
 // New returns an Attacher without accessing the host.
 func New(cfg Config) *Attacher {
 	return &Attacher{cfg: cfg, host: mount.NewLinux(), turns: newTurns()}

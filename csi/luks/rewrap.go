@@ -12,7 +12,7 @@ import (
 // rewrap wraps a volume's key with the latest version of its transit key. The manual tells users to
 // look for its messages.
 func (a *Attacher) rewrap(ctx context.Context, d node.Device, c container, s secrets, stored token, key passphrase) error {
-	if why := whyUnchanged(d, c); why != "" {
+	if why := whyUnchanged(d.ReadOnly, c.shared); why != "" {
 		a.logOf(d, stored).Info("key not rewrapped: " + why)
 		return nil
 	}
@@ -36,7 +36,7 @@ func (a *Attacher) rewrap(ctx context.Context, d node.Device, c container, s sec
 // adopt gives a wrapped key to a volume that a passphrase opened. It never reuses the key of an
 // existing token: that key opened nothing, so it may be a wrong answer of the service.
 func (a *Attacher) adopt(ctx context.Context, d node.Device, c container, s secrets, working passphrase) error {
-	if why := whyUnchanged(d, c); why != "" {
+	if why := whyUnchanged(d.ReadOnly, c.shared); why != "" {
 		a.cfg.Log.Warn("passphrase not replaced by a wrapped key: "+why, "volume_id", d.Volume)
 		return nil
 	}
@@ -74,11 +74,11 @@ func (a *Attacher) logOf(d node.Device, t token) *slog.Logger {
 }
 
 // whyUnchanged says why this node must not write the header, or returns "".
-func whyUnchanged(d node.Device, c container) string {
+func whyUnchanged(readOnly, shared bool) string {
 	switch {
-	case d.ReadOnly:
+	case readOnly:
 		return "the volume is attached read-only"
-	case c.shared:
+	case shared:
 		return "the volume is also attached to another node"
 	}
 	return ""

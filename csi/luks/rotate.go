@@ -22,7 +22,7 @@ func (a *Attacher) rotate(d node.Device, c container, k keys, working passphrase
 }
 
 func (k keys) rotates(d node.Device, c container, working passphrase) bool {
-	return len(k.previous()) > 0 && !d.ReadOnly && !c.shared && !k.blocked(working)
+	return len(k.previous()) > 0 && whyUnchanged(d.ReadOnly, c.shared) == "" && !k.blocked(working)
 }
 
 // blocked reports whether the current passphrase needs a key slot that it must not get.
@@ -45,13 +45,11 @@ func RotationOutcome(secret map[string]string, readOnly bool) string {
 
 // rotationOutcome returns the messages that the manual tells users to look for.
 func (k keys) rotationOutcome(working passphrase, readOnly, shared bool) string {
-	switch {
+	switch why := whyUnchanged(readOnly, shared); {
 	case len(k.previous()) == 0:
 		return ""
-	case readOnly:
-		return "passphrase not rotated: the volume is attached read-only"
-	case shared:
-		return "passphrase not rotated: the volume is also attached to another node"
+	case why != "":
+		return "passphrase not rotated: " + why
 	case k.blocked(working):
 		return "passphrase not rotated: " + k.current().flaw()
 	}

@@ -37,8 +37,8 @@ func (e *toolError) Error() string {
 func (*toolError) Unwrap() error { return block.ErrIO }
 
 func exitedWith(err error, code int) bool {
-	var exit *toolError
-	return errors.As(err, &exit) && exit.code == code
+	exit, ok := errors.AsType[*toolError](err)
+	return ok && exit.code == code
 }
 
 // command is one run of cryptsetup or dmsetup.
