@@ -68,20 +68,23 @@ const (
 )
 
 // Ready returns the node's Ready condition, or the zero value if it has none.
-func (n Node) Ready() Condition {
-	for _, c := range n.Status.Conditions {
-		if c.Type == "Ready" {
+func (n Node) Ready() Condition { return condition(n.Status.Conditions, "Ready") }
+
+func condition(all []Condition, kind string) Condition {
+	for _, c := range all {
+		if c.Type == kind {
 			return c
 		}
 	}
 	return Condition{}
 }
 
-// Condition is one statement about a node. Its status is True, False or Unknown.
+// Condition is one statement about a node or a pod. Its status is True, False or Unknown.
 type Condition struct {
 	Type               string `json:"type"`
 	Status             string `json:"status"`
 	LastTransitionTime string `json:"lastTransitionTime"`
+	Reason             string `json:"reason,omitempty"`
 }
 
 // AttachedVolume is a volume attached to a node.

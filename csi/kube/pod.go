@@ -15,33 +15,21 @@ type Pod struct {
 		NodeName string `json:"nodeName"`
 	} `json:"spec"`
 	Status struct {
-		Conditions []podCondition `json:"conditions"`
+		Conditions []Condition `json:"conditions"`
 	} `json:"status"`
-}
-
-type podCondition struct {
-	Condition
-	Reason string `json:"reason"`
-}
-
-func (p Pod) condition(kind string) podCondition {
-	for _, c := range p.Status.Conditions {
-		if c.Type == kind {
-			return c
-		}
-	}
-	return podCondition{}
 }
 
 // Ending reports whether the pod is being deleted.
 func (p Pod) Ending() bool { return p.Metadata.DeletionTimestamp != "" }
 
 // Ready reports whether the pod is ready and is not being deleted.
-func (p Pod) Ready() bool { return !p.Ending() && p.condition("Ready").Status == True }
+func (p Pod) Ready() bool {
+	return !p.Ending() && condition(p.Status.Conditions, "Ready").Status == True
+}
 
 // Unschedulable reports whether the scheduler has found no node for the pod.
 func (p Pod) Unschedulable() bool {
-	return !p.Ending() && p.Spec.NodeName == "" && p.condition("PodScheduled").Reason == "Unschedulable"
+	return !p.Ending() && p.Spec.NodeName == "" && condition(p.Status.Conditions, "PodScheduled").Reason == "Unschedulable"
 }
 
 // Pod returns the current version of a pod.

@@ -20,14 +20,10 @@ type TokenStatus struct {
 
 // ReviewToken asks who holds a token. An error means that the API server gave no verdict.
 func (c *Client) ReviewToken(ctx context.Context, token, audience string) (TokenStatus, error) {
-	type spec struct {
-		Token     string   `json:"token"`
-		Audiences []string `json:"audiences"`
-	}
 	var review struct{ Status TokenStatus }
 	err := c.do(ctx, request{
 		method: http.MethodPost, path: []string{"apis", "authentication.k8s.io", "v1", "tokenreviews"},
-		body: map[string]spec{"spec": {token, []string{audience}}},
+		body: fields{"spec": fields{"token": token, "audiences": []string{audience}}},
 	}, &review)
 	return review.Status, err
 }

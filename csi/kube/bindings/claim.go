@@ -1,6 +1,7 @@
 package bindings
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 
@@ -54,13 +55,10 @@ func populator(c kube.PersistentVolumeClaim) string {
 	if s.Group == "" || s.Group == "snapshot.storage.k8s.io" && s.Kind == "VolumeSnapshot" {
 		return ""
 	}
-	if s.Namespace == "" {
-		s.Namespace = c.Metadata.Namespace
-	}
 	for _, owner := range c.Metadata.Owners { // CDI names the source after the DataVolume's uid
 		s.Name = strings.TrimSuffix(s.Name, "-"+owner.UID)
 	}
-	return s.Kind + "." + s.Group + "/" + s.Namespace + "/" + s.Name
+	return s.Kind + "." + s.Group + "/" + cmp.Or(s.Namespace, c.Metadata.Namespace) + "/" + s.Name
 }
 
 // populatedMarks returns the annotations that tell a claim's owner that the data is there. Without

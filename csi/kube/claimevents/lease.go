@@ -5,39 +5,31 @@ import (
 	"errors"
 	"time"
 
-	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// election chooses the controller that reports.
-type election struct {
-	*Config
-	lease     kube.Lease // as last read
-	changedAt time.Time  // when that version was first seen
-}
-
-// open reads the lease, and reports whether this controller may take or renew it.
-func (e *election) open(ctx context.Context, now time.Time) (bool, error) {
-	lease, err := e.API.Lease(ctx, e.Namespace, e.Lease)
+// openLease reads the lease, and reports whether this controller may take or renew it.
+func (r *reporter) openLease(ctx context.Context, now time.Time) (bool, error) {
+	lease, err := r.API.Lease(ctx, r.Namespace, r.Lease)
 	if err != nil && !errors.Is(err, block.ErrNotFound) {
 		return false, err
 	}
-	if lease.Metadata.ResourceVersion != e.lease.Metadata.ResourceVersion {
-		e.changedAt = now
+	if lease.Metadata.ResourceVersion != r.lease.Metadata.ResourceVersion {
+		r.changedAt = now
 	}
-	e.lease = lease
-	return e.held() || now.Sub(e.changedAt) >= time.Duration(lease.Spec.Seconds)*time.Second, nil
+	r.lease = lease
+	return r.holdsLease() || now.Sub(r.changedAt) >= time.Duration(lease.Spec.Seconds)*time.Second, nil
 }
 
-func (e *election) held() bool { return e.lease.Spec.Holder == e.Identity }
+func (r *reporter) holdsLease() bool { return r.lease.Spec.Holder == r.Identity }
 
-// take reports whether this controller was the first to write the lease since open.
-func (e *election) take(ctx context.Context, now time.Time) (bool, error) {
-	lease := e.lease
-	lease.Metadata.Name, lease.Spec.Holder = e.Lease, e.Identity
-	lease.Spec.Seconds = int((leaseRounds * e.Interval).Seconds())
+// takeLease reports whether this controller was the first to write the lease since openLease.
+func (r *reporter) takeLease(ctx context.Context, now time.Time) (bool, error) {
+	lease := r.lease
+	lease.Metadata.Name, lease.Spec.Holder = r.Lease, r.Identity
+	lease.Spec.Seconds = int((leaseRounds * r.Interval).Seconds())
 	lease.Spec.RenewTime = now.UTC().Format("2006-01-02T15:04:05.000000Z")
-	err := e.API.StoreLease(ctx, e.Namespace, lease)
+	err := r.API.StoreLease(ctx, r.Namespace, lease)
 	if errors.Is(err, block.ErrStale) || errors.Is(err, block.ErrExists) {
 		return false, nil
 	}

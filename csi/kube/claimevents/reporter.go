@@ -57,14 +57,15 @@ type Config struct {
 }
 
 type reporter struct {
-	*Config
-	election election
-	ledger   ledger // nil: another controller may have reported since
+	Config
+	lease     kube.Lease // as last read; its holder is the controller that reports
+	changedAt time.Time  // when that version was first seen
+	ledger    ledger     // nil: another controller may have reported since
 }
 
 // Run reports until ctx ends. Several controllers may run it concurrently.
 func Run(ctx context.Context, c Config) {
-	r := reporter{Config: &c, election: election{Config: &c}}
+	r := reporter{Config: c}
 	for failures := 0; wait.Sleep(ctx, c.Interval); {
 		if err := r.round(ctx); err == nil || ctx.Err() != nil {
 			failures = 0
@@ -75,10 +76,10 @@ func Run(ctx context.Context, c Config) {
 }
 
 func (r *reporter) round(ctx context.Context) error {
-	if open, err := r.election.open(ctx, time.Now()); !open {
+	if open, err := r.openLease(ctx, time.Now()); !open {
 		return err
 	}
-	if !r.election.held() {
+	if !r.holdsLease() {
 		r.ledger = nil
 	}
 	pages, err := r.listVolumes(ctx)
@@ -88,7 +89,7 @@ func (r *reporter) round(ctx context.Context) error {
 	now := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, leaseRounds*r.Interval/2)
 	defer cancel()
-	if taken, err := r.election.take(ctx, now); !taken {
+	if taken, err := r.takeLease(ctx, now); !taken {
 		return err
 	}
 	if r.ledger == nil {
