@@ -10,27 +10,18 @@ import (
 	"github.com/gabion-storage/gabion/nbd/kernel"
 )
 
-// callMetrics counts and times CSI calls.
-type callMetrics struct {
-	total *prometheus.CounterVec
-	took  *prometheus.HistogramVec
-}
-
-func newCallMetrics(r prometheus.Registerer) *callMetrics {
-	m := &callMetrics{
-		total: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "gabion_csi_calls_total", Help: "Completed CSI calls."}, []string{"method", "code"}),
-		took: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "gabion_csi_call_seconds", Help: "Duration of CSI calls.", Buckets: []float64{.005, .02, .1, .5, 2, 10, 60},
-		}, []string{"method"}),
+// observeCalls returns a driver.Config.Observe that counts and times CSI calls. The CSI and gRPC
+// specifications bound the label values.
+func observeCalls(r prometheus.Registerer) func(string, codes.Code, time.Duration) {
+	total := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "gabion_csi_calls_total", Help: "Completed CSI calls."}, []string{"method", "code"})
+	seconds := prometheus.NewHistogramVec(prometheus.HistogramOpts{
+		Name: "gabion_csi_call_seconds", Help: "Duration of CSI calls.", Buckets: []float64{.005, .02, .1, .5, 2, 10, 60},
+	}, []string{"method"})
+	r.MustRegister(total, seconds)
+	return func(method string, code codes.Code, took time.Duration) {
+		total.WithLabelValues(method, code.String()).Inc()
+		seconds.WithLabelValues(method).Observe(took.Seconds())
 	}
-	r.MustRegister(m.total, m.took)
-	return m
-}
-
-// observe implements driver.Config.Observe. The CSI and gRPC specifications bound the label values.
-func (m *callMetrics) observe(method string, code codes.Code, took time.Duration) {
-	m.total.WithLabelValues(method, code.String()).Inc()
-	m.took.WithLabelValues(method).Observe(took.Seconds())
 }
 
 // metrics reports the health of the devices.

@@ -51,12 +51,11 @@ type announcer struct {
 	api      metapb.MetadataClient
 	consumer *metapb.Consumer
 	log      *slog.Logger
-	every    time.Duration
 }
 
 func (p *Plugin) announcer() *announcer {
 	return &announcer{
-		api: p.client, log: p.log, every: announceEvery,
+		api: p.client, log: p.log,
 		consumer: &metapb.Consumer{Name: p.Node, Rack: p.Rack, MaxVolumes: cmp.Or(p.MaxVolumes, node.MaxVolumes)},
 	}
 }
@@ -87,7 +86,7 @@ func (a *announcer) run(ctx context.Context) {
 			lastLogged = err.Error()
 			a.log.Error("the metadata service refuses this node's registration", "node", a.consumer.GetName(), "err", err)
 		}
-		wait.Sleep(ctx, a.every)
+		wait.Sleep(ctx, announceEvery)
 	}
 }
 

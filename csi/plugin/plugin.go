@@ -51,7 +51,6 @@ type Plugin struct {
 	httpListener net.Listener // of --http
 	serving      sync.WaitGroup
 	registry     *prometheus.Registry
-	calls        *callMetrics
 	faultSet     *fault.Set // nil: no injection
 	http         *daemon.HTTP
 
@@ -193,7 +192,6 @@ func (p *Plugin) closeListeners(context.Context) error {
 func (p *Plugin) startHTTP(context.Context) error {
 	p.WaitFor("it is starting")
 	p.registry = daemon.NewRegistry(p.version)
-	p.calls = newCallMetrics(p.registry)
 	if p.httpListener == nil {
 		return nil
 	}
@@ -256,18 +254,16 @@ func (p *Plugin) watchEvents(ctx context.Context) {
 }
 
 func (p *Plugin) dialKube(context.Context) (err error) {
-	if p.kubeAPI, err = kube.Connect(p.Kube.ConfigFile); err != nil {
-		if p.Fence {
-			return fmt.Errorf("--fence-dead-nodes: %w", err)
-		}
-		if p.ScaleServers.Enabled() {
-			return fmt.Errorf("--scale-servers: %w", err)
-		}
-		return fmt.Errorf("--guard-servers: %w", err)
+	switch p.kubeAPI, err = kube.Connect(p.Kube.ConfigFile); {
+	case err == nil:
+		return nil
+	case p.Fence:
+		return fmt.Errorf("--fence-dead-nodes: %w", err)
+	case p.ScaleServers.Enabled():
+		return fmt.Errorf("--scale-servers: %w", err)
 	}
-	return nil
+	return fmt.Errorf("--guard-servers: %w", err)
 }
-
 func (p *Plugin) scaleServers(ctx context.Context) {
 	s := scaler.Scaler{Target: p.ScaleServers, API: p.kubeAPI, Down: p.serversDown, Log: p.log}
 	s.Run(ctx)
@@ -291,7 +287,7 @@ func (p *Plugin) guardServers(ctx context.Context) {
 }
 
 func (p *Plugin) startCSI(context.Context) error {
-	config := driver.Config{Version: p.version.Version, Ready: p.Probe, Observe: p.calls.observe, Log: p.log}
+	config := driver.Config{Version: p.version.Version, Ready: p.Probe, Observe: observeCalls(p.registry), Log: p.log}
 	if Mode(p.Mode).controller() {
 		c := controller.New(p.client)
 		c.LenientCapacity, c.NFS = p.LenientCapacity, p.NFS

@@ -13,8 +13,6 @@ import (
 // Devices is node.Attacher over the kernel's devices.
 type Devices struct{ Manager *kernel.Manager }
 
-var _ node.Attacher = Devices{}
-
 // Attach implements node.Attacher.
 func (d Devices) Attach(ctx context.Context, id block.VolumeID, readOnly bool) (node.Device, error) {
 	return device(d.Manager.Attach(ctx, id, readOnly))

@@ -19,11 +19,6 @@ type Node struct {
 	Name string
 }
 
-var (
-	_ node.Volumes    = Node{}
-	_ kernel.Metadata = Node{}
-)
-
 // Describe implements node.Volumes. It makes a single read, so the format state and the allocation
 // state are consistent with each other.
 func (n Node) Describe(ctx context.Context, id block.VolumeID) (node.Volume, error) {
@@ -85,12 +80,10 @@ func (n Node) SetFormat(ctx context.Context, id block.VolumeID, a block.Attachme
 // being revoked: it can never open another session, so its device may be removed.
 func (n Node) Attachment(ctx context.Context, id block.VolumeID) (kernel.Attachment, error) {
 	r, err := n.API.GetAttachment(ctx, &metapb.GetAttachmentRequest{Volume: byID(id), Node: n.Name, KnowsEncryption: true})
-	if err != nil {
-		var says *metapb.Error
-		if !errors.As(err, &says) {
-			return kernel.Attachment{}, err
-		}
+	if says, ok := errors.AsType[*metapb.Error](err); ok {
 		return kernel.Attachment{Cluster: clusterID(says.Detail(metapb.DetailCluster))}, err
+	} else if err != nil {
+		return kernel.Attachment{}, err
 	}
 	v, a := r.GetVolume(), r.GetAttachment()
 	aid, err := attachmentID(a)
