@@ -72,7 +72,7 @@ func viewResync(server serverView, causes []view.Cause) taskView {
 }
 
 func (s *site) readMoves(ctx context.Context) (movesView, error) {
-	r, err := s.cluster.GetRebalance(ctx, &metapb.GetRebalanceRequest{})
+	r, err := s.Cluster.GetRebalance(ctx, &metapb.GetRebalanceRequest{})
 	if err != nil {
 		return movesView{}, err
 	}

@@ -36,7 +36,7 @@ type backupView struct {
 func (s *site) serveBackups(r *http.Request) (reading[backupsView], error) {
 	details, err := s.details.get(r.PathValue("id"))
 	return derive(details, func(d detailsView) backupsView {
-		own, names := cmp.Or(s.targets.fixed(), d.target), s.targets.names(s.inventory.within(listingTimeout).value())
+		own, names := cmp.Or(s.fixedTarget(), d.target), s.targetNames(s.inventory.within(listingTimeout).value())
 		if own != "" && !slices.Contains(names, own) {
 			names = append(names, own)
 		}

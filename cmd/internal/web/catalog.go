@@ -57,7 +57,7 @@ func (s *site) listingReader(key string) reader[listing] {
 		if survey == last.survey && began.Before(last.expires) {
 			return last, nil
 		}
-		all, err := s.targets.list(ctx, target, volumeID)
+		all, err := s.listBackups(ctx, target, volumeID)
 		if last = (listing{}); err != nil {
 			return last, err
 		}
@@ -82,7 +82,7 @@ func (s *site) serveCatalog(r *http.Request) (reading[catalogView], error) {
 		return reading[catalogView]{}, err
 	}
 	known := s.inventory.within(listingTimeout).value()
-	out := catalogView{Targets: s.targets.names(known)}
+	out := catalogView{Targets: s.targetNames(known)}
 	out.Target = cmp.Or(r.URL.Query().Get("target"), out.Targets[0])
 	var listed reading[listing]
 	if slices.Contains(out.Targets, out.Target) {

@@ -24,13 +24,13 @@ type deletedRow struct {
 
 // readDeleted returns the volumes that can be undeleted, the latest deletion first.
 func (s *site) readDeleted(ctx context.Context) ([]deletedRow, error) {
-	list, err := apiclient.ListDeleted(ctx, s.cluster, func(*metapb.Volume) bool { return true })
+	list, err := apiclient.ListDeleted(ctx, s.Cluster, func(*metapb.Volume) bool { return true })
 	if err != nil || len(list) == 0 {
 		return nil, err
 	}
 	names, awaited := map[string]bool{}, map[string]bool{}
 	for _, snapshots := range []bool{false, true} {
-		others, err := apiclient.ListVolumes(ctx, s.cluster, &metapb.ListVolumesRequest{Snapshots: snapshots, MaxEntries: listingPage})
+		others, err := apiclient.ListVolumes(ctx, s.Cluster, &metapb.ListVolumesRequest{Snapshots: snapshots, MaxEntries: listingPage})
 		if err != nil {
 			return nil, err
 		}

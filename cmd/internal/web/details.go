@@ -103,11 +103,11 @@ func (s *site) serveDetails(r *http.Request) (reading[detailsView], error) {
 
 func (s *site) detailsReader(id string) reader[detailsView] {
 	return func(ctx context.Context) (detailsView, error) {
-		r, err := s.cluster.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
+		r, err := s.Cluster.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: &metapb.VolumeRef{Id: id}})
 		if err != nil {
 			return detailsView{}, err
 		}
-		snapshots, err := apiclient.ListVolumes(ctx, s.cluster, &metapb.ListVolumesRequest{Snapshots: true, SourceId: id, MaxEntries: listingPage})
+		snapshots, err := apiclient.ListVolumes(ctx, s.Cluster, &metapb.ListVolumesRequest{Snapshots: true, SourceId: id, MaxEntries: listingPage})
 		slices.SortStableFunc(snapshots, func(a, b *metapb.Volume) int { return cmp.Compare(b.GetCreatedAt(), a.GetCreatedAt()) })
 		out := viewDetails(r)
 		out.Snapshots, out.SnapshotCount = view.All(viewSnapshot, head(snapshots, maxSnapshots)), len(snapshots)

@@ -35,7 +35,7 @@ func (s *site) eventsReader() reader[[]eventView] {
 	var claims map[string]string // by volume id; it keeps those of purged volumes
 	var newIDAt time.Time
 	return func(ctx context.Context) ([]eventView, error) {
-		r, err := s.cluster.ListEvents(ctx, &metapb.ListEventsRequest{})
+		r, err := s.Cluster.ListEvents(ctx, &metapb.ListEventsRequest{})
 		if err != nil {
 			return nil, err
 		}

@@ -34,7 +34,7 @@ type groupMember struct {
 // readGroups returns the group snapshots, newest first.
 func (s *site) readGroups(ctx context.Context) ([]groupRow, error) {
 	var members []*metapb.Volume
-	err := apiclient.VolumePages(ctx, s.cluster, &metapb.ListVolumesRequest{Snapshots: true, MaxEntries: listingPage}, func(page *metapb.ListVolumesResponse) {
+	err := apiclient.VolumePages(ctx, s.Cluster, &metapb.ListVolumesRequest{Snapshots: true, MaxEntries: listingPage}, func(page *metapb.ListVolumesResponse) {
 		for _, v := range page.GetVolumes() {
 			if v.GetSource().GetGroup() != nil {
 				members = append(members, v)

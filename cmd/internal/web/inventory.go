@@ -20,7 +20,7 @@ type inventory struct {
 func (s *site) readInventory(ctx context.Context) (inventory, error) {
 	out := inventory{time.Now(), map[string]string{}, map[string]bool{}, map[string]bool{}}
 	for _, deleted := range []bool{false, true} {
-		err := apiclient.VolumePages(ctx, s.cluster, &metapb.ListVolumesRequest{Deleted: deleted, MaxEntries: listingPage}, func(page *metapb.ListVolumesResponse) {
+		err := apiclient.VolumePages(ctx, s.Cluster, &metapb.ListVolumesRequest{Deleted: deleted, MaxEntries: listingPage}, func(page *metapb.ListVolumesResponse) {
 			for _, v := range page.GetVolumes() {
 				out.claims[v.GetId()], out.live[v.GetId()] = v.GetClaim().Text(), v.GetDeletion() == nil
 				out.targets[targetOf(v)] = true
@@ -30,7 +30,7 @@ func (s *site) readInventory(ctx context.Context) (inventory, error) {
 			return inventory{}, err
 		}
 	}
-	r, err := s.cluster.ListBackupPolicies(ctx, &metapb.ListBackupPoliciesRequest{})
+	r, err := s.Cluster.ListBackupPolicies(ctx, &metapb.ListBackupPoliciesRequest{})
 	if err != nil {
 		return inventory{}, err
 	}

@@ -45,8 +45,7 @@ func Serve(ctx context.Context, l *Listener, config Config) error {
 
 // site holds the caches that all tabs share.
 type site struct {
-	cluster metapb.MetadataClient
-	targets targets
+	Config
 
 	status    *cache[statusView]
 	servers   *cache[serversView]
@@ -68,12 +67,12 @@ type site struct {
 // newHandler returns the page and its endpoints. Reads end with ctx and not with their request,
 // because other requests may be waiting for them.
 func newHandler(ctx context.Context, config Config) http.Handler {
-	s := &site{cluster: config.Cluster, targets: targets{config}}
+	s := &site{Config: config}
 	s.status = newCache(ctx, paceLive, s.readStatus)
-	s.servers = newCache(ctx, paceLive, (&serverReader{cluster: s.cluster}).read)
+	s.servers = newCache(ctx, paceLive, (&serverReader{cluster: s.Cluster}).read)
 	s.traffic = newCache(ctx, paceLive, s.trafficReader(""))
 	s.rebalance = newCache(ctx, paceLive, s.readMoves)
-	s.scrubs = newCache(ctx, paceListing, (&scrubReader{cluster: s.cluster}).read)
+	s.scrubs = newCache(ctx, paceListing, (&scrubReader{cluster: s.Cluster}).read)
 	s.events = newCache(ctx, paceListing, s.eventsReader())
 	s.groups = newCache(ctx, paceGroups, s.readGroups)
 	s.volumes = newCache(ctx, paceListing, s.readVolumes)

@@ -41,7 +41,7 @@ type statusView struct {
 }
 
 func (s *site) readStatus(ctx context.Context) (statusView, error) {
-	r, err := s.cluster.GetStatus(ctx, &metapb.GetStatusRequest{})
+	r, err := s.Cluster.GetStatus(ctx, &metapb.GetStatusRequest{})
 	if err != nil {
 		return statusView{}, err
 	}

@@ -15,22 +15,18 @@ import (
 // directTarget stands for Config.Backups, whose URL the browser need not know. It is no valid name.
 const directTarget = "--target"
 
-// targets lists backups. It opens Config.Backups for each listing, so that the page starts without
-// the repository, and notices its loss.
-type targets struct{ Config }
-
-// fixed returns the only target, or "" if the command has named none.
-func (t *targets) fixed() string {
-	if t.Backups.URL != "" {
+// fixedTarget returns the only target, or "" if the command has named none.
+func (s *site) fixedTarget() string {
+	if s.Backups.URL != "" {
 		return directTarget
 	}
-	return t.Target
+	return s.Target
 }
 
-// names returns the targets that the page shows. The API does not list those of the servers, so
+// targetNames returns the targets that the page shows. The API does not list those of the servers, so
 // these are the ones in use, and then the default.
-func (t *targets) names(known inventory) []string {
-	if name := t.fixed(); name != "" {
+func (s *site) targetNames(known inventory) []string {
+	if name := s.fixedTarget(); name != "" {
 		return []string{name}
 	}
 	names := slices.Sorted(maps.Keys(known.targets))
@@ -57,10 +53,11 @@ func scheduledTarget(policy *metapb.Policy) string {
 	return policy.Schedule(metapb.ScheduleKind_SCHEDULE_BACKUP).Target
 }
 
-// list returns the backups of one volume or, without an id, of all.
-func (t *targets) list(ctx context.Context, name, volumeID string) ([]backup.Backup, error) {
+// listBackups returns the backups of one volume or, without an id, of all. It opens Config.Backups
+// for each listing, so that the page starts without the repository, and notices its loss.
+func (s *site) listBackups(ctx context.Context, name, volumeID string) ([]backup.Backup, error) {
 	if name == directTarget {
-		opened, err := backup.Open(ctx, t.Backups)
+		opened, err := backup.Open(ctx, s.Backups)
 		if err != nil {
 			return nil, err
 		}
@@ -69,5 +66,5 @@ func (t *targets) list(ctx context.Context, name, volumeID string) ([]backup.Bac
 	if volumeID != "" {
 		volumeID = remote.VolumeIDPrefix + volumeID
 	}
-	return remote.Target{API: t.Cluster, Name: name}.Find(ctx, volumeID)
+	return remote.Target{API: s.Cluster, Name: name}.Find(ctx, volumeID)
 }

@@ -53,9 +53,9 @@ func (s *site) serveTraffic(r *http.Request) (reading[trafficView], error) {
 // trafficReader samples one volume, or the cluster if volumeID is empty.
 func (s *site) trafficReader(volumeID string) reader[trafficView] {
 	var samples []sampleView
-	claims := apiclient.Claims{API: s.cluster}
+	claims := apiclient.Claims{API: s.Cluster}
 	return func(ctx context.Context) (trafficView, error) {
-		r, err := s.cluster.GetTraffic(ctx, &metapb.GetTrafficRequest{MaxVolumes: maxBusiest, VolumeId: volumeID})
+		r, err := s.Cluster.GetTraffic(ctx, &metapb.GetTrafficRequest{MaxVolumes: maxBusiest, VolumeId: volumeID})
 		if err != nil {
 			return trafficView{}, err
 		}

@@ -51,7 +51,7 @@ type volumesView struct {
 
 // readVolumes returns all volumes, by name.
 func (s *site) readVolumes(ctx context.Context) (rows []*volumeRow, err error) {
-	err = apiclient.VolumePages(ctx, s.cluster, &metapb.ListVolumesRequest{MaxEntries: listingPage, Health: true}, func(page *metapb.ListVolumesResponse) {
+	err = apiclient.VolumePages(ctx, s.Cluster, &metapb.ListVolumesRequest{MaxEntries: listingPage, Health: true}, func(page *metapb.ListVolumesResponse) {
 		attached := map[string][]*metapb.Attachment{}
 		for _, a := range page.GetAttachments() {
 			attached[a.GetVolumeId()] = append(attached[a.GetVolumeId()], a)
