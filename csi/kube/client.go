@@ -7,8 +7,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 	"time"
 
@@ -177,4 +179,75 @@ func refusal(code int, body []byte) error {
 		sentinel = block.ErrInvalid
 	}
 	return fmt.Errorf("%w: the Kubernetes API returned %d: %.500s", sentinel, code, strings.TrimSpace(status.Message))
+}
+
+// listAll returns all current objects of a kind that have the labels.
+func listAll[T any](ctx context.Context, c *Client, kind string, labels map[string]string, path ...string) ([]T, error) {
+	var terms []string
+	for _, key := range slices.Sorted(maps.Keys(labels)) {
+		terms = append(terms, key+"="+labels[key])
+	}
+	r := request{method: http.MethodGet, path: path}
+	if len(terms) > 0 {
+		r.query = url.Values{"labelSelector": {strings.Join(terms, ",")}}
+	}
+	return list[T](ctx, c, kind, r)
+}
+
+// list makes a request for a list. Callers act on what it lacks, so any other answer than one
+// complete list is an error.
+func list[T any](ctx context.Context, c *Client, kind string, r request) ([]T, error) {
+	var list struct {
+		Kind     string
+		Metadata struct{ Continue string }
+		Items    []T
+	}
+	if err := c.do(ctx, r, &list); err != nil {
+		return nil, err
+	}
+	if list.Kind != kind+"List" || list.Metadata.Continue != "" {
+		return nil, fmt.Errorf("%w: the Kubernetes API at %s did not return a complete %sList", block.ErrCorrupt, c.base.Host, kind)
+	}
+	return list.Items, nil
+}
+
+// watchLength is how long the API server is asked to serve a watch.
+const watchLength = 10 * time.Minute
+
+// watch calls visit with every object of a kind, and then with each change. A deletion is a change
+// that has the object's last state. It returns nil when the API server ends the watch.
+func watch[T any](ctx context.Context, c *Client, visit func(T), path ...string) error {
+	ctx, cancel := context.WithTimeout(ctx, watchLength+callLimit)
+	defer cancel()
+	query := url.Values{"watch": {"true"}, "timeoutSeconds": {fmt.Sprint(watchLength.Seconds())}}
+	body, err := c.open(ctx, request{method: http.MethodGet, path: path, query: query})
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	return readEvents(body, visit)
+}
+
+func readEvents[T any](r io.Reader, visit func(T)) error {
+	limited := &io.LimitedReader{R: r}
+	for events := json.NewDecoder(limited); ; {
+		var event struct {
+			Type   string
+			Object json.RawMessage
+		}
+		limited.N = maxAnswer
+		if err := events.Decode(&event); errors.Is(err, io.EOF) {
+			return nil
+		} else if err != nil {
+			return fmt.Errorf("%w: a watch of the Kubernetes API: %w", block.ErrUnavailable, err)
+		}
+		if event.Type == "ERROR" {
+			return refusal(http.StatusInternalServerError, event.Object)
+		}
+		var object T
+		if err := json.Unmarshal(event.Object, &object); err != nil {
+			return fmt.Errorf("%w: a watch of the Kubernetes API did not return the expected JSON: %w", block.ErrCorrupt, err)
+		}
+		visit(object)
+	}
 }

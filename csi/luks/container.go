@@ -1,10 +1,19 @@
 package luks
 
 import (
+	"context"
+	"encoding/binary"
+	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -123,4 +132,48 @@ func (c container) revoke(old []passphrase) error {
 		}
 	}
 	return nil
+}
+
+const (
+	// turnMemory bounds the memory of concurrent key derivations, in KiB.
+	turnMemory = 4 * slotMemory
+	// maxTurn ends the turn of a tool that waits for a server or for space, so that it cannot block
+	// the other volumes.
+	maxTurn = 30 * time.Second
+)
+
+// turns shares turnMemory between the key derivations of a process.
+type turns struct{ memory *semaphore.Weighted }
+
+func newTurns() turns { return turns{semaphore.NewWeighted(turnMemory)} }
+
+// take waits until that many KiB are free, or all of turnMemory if that is less.
+func (t turns) take(memory int64) (end func()) {
+	memory = min(max(memory, slotMemory), turnMemory)
+	_ = t.memory.Acquire(context.Background(), memory) // fails only if its context ends
+	leave := sync.OnceFunc(func() { t.memory.Release(memory) })
+	expiry := time.AfterFunc(maxTurn, leave)
+	return func() { expiry.Stop(); leave() }
+}
+
+// lockVolume excludes other processes from a volume's header until release. If this process dies,
+// the lock lasts until the tools that inherited the file have exited too.
+func lockVolume(dir string, id block.VolumeID) (f *os.File, release func(), err error) {
+	f, err = os.OpenFile(filepath.Join(dir, "luks.lock"), os.O_RDWR|os.O_CREATE, 0o600)
+	if err != nil {
+		return nil, nil, fmt.Errorf("%w: --state: %w", block.ErrUnavailable, err)
+	}
+	offset := int64(binary.BigEndian.Uint64(id.UUID[8:]) >> 2) // one random byte of the file per volume
+	set := func(kind int16) error {
+		return unix.FcntlFlock(f.Fd(), unix.F_OFD_SETLK, &unix.Flock_t{Type: kind, Start: offset, Len: 1})
+	}
+	if err := set(unix.F_WRLCK); err != nil {
+		_ = f.Close()
+		if errors.Is(err, unix.EAGAIN) {
+			return nil, nil, fmt.Errorf("%w: another process is still unlocking it: retry later", block.ErrUnavailable)
+		}
+		return nil, nil, fmt.Errorf("%w: locking %s: %w", block.ErrUnavailable, f.Name(), err)
+	}
+	// Closing alone would leave the lock with any child that is between fork and exec.
+	return f, func() { _, _ = set(unix.F_UNLCK), f.Close() }, nil
 }

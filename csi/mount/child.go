@@ -1,6 +1,7 @@
 package mount
 
 import (
+	"context"
 	"errors"
 	"fmt"
 
@@ -125,4 +126,56 @@ func (t task) do() (c Content, err error) {
 		return c, try(f)
 	}
 	return c, mountAt(f, t.Point)
+}
+
+// Hold keeps a device open until release is called, so that its number is not reused even if it is
+// disconnected. The open is not exclusive, so tools and mounts can claim the device. release
+// returns once the device is closed. Like any open or close, both may block on the device.
+func (l *Linux) Hold(device string) (release func(), err error) {
+	release, err = children().Hold(task{Do: doHold, Device: device})
+	switch failed, ok := errors.AsType[*child.ProcessError](err); {
+	case !ok:
+		return release, err
+	case failed.NoAnswer:
+		return nil, fmt.Errorf("%w: the child process that holds %s open has exited: %w", block.ErrUnavailable, device, err)
+	}
+	return nil, fmt.Errorf("%w: holding %s: %w", block.ErrUnavailable, device, err)
+}
+
+// hold opens a device for as long as this process lives.
+func hold(device string) error {
+	if _, err := unix.Open(device, unix.O_RDONLY|unix.O_CLOEXEC, 0); err != nil {
+		return fmt.Errorf("%w: device %s: %w", block.ErrUnavailable, device, err)
+	}
+	return nil
+}
+
+func init() {
+	usageCall().Register()
+	removeCall().Register()
+	errorCountCall().Register()
+}
+
+// usageCall can block, because statfs may read quotas or wait for the file system's background work.
+func usageCall() child.Call[string, Usage] {
+	return child.Call[string, Usage]{
+		Name: "usage", Sentinels: []error{block.ErrUnavailable, block.ErrIO, ErrShutDown},
+		Func: func(_ context.Context, point string) (Usage, error) { return usageAt(point) },
+	}
+}
+
+// removeCall can block, because removing a path unmounts what other mount namespaces have there.
+func removeCall() child.Call[string, struct{}] {
+	return child.Call[string, struct{}]{
+		Name: "remove", Sentinels: []error{block.ErrUnavailable, block.ErrIO, block.ErrPrecondition, block.ErrInUse},
+		Func: func(_ context.Context, path string) (struct{}, error) { return struct{}{}, removePath(path) },
+	}
+}
+
+// errorCountCall can block, because it reads the device of an unmounted ext4.
+func errorCountCall() child.Call[string, uint32] {
+	return child.Call[string, uint32]{
+		Name: "error count", Sentinels: []error{block.ErrUnavailable, block.ErrIO},
+		Func: func(_ context.Context, device string) (uint32, error) { return errorCount.read(device) },
+	}
 }

@@ -62,7 +62,7 @@
 // A child also holds a device open across a sequence of tools and a mount (Hold). It exits when its
 // standard input closes, that is, when the plugin releases the device or dies.
 //
-// Usage and Remove seldom block, and share the plugin's worker process (calls.go). Bind mounts do no
+// Usage and Remove seldom block, and share the plugin's worker process. Bind mounts do no
 // device I/O. internal/child/DESIGN.md describes the worker, and how all children leave the
 // plugin's container.
 //

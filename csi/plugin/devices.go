@@ -9,11 +9,15 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
 
+	"golang.org/x/sync/singleflight"
+
 	"github.com/gabion-storage/gabion/csi/luks"
+	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/csi/share"
 	"github.com/gabion-storage/gabion/internal/block"
@@ -22,6 +26,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/nbd/kernel"
+	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -165,4 +170,77 @@ func claimNode(state, name string) error {
 func ConsumerName(state, typed string) (string, error) {
 	name, _ := RecordedNode(state) // an unprivileged user has no devices
 	return process.NodeName(cmp.Or(typed, name))
+}
+
+// Attach returns a volume's device for use outside CSI. With a secret that is the decrypted device,
+// and otherwise the NBD device.
+func (d *Devices) Attach(ctx context.Context, id block.VolumeID, readOnly bool, secret map[string]string) (node.Device, error) {
+	_, absent := d.Manager.Find(id)
+	device, err := adapt.Devices{Manager: d.Manager}.Attach(ctx, id, readOnly)
+	if err != nil || secret == nil {
+		return device, err
+	}
+	if device, err = d.Attacher.Unlock(ctx, device, secret, ""); err != nil {
+		if absent != nil {
+			cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), apiclient.CallTimeout)
+			defer cancel()
+			_ = d.Manager.Detach(cleanup, id) // refused if a concurrent call uses the device
+		}
+		return device, fmt.Errorf("volume %s: %w", id, err)
+	}
+	if readOnly {
+		return device, nil
+	}
+	// The user may now write anything, so the volume must never be formatted again.
+	if err = d.metadata.SetFormat(ctx, id, device.Attachment, node.FormatDone); err != nil && absent != nil {
+		err = errors.Join(err, d.Attacher.Detach(context.WithoutCancel(ctx), id))
+	}
+	return device, err
+}
+
+const (
+	// startCheckTimeout is how long startup waits for the host check.
+	startCheckTimeout = 2 * time.Second
+	// probeCheckTimeout is how long Probe waits for it. Callers of Probe wait at most a second.
+	probeCheckTimeout = 500 * time.Millisecond
+)
+
+// hostCheck checks the host requirements in the background, one check at a time. A check blocks
+// uninterruptibly for as long as any process has a hung call in the nbd driver.
+type hostCheck struct {
+	kernel kernel.Kernel
+	log    *slog.Logger
+
+	checks singleflight.Group
+
+	mu      sync.Mutex
+	advised bool
+	last    error // result of the last completed check
+}
+
+// await starts a check unless one is running, and waits up to timeout for it. It returns the result
+// of the last completed check, or nil if there is none yet.
+func (c *hostCheck) await(timeout time.Duration) (ended bool, err error) {
+	select {
+	case <-c.checks.DoChan("", c.run):
+		ended = true
+	case <-time.After(timeout):
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return ended, c.last
+}
+
+func (c *hostCheck) run() (any, error) {
+	advice, err := c.kernel.Check()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err == nil && !c.advised {
+		c.advised = true
+		for _, a := range advice {
+			c.log.Warn("the host configuration can be improved", "advice", a)
+		}
+	}
+	c.last = err
+	return nil, err
 }

@@ -11,6 +11,9 @@ import (
 	"sync"
 	"time"
 
+	csispec "github.com/container-storage-interface/spec/lib/go/csi"
+
+	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/csi/share/tunnel"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
@@ -296,4 +299,75 @@ func signal(wake chan<- struct{}) {
 	case wake <- struct{}{}:
 	default:
 	}
+}
+
+const (
+	// holdOff is how long a node lets others try after its own export has not worked.
+	holdOff = 10 * time.Second
+	// maxHoldOff limits that time while the file system keeps failing.
+	maxHoldOff = 160 * time.Second
+	// stableAfter is how long a file system must work for its earlier failures to be forgotten.
+	stableAfter = 10 * time.Minute
+)
+
+// backOff decides when a node offers to export a volume again.
+type backOff struct {
+	until time.Time
+	next  time.Duration // the pause after the file system's next failure
+}
+
+// fail records why an export has not worked. A file system is checked at once after its first
+// stop, and the pauses then double.
+func (b *backOff) fail(cause error, now time.Time) {
+	corrupt := errors.Is(cause, block.ErrCorrupt) // found by a check, which can itself outlast stableAfter
+	if !corrupt && now.Sub(b.until) > stableAfter {
+		b.next = 0
+	}
+	pause := holdOff
+	if corrupt || errors.Is(cause, errStopped) {
+		if pause = b.next; corrupt {
+			pause = max(pause, holdOff)
+		}
+		b.next = min(max(2*pause, holdOff), maxHoldOff)
+	}
+	b.until = now.Add(pause)
+}
+
+func (b *backOff) over(now time.Time) bool { return !now.Before(b.until) }
+
+// reconnectTimeout is how long a release waits for a device's server. A restarted plugin is still
+// reconnecting its devices.
+const reconnectTimeout = 2 * time.Second
+
+// release unmounts and detaches a volume that this node may have exported. It retries until ctx
+// ends, and calls failed after each attempt. It fails a device that waits for a storage server,
+// which would block both the NFS server's end and the unmount.
+func release(ctx context.Context, cfg *Config, id block.VolumeID, staging string, failed func(error)) (err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() {
+		for worked := time.Now(); wait.Sleep(ctx, checkEvery); {
+			if d, err := cfg.Devices.Find(ctx, id); err != nil || d.Condition.State != node.Waiting {
+				worked = time.Now()
+			} else if time.Since(worked) > reconnectTimeout {
+				_ = cfg.Devices.Fail(ctx, id, "its export ended while no server answered") // the unstage reports what matters
+			}
+		}
+	}()
+	in := &csispec.NodeUnstageVolumeRequest{VolumeId: id.String(), StagingTargetPath: exportPoint(staging)}
+	wait.Until(ctx, checkEvery, func() bool {
+		attempt, cancel := context.WithTimeout(ctx, 2*time.Second) // the unstage continues, and the next call joins it
+		defer cancel()
+		_, err = cfg.Block.NodeUnstageVolume(attempt, in)
+		if table, _ := host.Table(); table != nil {
+			if _, mounted := table.At(in.StagingTargetPath); !mounted {
+				_ = host.Remove(in.StagingTargetPath) // and with it the copies of the mount in other mount namespaces
+			}
+		}
+		if err != nil {
+			failed(err)
+		}
+		return err == nil
+	})
+	return err
 }

@@ -1,7 +1,10 @@
 package kubetrust
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -10,7 +13,9 @@ import (
 	"sync"
 
 	"github.com/cenkalti/backoff/v7"
+	"google.golang.org/grpc"
 
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/wait"
@@ -173,4 +178,78 @@ func (e *Enrollment) finish(problem error, renewed <-chan struct{}) {
 func (e *Enrollment) announceLocked() {
 	close(e.changed)
 	e.changed = make(chan struct{})
+}
+
+// DialOptions returns the options of the plugin's metadata client.
+func (e *Enrollment) DialOptions() []grpc.DialOption { return []grpc.DialOption{client.WithTLS(e)} }
+
+// ClientTLS implements socket.DialPolicy. Its errors wrap ErrUnavailable, since Run keeps trying.
+func (e *Enrollment) ClientTLS() (*tls.Config, error) {
+	mode := e.current()
+	if mode.Cluster == "" {
+		return nil, e.waiting("the cluster's TLS mode")
+	}
+	if !mode.TLS {
+		return nil, nil
+	}
+	config, err := e.source.ClientTLS()
+	if err != nil {
+		return nil, e.waiting("valid credentials")
+	}
+	return config, nil
+}
+
+func (e *Enrollment) waiting(what string) error {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return fmt.Errorf("%w: this plugin is waiting for %s: %v", block.ErrUnavailable, what, cmp.Or(e.problem, errors.New("a request is in progress")))
+}
+
+// Changed implements socket.DialPolicy.
+func (e *Enrollment) Changed() <-chan struct{} {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.changed
+}
+
+// PlainNBD reports whether a server has allowed plain NBD, in an answer over TLS.
+func (e *Enrollment) PlainNBD() bool { return e.current().PlainNBD }
+
+// The files in a plugin's directory.
+const (
+	modeFile        = "mode.json"
+	credentialsFile = "credentials.pem"
+)
+
+// lastMode is what a plugin remembers of its cluster.
+type lastMode struct {
+	Cluster  string `json:"cluster"`   // "": the mode is not known yet
+	TLS      bool   `json:"tls"`       // never becomes false again for the same cluster
+	PlainNBD bool   `json:"plain_nbd"` // from a server's latest answer over TLS
+}
+
+// Enrolled returns the credentials file of a plugin's directory, if the plugin last used TLS.
+func Enrolled(dir string) (path string, found bool) {
+	m, err := loadMode(dir)
+	return filepath.Join(dir, credentialsFile), err == nil && m.TLS
+}
+
+func loadMode(dir string) (m lastMode, err error) {
+	path := filepath.Join(dir, modeFile)
+	text, err := os.ReadFile(path)
+	if err == nil {
+		err = json.Unmarshal(text, &m)
+	}
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return m, fmt.Errorf("%w: %s: %w: remove it, and the plugin asks Kubernetes again", block.ErrCorrupt, path, err)
+	}
+	return m, nil
+}
+
+func (m lastMode) save(dir string) error {
+	text, err := json.Marshal(m)
+	if err != nil {
+		return err
+	}
+	return atomicfile.Write(filepath.Join(dir, modeFile), text)
 }
