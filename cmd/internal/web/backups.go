@@ -2,12 +2,15 @@ package web
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/view"
 )
 
@@ -68,4 +71,89 @@ func viewBackup(target string, b backup.Backup, groups backup.Groups) backupView
 		out.State = "suspect"
 	}
 	return out
+}
+
+// catalogView is a page of all backups in one target, also those of deleted volumes and of other
+// clusters.
+type catalogView struct {
+	pageView[catalogRow]
+	Target   string    `json:"target"`
+	Targets  []string  `json:"targets"`
+	ListedAt time.Time `json:"listed_at,omitzero"` // zero: no listing has succeeded yet
+	Listing  bool      `json:"listing"`            // a listing is running
+}
+
+type catalogRow struct {
+	backupView
+	VolumeID string `json:"volume_id"`
+	Volume   string `json:"volume"`
+	Claim    string `json:"claim"`
+	Exists   bool   `json:"exists"` // the volume is known to be in this cluster
+
+	text string // see searchable
+}
+
+// listing has the backups in a target, newest first.
+type listing struct {
+	rows        []catalogRow
+	at, expires time.Time
+	survey      int64 // the time of the leader's last one, before the listing began
+}
+
+// A listing is reused for listingReuse times its duration, within these bounds.
+const (
+	listingReuse                 = 100
+	minListingAge, maxListingAge = 30 * time.Second, 5 * time.Minute
+)
+
+// listingReader takes TARGET, or TARGET/VOLUME-ID for the backups of one volume. It contacts the
+// target only after a failure, when the last listing has expired, or after a survey of the leader,
+// which follows every job.
+func (s *site) listingReader(key string) reader[listing] {
+	target, volumeID, _ := strings.Cut(key, "/")
+	var last listing
+	return func(ctx context.Context) (listing, error) {
+		survey, began := s.status.within(listingTimeout).value().surveyedAt, time.Now()
+		if survey == last.survey && began.Before(last.expires) {
+			return last, nil
+		}
+		all, err := s.listBackups(ctx, target, volumeID)
+		if last = (listing{}); err != nil {
+			return last, err
+		}
+		var groups backup.Groups
+		if volumeID == "" {
+			groups = backup.GroupsIn(all)
+		}
+		last = listing{at: began, survey: survey, expires: time.Now().Add(min(max(listingReuse*time.Since(began), minListingAge), maxListingAge))}
+		for _, b := range slices.Backward(all) {
+			row := catalogRow{backupView: viewBackup(target, b, groups), VolumeID: b.VolumeID, Volume: b.VolumeName, Claim: b.Claim()}
+			row.text = searchable(row.Volume, row.Claim, row.Group, row.State)
+			last.rows = append(last.rows, row)
+		}
+		return last, nil
+	}
+}
+
+// serveCatalog always has data, so that the user can leave a target that is slow or broken.
+func (s *site) serveCatalog(r *http.Request) (reading[catalogView], error) {
+	q, err := parseSearch(r.URL.Query())
+	if err != nil {
+		return reading[catalogView]{}, err
+	}
+	known := s.inventory.within(listingTimeout).value()
+	out := catalogView{Targets: s.targetNames(known)}
+	out.Target = cmp.Or(r.URL.Query().Get("target"), out.Targets[0])
+	var listed reading[listing]
+	if slices.Contains(out.Targets, out.Target) {
+		listed = s.catalogs.cacheOf(out.Target).within(listingTimeout)
+	} else { // such as an old bookmark
+		listed.Error = fmt.Sprintf("%v: the page knows no target %.70q", block.ErrNotFound, out.Target)
+	}
+	out.ListedAt, out.Listing = listed.value().at, listed.pending
+	out.pageView = find(listed.value().rows, q.page, func(b catalogRow) bool { return q.matches(b.text, b.ID) })
+	for i, row := range out.Rows {
+		out.Rows[i].Exists = known.live[row.VolumeID]
+	}
+	return reading[catalogView]{Data: &out, ReadAt: listed.ReadAt, Error: listed.Error}, nil
 }

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/url"
 	"path"
+	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
@@ -146,4 +147,15 @@ func guard(passwordFile string, next http.Handler) http.HandlerFunc {
 			next.ServeHTTP(w, r)
 		}
 	}
+}
+
+// head returns at most the first n elements.
+func head[T any](list []T, n int) []T { return list[:min(n, len(list))] }
+
+// word returns the name of an enumerated value, as the page shows it.
+func word(value fmt.Stringer) string {
+	if name := value.String(); !strings.HasSuffix(name, "_UNSPECIFIED") {
+		return strings.ToLower(name)
+	}
+	return "unknown"
 }
