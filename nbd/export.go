@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
-	"io"
 	"log/slog"
 	"strings"
 	"time"
@@ -92,27 +91,20 @@ func (n *negotiation) goOrInfo(id uint32, data []byte) (bool, error) {
 // goData parses the export name from the data of GO or INFO. It ignores the information requests,
 // because the server always sends everything.
 func goData(p []byte) (name []byte, ok bool) {
-	if len(p) < 6 {
-		return nil, false
-	}
-	length := binary.BigEndian.Uint32(p)
-	if uint64(length) > uint64(len(p)-6) {
-		return nil, false
-	}
-	name, rest := p[4:4+length], p[4+length:]
-	return name, len(rest) == 2+2*int(binary.BigEndian.Uint16(rest))
+	name, p, ok = cutText(p)
+	return name, ok && len(p) >= 2 && len(p) == 2+2*int(binary.BigEndian.Uint16(p))
 }
 
 // lateGoData reads the data of a GO whose header announced none: see DESIGN.md.
 func (n *negotiation) lateGoData() (name []byte, ok bool, err error) {
 	n.deadline(lateDataWait)
-	_, err = io.ReadFull(peeker{n.conn}, n.data[:4])
+	arrived := n.peek(n.data[:4])
 	n.deadline(n.srv.cfg.HandshakeTimeout)
 	length := binary.BigEndian.Uint32(n.data[:4])
 	switch {
 	case n.why() != nil:
 		return nil, false, n.why()
-	case err != nil, length > wire.MaxString:
+	case !arrived, length > wire.MaxString:
 		// The magic of a following option also exceeds MaxString.
 		return nil, false, nil
 	}

@@ -58,25 +58,17 @@ func (n *negotiation) checkExport(name string) error {
 
 // metaData parses the export name and queries of a metadata context option.
 func metaData(p []byte) (name []byte, queries []string, ok bool) {
-	text := func() (t []byte, ok bool) {
-		if len(p) < 4 || uint64(binary.BigEndian.Uint32(p)) > uint64(len(p)-4) {
-			return nil, false
-		}
-		length := binary.BigEndian.Uint32(p)
-		t, p = p[4:4+length], p[4+length:]
-		return t, true
-	}
-	if name, ok = text(); !ok || len(p) < 4 {
+	if name, p, ok = cutText(p); !ok || len(p) < 4 {
 		return nil, nil, false
 	}
 	count := binary.BigEndian.Uint32(p)
 	p = p[4:]
 	for range count {
-		q, ok := text()
+		q, rest, ok := cutText(p)
 		if !ok {
 			return nil, nil, false
 		}
-		queries = append(queries, string(q))
+		queries, p = append(queries, string(q)), rest
 	}
 	return name, queries, len(p) == 0
 }

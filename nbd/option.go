@@ -21,6 +21,15 @@ import (
 // validText reports whether p is a valid NBD string: UTF-8 without NUL.
 func validText(p []byte) bool { return utf8.Valid(p) && bytes.IndexByte(p, 0) < 0 }
 
+// cutText splits off a string that its 32-bit length precedes.
+func cutText(p []byte) (text, rest []byte, ok bool) {
+	if len(p) < 4 || uint64(binary.BigEndian.Uint32(p)) > uint64(len(p)-4) {
+		return nil, nil, false
+	}
+	end := 4 + binary.BigEndian.Uint32(p)
+	return p[4:end], p[end:], true
+}
+
 // receive fills p. The handshake never reads ahead, so it consumes no bytes of the transmission
 // phase.
 func (n *negotiation) receive(p []byte) error {
@@ -107,27 +116,17 @@ func (n *negotiation) setFlag(id uint32, data []byte, name string, flag *bool) e
 	return n.ack(id)
 }
 
-// peeker is a reader that does not consume the socket's data.
-type peeker struct{ c *conn }
-
-// Read waits until len(p) bytes have arrived, because a second peek could not continue a short one.
-func (k peeker) Read(p []byte) (int, error) {
+// peek reports whether it could fill p, and consumes none of the socket's data. It waits until len(p)
+// bytes have arrived, because a second peek could not continue a short one.
+func (n *negotiation) peek(p []byte) bool {
 	var got int
 	var failure error
-	err := k.c.raw.Read(func(fd uintptr) bool {
+	err := n.raw.Read(func(fd uintptr) bool {
 		got, _, failure = unix.Recvfrom(int(fd), p, unix.MSG_PEEK)
 		if failure == unix.EAGAIN || failure == unix.EINTR {
 			return false
 		}
 		return failure != nil || got == 0 || got == len(p)
 	})
-	switch {
-	case err != nil:
-		return 0, err
-	case failure != nil:
-		return 0, failure
-	case got == 0:
-		return 0, io.EOF
-	}
-	return got, nil
+	return err == nil && failure == nil && got == len(p)
 }

@@ -108,35 +108,23 @@ func (c *conn) describe(r *request, found []block.Status) error {
 		return err
 	}
 	r.taken, r.buf = taken, c.srv.pools.Get(4+8*len(found))
-	p := r.buf.Data
-	binary.BigEndian.PutUint32(p, allocationID)
-	n := 4
-	var length int64
-	var flags uint32
-	left := r.Length
-	emit := func() {
-		if length > 0 {
-			binary.BigEndian.PutUint32(p[n:], uint32(length))
-			binary.BigEndian.PutUint32(p[n+4:], flags)
-			n += 8
-		}
-	}
+	be := binary.BigEndian
+	p, left := be.AppendUint32(r.buf.Data[:0], allocationID), r.Length
 	for _, s := range found {
-		if f := statusFlags(s); f != flags || length == 0 {
-			emit()
-			length, flags = 0, f
+		length, flags := min(s.Length, left), statusFlags(s)
+		switch last := len(p) - 8; {
+		case length == 0:
+		case last > 0 && be.Uint32(p[last+4:]) == flags:
+			be.PutUint32(p[last:], be.Uint32(p[last:])+uint32(length))
+		default:
+			p = be.AppendUint32(be.AppendUint32(p, uint32(length)), flags)
 		}
-		take := min(s.Length, left)
-		length += take
-		if left -= take; left == 0 {
-			break
-		}
+		left -= length
 	}
-	emit()
-	if n == 4 {
+	if left == r.Length {
 		return fmt.Errorf("nbd: the device returned no block status for %d bytes at %d: %w", r.Length, r.Offset, block.ErrIO)
 	}
-	r.Data = p[:n]
+	r.Data = p
 	return nil
 }
 
