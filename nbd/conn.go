@@ -13,6 +13,8 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/buffer"
@@ -151,7 +153,7 @@ func (c *conn) serve() {
 		c.over()
 	default:
 		c.relink()
-		c.member.hash = hashOf(c.volume)
+		c.member.hash = xxhash.Sum64String(c.volume)
 		c.plain.Store(c.waitsThroughStalls())
 		c.reader.age.fresh(c.srv.now())
 		c.srv.running.Go(c.write)
@@ -213,16 +215,14 @@ func (c *conn) over() {
 
 // end starts a graceful close, which still answers finished requests. During the handshake there
 // are none, so it aborts.
-func (c *conn) end(reason error) { c.stop(reason, c.handshaking()) }
+func (c *conn) end(reason error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.halt(reason, c.slot == 0)
+}
 
 // abort starts closing without sending further replies.
 func (c *conn) abort(reason error) { c.stop(reason, true) }
-
-func (c *conn) handshaking() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.slot == 0
-}
 
 // stop starts closing the connection, and wakes the goroutines that read or wait for bytes or
 // requests. The first reason is kept. It does not block, and no FIN is sent before Disconnect has
@@ -263,7 +263,7 @@ func (c *conn) why() error {
 func (c *conn) finish(reason error) {
 	orderly := errors.Is(reason, io.EOF) || errors.Is(reason, errDisconnect) || errors.Is(reason, errShutdown)
 	c.stop(reason, !orderly)
-	c.reader.drop(c)
+	c.dropInput()
 	if dev := c.finalDevice(); dev != nil {
 		dev.Disconnect()
 	}

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/gabion-storage/gabion/internal/budget"
 )
 
@@ -69,7 +71,7 @@ func (s *Server) UseLoops(n int) { s.loops.used.Store(int32(n)) }
 
 // LoopOf returns the number of a volume's loop, if n are in use.
 func (s *Server) LoopOf(volume string, n int) int {
-	return s.loops.pick(hashOf(volume), int32(n)).number
+	return s.loops.pick(xxhash.Sum64String(volume), int32(n)).number
 }
 
 // The thresholds of the loops.

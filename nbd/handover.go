@@ -209,15 +209,14 @@ func (c *conn) openWhileConnected(timeout time.Duration) (block.Device, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	var watch sync.WaitGroup
 	watch.Go(func() {
-		poll := time.NewTicker(holdUpLimit)
-		defer poll.Stop()
+		poll := time.Tick(holdUpLimit)
 		for opening := true; opening; {
 			select {
 			case <-c.ended:
 				cancel()
 			case <-ctx.Done():
 				opening = false
-			case <-poll.C:
+			case <-poll:
 			}
 			// A reader that waits for memory does not see a hang-up. For a device, the last check follows
 			// Open, so that nothing is resent after it has gone on elsewhere. A plain client gets a probe

@@ -1,7 +1,6 @@
 package nbd
 
 import (
-	"hash/fnv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -71,12 +70,6 @@ func newLoopSet(cores int) *loopSet {
 	}
 	s.used.Store(1)
 	return s
-}
-
-func hashOf(volume string) uint64 {
-	h := fnv.New64a()
-	_, _ = h.Write([]byte(volume))
-	return h.Sum64()
 }
 
 // pick returns a volume's loop among the first n. It is a jump consistent hash: if n grows by one,

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 )
 
 func TestNumberOfLoopsFollowsTheLoad(t *testing.T) {
@@ -57,7 +59,7 @@ func TestNewLoopTakesOnlyItsShare(t *testing.T) {
 	for n := int32(2); int(n) <= len(s.all); n++ {
 		moved := int32(0)
 		for i := range volumes {
-			hash := hashOf(fmt.Sprint("volume", i))
+			hash := xxhash.Sum64String(fmt.Sprint("volume", i))
 			switch from, to := s.pick(hash, n-1), s.pick(hash, n); to {
 			case &s.all[n-1]:
 				moved++

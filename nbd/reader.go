@@ -385,16 +385,11 @@ func (c *conn) request() *request {
 	return c.srv.requests.Get().(*request)
 }
 
-// drop releases the parsed but unsubmitted requests, and the read buffer.
-func (rd *reader) drop(c *conn) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, br := range rd.batch {
-		r := c.own(br)
-		c.inflight++ // recycle decrements it
-		r.observed = false
-		c.recycle(r)
+// dropInput releases the parsed but unsubmitted requests, and the read buffer.
+func (c *conn) dropInput() {
+	for _, r := range c.reader.batch {
+		c.unused(c.own(r))
 	}
-	rd.batch = nil
+	c.reader.batch = nil
 	c.releaseReadBuffer()
 }
