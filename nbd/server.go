@@ -124,7 +124,7 @@ type Server struct {
 	suspectUntil atomic.Int64
 
 	mu        sync.Mutex
-	listeners map[net.Listener]struct{}
+	listeners []net.Listener // some may be closed
 	conns     map[*conn]struct{}
 	halfOpen  socket.Pending[*conn] // at most MaxHandshakes
 	stopBeat  context.CancelFunc    // nil until the heartbeat runs
@@ -141,17 +141,15 @@ func New(c Config) (*Server, error) {
 		return nil, err
 	}
 	start := time.Now()
-	s := &Server{
-		cfg:       c,
-		now:       func() time.Duration { return time.Since(start) },
-		requests:  sync.Pool{New: func() any { return new(request) }},
-		noise:     rate.NewLimiter(rate.Every(time.Second), 10),
-		listeners: map[net.Listener]struct{}{},
-		conns:     map[*conn]struct{}{},
-		spinners:  newSpinners(),
-		loops:     newLoopSet(runtime.GOMAXPROCS(0)),
-	}
-	return s, nil
+	return &Server{
+		cfg:      c,
+		now:      func() time.Duration { return time.Since(start) },
+		requests: sync.Pool{New: func() any { return new(request) }},
+		noise:    rate.NewLimiter(rate.Every(time.Second), 10),
+		conns:    map[*conn]struct{}{},
+		spinners: newSpinners(),
+		loops:    newLoopSet(runtime.GOMAXPROCS(0)),
+	}, nil
 }
 
 // Serve accepts TCP or UNIX connections on ln, and closes ln on return. It returns nil when ctx
@@ -162,7 +160,6 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener) error {
 		_ = ln.Close()
 		return fmt.Errorf("nbd: serve %s: %w", ln.Addr(), block.ErrShutdown)
 	}
-	defer s.leave(ln)
 	if err := socket.Accept(ctx, ln, s.cfg.Log, s.accepted); err != nil {
 		return fmt.Errorf("nbd: accept on %s: %w", ln.Addr(), err)
 	}
@@ -175,7 +172,7 @@ func (s *Server) enter(ln net.Listener) bool {
 	if s.closing {
 		return false
 	}
-	s.listeners[ln] = struct{}{}
+	s.listeners = append(s.listeners, ln)
 	if s.stopBeat == nil {
 		var ctx context.Context
 		ctx, s.stopBeat = context.WithCancel(context.Background())
@@ -184,12 +181,6 @@ func (s *Server) enter(ln net.Listener) bool {
 		s.heartbeat.Go(func() { wait.Every(ctx, relaywire.KeepaliveInterval, s.keepalives) })
 	}
 	return true
-}
-
-func (s *Server) leave(ln net.Listener) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.listeners, ln)
 }
 
 // accepted registers a connection and starts its reader. At the limit it evicts the oldest
@@ -263,7 +254,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	if s.stopBeat != nil {
 		s.stopBeat()
 	}
-	for ln := range s.listeners {
+	for _, ln := range s.listeners {
 		_ = ln.Close()
 	}
 	s.mu.Unlock()

@@ -51,7 +51,7 @@ type Server struct {
 
 	mu        sync.Mutex
 	closing   bool
-	listeners map[net.Listener]struct{}
+	listeners []net.Listener         // some may be closed
 	conns     map[*conn]block.DiskID // the id is zero until the client's greeting arrives
 	named     map[linkName]*conn
 }
@@ -64,7 +64,7 @@ func New(cfg Config) *Server {
 	}
 	return &Server{
 		cfg: cfg, jobs: sync.Pool{New: func() any { return new(job) }},
-		listeners: map[net.Listener]struct{}{}, conns: map[*conn]block.DiskID{}, named: map[linkName]*conn{},
+		conns: map[*conn]block.DiskID{}, named: map[linkName]*conn{},
 	}
 }
 
@@ -75,7 +75,6 @@ func (s *Server) Serve(ctx context.Context, ln net.Listener) error {
 		_ = ln.Close()
 		return fmt.Errorf("link: serve %s: %w", ln.Addr(), block.ErrShutdown)
 	}
-	defer s.leave(ln)
 	if err := socket.Accept(ctx, ln, s.cfg.Log, s.accept); err != nil {
 		return fmt.Errorf("link: accept on %s: %w", ln.Addr(), err)
 	}
@@ -86,15 +85,9 @@ func (s *Server) enter(ln net.Listener) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.closing {
-		s.listeners[ln] = struct{}{}
+		s.listeners = append(s.listeners, ln)
 	}
 	return !s.closing
-}
-
-func (s *Server) leave(ln net.Listener) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.listeners, ln)
 }
 
 // accept registers a connection and starts its reader.
@@ -148,7 +141,7 @@ func (s *Server) gone(c *conn) {
 func (s *Server) Shutdown(ctx context.Context) error {
 	s.mu.Lock()
 	s.closing = true
-	for ln := range s.listeners {
+	for _, ln := range s.listeners {
 		_ = ln.Close()
 	}
 	for c := range s.conns {
