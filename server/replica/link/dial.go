@@ -31,7 +31,7 @@ type Dialer struct {
 
 // peer is the state that a Dialer's connections to one server share.
 type peer struct {
-	addr            string // empty if the caller made the connection
+	addr            string // empty if a test made the connection
 	trunks          trunks
 	path            path
 	reads           atomic.Uint64 // incremented on receiving from the server
@@ -75,15 +75,6 @@ func (d *Dialer) Dial(ctx context.Context, addr string, h Hello) (*Client, error
 		return nil, fmt.Errorf("%w: disk %s: %w", block.ErrUnavailable, h.Disk, err)
 	}
 	return d.connect(ctx, conn, stream, h, p)
-}
-
-// Connect is Dial over an established connection, which it closes on failure.
-func (d *Dialer) Connect(ctx context.Context, conn net.Conn, h Hello) (*Client, error) {
-	conn, stream, err := d.secure(ctx, conn)
-	if err != nil {
-		return nil, fmt.Errorf("%w: disk %s: %w", block.ErrUnavailable, h.Disk, err)
-	}
-	return d.connect(ctx, conn, stream, h, newPeer())
 }
 
 // open connects to a server. It returns the socket, and the stream that carries the frames.

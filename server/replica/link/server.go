@@ -1,7 +1,6 @@
 package link
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -27,8 +26,6 @@ type Config struct {
 	Log  *slog.Logger
 	// Fault delays or fails requests at "link.request", with the volume's id; nil in production.
 	Fault *fault.Set
-	// MaxConnections limits the open connections; 0 means 16,384.
-	MaxConnections int
 	// Guard authenticates the connections; nil admits all, without TLS.
 	Guard *socket.Guard
 	// Budget is the memory that the Server shares with the rest of its process; nil gives it 512 MiB
@@ -37,8 +34,8 @@ type Config struct {
 }
 
 const (
-	defaultConnections = 16384
-	handshakeTime      = 10 * time.Second // from the accept until the server's greeting
+	maxConnections = 16384
+	handshakeTime  = 10 * time.Second // from the accept until the server's greeting
 )
 
 // Server exposes the replicas on this node's disks to primaries on other nodes.
@@ -58,7 +55,6 @@ type Server struct {
 
 // New returns a Server. Call Serve to accept connections.
 func New(cfg Config) *Server {
-	cfg.MaxConnections = cmp.Or(cfg.MaxConnections, defaultConnections)
 	if cfg.Budget == nil {
 		cfg.Budget = budget.New(budget.Default)
 	}
@@ -99,7 +95,7 @@ func (s *Server) accept(nc net.Conn) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closing || len(s.conns) >= s.cfg.MaxConnections {
+	if s.closing || len(s.conns) >= maxConnections {
 		c.close()
 		c.entry.Leave()
 		return
