@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/budget"
 	"github.com/gabion-storage/gabion/internal/socket"
@@ -49,7 +51,7 @@ type conn struct {
 	late    output     // owned by the goroutine that sends the finished jobs' replies
 	// answerLate is runAnswer, stored so that starting a goroutine does not allocate.
 	answerLate func()
-	calls      chan struct{} // an element for each running call; see call
+	calls      *semaphore.Weighted // of the running calls; see call
 
 	mu        sync.Mutex
 	ended     sync.Cond // broadcast when the connection has become idle
@@ -71,7 +73,7 @@ func newConn(s *Server, nc net.Conn) (*conn, error) {
 	c.in = input{pools: &s.pools, count: &s.received, wait: c.beforeRead}
 	c.out = output{pools: &s.pools, count: &s.sent}
 	c.late = output{pools: &s.pools, count: &s.sent}
-	c.turn, c.calls = &turn{c: c}, make(chan struct{}, maxCalls)
+	c.turn, c.calls = &turn{c: c}, semaphore.NewWeighted(maxCalls)
 	c.answerLate, c.ended.L = c.runAnswer, &c.mu
 	return c, nil
 }

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/buffer"
 	"github.com/gabion-storage/gabion/internal/socket"
@@ -31,15 +33,19 @@ type Dialer struct {
 
 // peer is the state that a Dialer's connections to one server share.
 type peer struct {
-	addr            string // empty if a test made the connection
-	trunks          trunks
-	path            path
-	reads           atomic.Uint64 // incremented on receiving from the server
-	dials, upgrades turns         // separate, because an upgrade may wait behind a hung disk
+	addr   string // empty if a test made the connection
+	trunks trunks
+	path   path
+	reads  atomic.Uint64 // incremented on receiving from the server
+	// The TLS handshakes in progress. They are separate, because an upgrade may wait behind a hung disk.
+	dials, upgrades *semaphore.Weighted
 }
 
 func newPeer() *peer {
-	return &peer{trunks: trunks{byKey: map[trunkKey]*trunk{}}, dials: make(turns, maxHandshakes), upgrades: make(turns, maxHandshakes)}
+	return &peer{
+		trunks: trunks{byKey: map[trunkKey]*trunk{}},
+		dials:  semaphore.NewWeighted(maxHandshakes), upgrades: semaphore.NewWeighted(maxHandshakes),
+	}
 }
 
 func (d *Dialer) peer(addr string) *peer {
@@ -80,10 +86,10 @@ func (d *Dialer) Dial(ctx context.Context, addr string, h Hello) (*Client, error
 // open connects to a server. It returns the socket, and the stream that carries the frames.
 func (d *Dialer) open(ctx context.Context, addr string, p *peer) (conn, stream net.Conn, err error) {
 	if d.wantsTLS() {
-		if err := p.dials.await(ctx); err != nil {
+		if err := p.dials.Acquire(ctx, 1); err != nil {
 			return nil, nil, err
 		}
-		defer p.dials.end()
+		defer p.dials.Release(1)
 	}
 	if conn, err = socket.Dial(ctx, addr); err != nil {
 		return nil, nil, err

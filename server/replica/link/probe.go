@@ -105,10 +105,10 @@ func (d *Dialer) compareSizes(ctx context.Context, addr string, p *peer) error {
 // exchangeGreetings has no timeout of its own for connecting, so that one lost packet does not fail it.
 func (d *Dialer) exchangeGreetings(ctx context.Context, addr string, p *peer, payload []byte, control func(_, _ string, _ syscall.RawConn) error) (x trial) {
 	if d.wantsTLS() {
-		if x.err = p.dials.await(ctx); x.err != nil {
+		if x.err = p.dials.Acquire(ctx, 1); x.err != nil {
 			return x
 		}
-		defer p.dials.end()
+		defer p.dials.Release(1)
 	}
 	dialed, err := (&net.Dialer{Control: control}).DialContext(ctx, "tcp", addr)
 	if err != nil {

@@ -23,21 +23,6 @@ func (d *Dialer) wantsTLS() bool {
 	return config != nil || err != nil
 }
 
-// turns has one element per TLS handshake in progress.
-type turns chan struct{}
-
-// await waits until another handshake may start. After success the caller must call end.
-func (t turns) await(ctx context.Context) error {
-	select {
-	case t <- struct{}{}:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
-func (t turns) end() { <-t }
-
 // followPolicy upgrades a plain connection as soon as the policy asks for TLS.
 func (c *Client) followPolicy() (stop func()) {
 	upgraded := c.in.secured != nil
@@ -59,10 +44,10 @@ func (c *Client) followPolicy() (stop func()) {
 
 // requestTLS queues the last plain request. The reader acts on its reply.
 func (c *Client) requestTLS(ctx context.Context) {
-	if c.peer.upgrades.await(ctx) != nil {
+	if c.peer.upgrades.Acquire(ctx, 1) != nil {
 		return
 	}
-	defer c.peer.upgrades.end()
+	defer c.peer.upgrades.Release(1)
 	ctx, cancel := context.WithTimeout(ctx, handshakeTime) // a full window must not hold up other links
 	defer cancel()
 	_, _ = c.do(ctx, request{op: opStartTLS}, nil)

@@ -161,11 +161,10 @@ func (c *conn) call(j *job) {
 // awaitControl executes a control request when fewer than maxCalls are running, unless the
 // connection ends first.
 func (c *conn) awaitControl(j *job) ([]byte, error) {
-	select {
-	case c.calls <- struct{}{}:
-		defer func() { <-c.calls }()
-	case <-c.ctx.Done():
+	if c.calls.Acquire(c.ctx, 1) != nil {
+		return nil, errClosing
 	}
+	defer c.calls.Release(1)
 	if c.ctx.Err() != nil || !j.getData((*budget.Share).Take) {
 		return nil, errClosing
 	}
