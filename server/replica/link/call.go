@@ -31,14 +31,6 @@ func (d *Dialer) waiter() *waiter {
 	return &waiter{done: make(chan struct{}, 1)}
 }
 
-// outcome returns w's result and puts w back in the pool.
-func (d *Dialer) outcome(w *waiter) ([]byte, error) {
-	data, err := w.data, w.err
-	w.data, w.err = nil, nil
-	d.waiters.Put(w)
-	return data, err
-}
-
 // do sends a request and returns the reply's payload. If ctx ends first it returns ErrUnavailable,
 // but the request may still be executed.
 func (c *Client) do(ctx context.Context, r request, data []byte) ([]byte, error) {
@@ -46,7 +38,10 @@ func (c *Client) do(ctx context.Context, r request, data []byte) ([]byte, error)
 	c.enqueueIn(nil, r.checkWith(data), submission{r, data, w})
 	select {
 	case <-w.done:
-		return c.dialer.outcome(w)
+		answer, err := w.data, w.err
+		w.data, w.err = nil, nil
+		c.dialer.waiters.Put(w)
+		return answer, err
 	case <-ctx.Done(): // a late reply goes to w, which is abandoned
 		return nil, fmt.Errorf("%w: volume %s on disk %s: %w", block.ErrUnavailable, c.hello.Volume, c.hello.Disk, ctx.Err())
 	}

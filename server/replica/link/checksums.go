@@ -53,22 +53,12 @@ func (c *Client) Stale(ctx context.Context, g block.Generation) ([]block.DirtyEx
 	return decodeDirtyExtents(answer)
 }
 
-// verify executes the operations on block checksums.
-func (c *conn) verify(j *job) (answer []byte, err error) {
-	switch j.op {
-	case opInspect:
-		found := make([]block.Inspected, j.length/block.ChecksumBlock)
-		err = c.replica.Inspect(c.ctx, j.inspection(), found)
-		return putInspected(found), err
-	case opResolve:
-		verdicts := decodeVerdicts(j.io.Data)
-		if err := block.ValidateVerdicts(verdicts); err != nil {
-			return nil, err
-		}
-		return nil, c.replica.Resolve(c.ctx, j.generation, verdicts)
+func (c *conn) resolve(j *job) error {
+	verdicts := decodeVerdicts(j.io.Data)
+	if err := block.ValidateVerdicts(verdicts); err != nil {
+		return err
 	}
-	dirty, err := c.replica.Stale(c.ctx, j.generation)
-	return putDirtyExtents(dirty), err
+	return c.replica.Resolve(c.ctx, j.generation, verdicts)
 }
 
 // inspection returns the fields of an inspection or a fetch that are in the header.

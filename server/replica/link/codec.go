@@ -11,7 +11,8 @@ import (
 
 var errPayload = fmt.Errorf("link: %w: malformed payload", block.ErrCorrupt)
 
-func putGroups(groups []block.GroupIndex) []byte {
+// putGroups encodes the indexes of extent groups, or of extents.
+func putGroups[T ~uint32](groups []T) []byte {
 	p := make([]byte, 0, 4*len(groups))
 	for _, r := range groups {
 		p = le.AppendUint32(p, uint32(r))
@@ -76,16 +77,10 @@ const (
 
 // putSealed encodes a seal reply. The count of unsettled extent groups shares a word with the flags.
 func putSealed(s block.Sealed) []byte {
-	p := make([]byte, 0, sealedSize+4*(len(s.Lost)+len(s.Unsettled))+stampSize)
-	p = append(p, s.Incarnation.Boot[:]...)
-	p = append(p, s.Incarnation.Process[:]...)
-	p = append(p, s.Incarnation.Instance[:]...)
+	p := slices.Concat(s.Incarnation.Boot[:], s.Incarnation.Process[:], s.Incarnation.Instance[:])
 	p = le.AppendUint64(p, uint64(s.Generation))
 	p = le.AppendUint32(p, uint32(bit(s.Unflushed, 1)|bit(s.Suspect, 2)|bit(s.Layouts, 4))|uint32(len(s.Unsettled))<<8)
-	for _, e := range s.Lost {
-		p = le.AppendUint32(p, uint32(e))
-	}
-	return le.AppendUint64(append(p, putGroups(s.Unsettled)...), uint64(s.Stamp))
+	return le.AppendUint64(slices.Concat(p, putGroups(s.Lost), putGroups(s.Unsettled)), uint64(s.Stamp))
 }
 
 func decodeSealed(p []byte) (s block.Sealed, err error) {

@@ -292,7 +292,9 @@ func (c *conn) sign() {
 func (c *conn) reply(cookie uint64, err error) {
 	status, text := statusOf(err)
 	n := replySize + len(text)
-	c.room(n)
+	if c.out.free() < n {
+		c.flush()
+	}
 	p := c.out.grow(n)
 	copy(p[replySize:], text)
 	(&reply{flags: c.flags(), cookie: cookie, status: status}).put(p, p[replySize:])
@@ -310,13 +312,6 @@ func (c *conn) flags() (flags uint16) {
 		flags |= flagSecured
 	}
 	return flags
-}
-
-// room makes room for n bytes more of replies.
-func (c *conn) room(n int) {
-	if c.out.free() < n {
-		c.flush()
-	}
 }
 
 // flush sends the reader's buffered replies, and leaves all its requests to other goroutines.

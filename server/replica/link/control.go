@@ -2,7 +2,6 @@ package link
 
 import (
 	"errors"
-	"fmt"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -12,59 +11,61 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 	g, payload := j.generation, j.io.Data
 	switch j.op {
 	case opSeal:
-		answer, err = c.seal(j)
+		return c.seal(j)
 	case opStoreStamp:
-		err = c.replica.StoreStamp(c.ctx, g, block.Stamp(j.number))
+		return nil, c.replica.StoreStamp(c.ctx, g, block.Stamp(j.number))
 	case opGrantLease:
-		err = c.replica.GrantLease(c.ctx, g)
+		return nil, c.replica.GrantLease(c.ctx, g)
 	case opEndLease:
 		c.replica.EndLease(g)
 	case opAllocate:
-		err = c.replica.Allocate(c.ctx, g, decodeGroups(payload))
+		return nil, c.replica.Allocate(c.ctx, g, decodeGroups(payload))
 	case opRestore:
-		err = c.replica.Restore(c.ctx, g, decodeGroups(payload))
+		return nil, c.replica.Restore(c.ctx, g, decodeGroups(payload))
 	case opArrive:
-		err = c.replica.Arrive(c.ctx, g, decodeGroups(payload))
+		return nil, c.replica.Arrive(c.ctx, g, decodeGroups(payload))
 	case opSettle:
 		groups := decodeGroups(payload)
-		err = c.replica.Settle(c.ctx, g, groups[:j.number], groups[j.number:])
+		return nil, c.replica.Settle(c.ctx, g, groups[:j.number], groups[j.number:])
 	case opStartClone:
-		err = c.clone(j)
+		return nil, c.clone(j)
 	case opStoreLayout:
-		err = c.storeLayout(j)
+		return nil, c.storeLayout(j)
 	case opFinishClone:
-		err = c.replica.FinishClone(c.ctx, g, decodeVolume(payload))
+		return nil, c.replica.FinishClone(c.ctx, g, decodeVolume(payload))
 	case opAbortClone:
 		c.replica.AbortClone(g, decodeVolume(payload))
 	case opGrow:
-		err = c.replica.Grow(c.ctx, g, j.length)
+		return nil, c.replica.Grow(c.ctx, g, j.length)
 	case opStatus:
-		var list []block.Status
-		list, err = c.replica.Status(nil, j.offset, j.length, int(j.number))
-		answer = putStatus(list)
+		list, err := c.replica.Status(nil, j.offset, j.length, int(j.number))
+		return putStatus(list), err
 	case opClearDirtyBits:
-		err = c.clearDirtyBits(j)
+		return nil, c.clearDirtyBits(j)
 	case opDirtyExtents:
-		var dirty []block.DirtyExtent
-		dirty, err = c.replica.DirtyExtents(c.ctx, g)
-		answer = putDirtyExtents(dirty)
+		dirty, err := c.replica.DirtyExtents(c.ctx, g)
+		return putDirtyExtents(dirty), err
+	case opStale:
+		stale, err := c.replica.Stale(c.ctx, g)
+		return putDirtyExtents(stale), err
 	case opDigest:
 		sums := make([]uint64, digests(j.length))
-		err = c.replica.Digest(c.ctx, g, j.number, j.offset, j.length, sums)
-		answer = putSums(sums)
+		err := c.replica.Digest(c.ctx, g, j.number, j.offset, j.length, sums)
+		return putSums(sums), err
 	case opFill, opOffer, opIsHole:
-		answer, err = c.fill(j)
-	case opInspect, opResolve, opStale:
-		answer, err = c.verify(j)
+		return c.fill(j)
+	case opInspect:
+		found := make([]block.Inspected, j.length/block.ChecksumBlock)
+		err := c.replica.Inspect(c.ctx, j.inspection(), found)
+		return putInspected(found), err
+	case opResolve:
+		return nil, c.resolve(j)
 	case opFetch:
-		answer, err = c.fetch(j)
+		return c.fetch(j)
 	case opCompare:
-		answer, err = c.compare(j)
+		return c.compare(j)
 	}
-	if err == nil && len(answer) > j.maxAnswer() {
-		err = fmt.Errorf("%w: a reply of %d bytes", block.ErrTooLarge, len(answer))
-	}
-	return answer, err
+	return nil, nil
 }
 
 func (c *conn) seal(j *job) ([]byte, error) {

@@ -42,20 +42,17 @@ var statuses = []struct {
 const statusIO = 18
 
 // statusOf returns the reply status and message for an error; nil is status 0.
-func statusOf(err error) (status uint16, text string) {
+func statusOf(err error) (status uint16, message string) {
 	if err == nil {
 		return 0, ""
 	}
-	text = strings.ToValidUTF8(err.Error(), "?")
-	if len(text) > maxText {
-		text = strings.ToValidUTF8(text[:maxText], "")
-	}
+	message = text.Truncate(strings.ToValidUTF8(err.Error(), "?"), maxText)
 	for _, s := range statuses {
 		if errors.Is(err, s.err) {
-			return s.status, text
+			return s.status, message
 		}
 	}
-	return statusIO, text
+	return statusIO, message
 }
 
 // errorOf converts a reply's status to an error with the peer's message, which names the operation

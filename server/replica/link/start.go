@@ -66,15 +66,11 @@ func (c *Client) Release(*block.IO) {}
 // Write executes io and waits for it. ErrNoSpace: every 4 KiB block of the range is
 // wholly old or wholly new.
 func (c *Client) Write(io *block.IO) error {
-	w := c.dialer.waiter()
-	c.startTransfer(nil, io, w, nil)
-	<-w.done
-	_, err := c.dialer.outcome(w)
-	return err
+	r, data := requestFor(io)
+	return c.run(context.Background(), r, data)
 }
 
 // Read fills p from off. The range must lie in committed extent groups.
 func (c *Client) Read(g block.Generation, p []byte, off int64) error {
-	_, err := c.do(context.Background(), request{op: opRead, generation: g, offset: off, length: int64(len(p))}, p)
-	return err
+	return c.run(context.Background(), request{op: opRead, generation: g, offset: off, length: int64(len(p))}, p)
 }

@@ -168,7 +168,11 @@ func (c *conn) awaitControl(j *job) ([]byte, error) {
 	if c.ctx.Err() != nil || !j.getData((*budget.Share).Take) {
 		return nil, errClosing
 	}
-	return c.control(j)
+	answer, err := c.control(j)
+	if err == nil && len(answer) > j.maxAnswer() {
+		err = fmt.Errorf("%w: a reply of %d bytes", block.ErrTooLarge, len(answer))
+	}
+	return answer, err
 }
 
 // discard drops an admitted job that was not started.
