@@ -266,8 +266,6 @@ func (q *inquiry) get(ctx context.Context, timeout time.Duration) (Attachment, e
 			said <- answer{a, err}
 		})
 	}
-	t := time.NewTimer(timeout)
-	defer t.Stop()
 	if timeout == 0 && len(q.answer) == 0 {
 		return Attachment{}, errNoAnswer
 	}
@@ -276,7 +274,7 @@ func (q *inquiry) get(ctx context.Context, timeout time.Duration) (Attachment, e
 		q.answer = nil
 		q.next = time.Now().Add(q.delays.NextBackOff())
 		return a.Attachment, a.err
-	case <-t.C:
+	case <-time.After(timeout):
 	case <-ctx.Done():
 	}
 	return Attachment{}, errNoAnswer

@@ -27,8 +27,7 @@ func (m *Manager) answers(ctx context.Context, r *record) error {
 	var probed chan error
 	var h stallDetector
 	before, began := m.sockets(r), time.Now()
-	poll := time.NewTicker(answerPoll)
-	defer poll.Stop()
+	poll := time.Tick(answerPoll)
 	for {
 		n, err := m.cfg.Kernel.Node(r.Index)
 		if err == nil {
@@ -62,7 +61,7 @@ func (m *Manager) answers(ctx context.Context, r *record) error {
 			if ctx.Err() == nil {
 				return err
 			}
-		case <-poll.C:
+		case <-poll:
 		case <-ctx.Done():
 		}
 		if ctx.Err() != nil {

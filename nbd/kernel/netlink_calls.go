@@ -68,13 +68,12 @@ func (c *calls) do(ctx context.Context, call call) error {
 func (c call) run() error {
 	done := make(chan error, 1)
 	go func() { done <- c.do() }()
-	t := time.NewTicker(watchdog)
-	defer t.Stop()
+	tick := time.Tick(watchdog)
 	for {
 		select {
 		case err := <-done:
 			return err
-		case <-t.C:
+		case <-tick:
 			if c.rescue != nil {
 				c.rescue()
 			}

@@ -132,19 +132,14 @@ func (m *Manager) endSockets(ctx context.Context, r *record) error {
 // awaitIdle waits until a device has been idle for idleTime, and returns false after idleTimeout. A
 // shorter pause may only be the gap between dependent requests.
 func (m *Manager) awaitIdle(ctx context.Context, index int) bool {
-	began := time.Now()
-	for busy := began; ; {
+	busy := time.Now()
+	return wait.Within(ctx, idleTimeout, idlePoll, func() bool {
 		now := time.Now()
 		if m.cfg.Kernel.InFlight(index) > 0 {
 			busy = now
 		}
-		if now.Sub(busy) >= idleTime {
-			return true
-		}
-		if now.Sub(began) > idleTimeout || !wait.Sleep(ctx, idlePoll) {
-			return false
-		}
-	}
+		return now.Sub(busy) >= idleTime
+	})
 }
 
 // destroy destroys sockets without waiting for them to disappear.

@@ -9,8 +9,10 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/gabion-storage/gabion/internal/block"
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/blockstat"
 )
 
 const (
@@ -68,8 +70,9 @@ func (l *Linux) Node(index int) (Node, error) {
 		Queues: len(d.list("mq")),
 	}
 	reads, writes := d.inFlight()
-	read, written := d.completed()
-	n.Traffic, n.Writes = Traffic{InFlight: reads + writes, Completed: read + written}, Traffic{InFlight: writes, Completed: written}
+	stat, _ := blockstat.Parse(d.text("stat")) // a missing device has none
+	n.Writes = Traffic{InFlight: writes, Completed: stat.Writes + stat.Discards}
+	n.Traffic = Traffic{InFlight: reads + writes, Completed: stat.Reads + n.Writes.Completed}
 	if d.err != nil {
 		return Node{}, d.unreadable(index)
 	}
@@ -95,19 +98,6 @@ func (l *Linux) InFlight(index int) int {
 // inFlight counts discards as writes.
 func (d *sysDir) inFlight() (reads, writes int) {
 	_, _ = fmt.Sscan(d.text("inflight"), &reads, &writes) // a missing device has none
-	return reads, writes
-}
-
-// completed returns the numbers of requests that have ended. It counts discards as writes.
-func (d *sysDir) completed() (reads, writes uint64) {
-	for i, f := range strings.Fields(d.text("stat")) {
-		switch n, _ := strconv.ParseUint(f, 10, 64); i {
-		case 0:
-			reads = n
-		case 4, 11:
-			writes += n
-		}
-	}
 	return reads, writes
 }
 

@@ -29,8 +29,7 @@ func (m *Manager) Run(ctx context.Context) {
 	w := &watch{m: m, supervisors: make(map[block.VolumeID]bool), checks: make(chan struct{}, maxChecks)}
 	defer m.deadSockets.listen(m)()
 	w.running.Go(func() { w.observe(ctx) })
-	tick := time.NewTicker(scanEvery)
-	defer tick.Stop()
+	tick := time.Tick(scanEvery)
 	for all := true; ctx.Err() == nil; {
 		touched, more := m.deadSockets.next()
 		scan := w.scanAll
@@ -44,7 +43,7 @@ func (m *Manager) Run(ctx context.Context) {
 		select {
 		case <-more:
 			all = err != nil // otherwise the touched devices would be forgotten
-		case <-tick.C:
+		case <-tick:
 			all = true
 		case <-ctx.Done():
 		}
