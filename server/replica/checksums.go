@@ -81,8 +81,7 @@ func (s *Store) checkpointLoop(ctx context.Context, sl *slot) {
 
 // trimLoop keeps room in a disk's checksum cache, so that requests seldom have to write pages.
 func (s *Store) trimLoop(ctx context.Context, sl *slot) {
-	reopened := time.NewTicker(checkEvery)
-	defer reopened.Stop()
+	reopened := time.Tick(checkEvery)
 	for {
 		var dirty <-chan struct{}
 		d := s.current(sl)
@@ -92,7 +91,7 @@ func (s *Store) trimLoop(ctx context.Context, sl *slot) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-reopened.C:
+		case <-reopened:
 		case <-dirty:
 			d.TrimChecksums()
 		}

@@ -33,14 +33,13 @@ type Registry interface {
 }
 
 func (s *Store) collectLoop(ctx context.Context, sl *slot) {
-	tick := time.NewTicker(collectEvery)
-	defer tick.Stop()
+	tick := time.Tick(collectEvery)
 	for {
 		s.collectAll(ctx, sl)
 		select {
 		case <-ctx.Done():
 			return
-		case <-tick.C:
+		case <-tick:
 		case <-sl.collect:
 		}
 	}

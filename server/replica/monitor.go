@@ -78,8 +78,7 @@ func (s *Store) announce(sl *slot) {
 
 // guard monitors an instance until it has failed and is closed, or until ctx ends.
 func (s *Store) guard(ctx context.Context, sl *slot, d *image.Disk) {
-	tick := time.NewTicker(checkEvery)
-	defer tick.Stop()
+	tick := time.Tick(checkEvery)
 	for {
 		select {
 		case <-ctx.Done():
@@ -87,7 +86,7 @@ func (s *Store) guard(ctx context.Context, sl *slot, d *image.Disk) {
 		case <-d.Failed():
 			s.retire(sl, d)
 			return
-		case <-tick.C:
+		case <-tick:
 			_ = d.Check() // a failure closes d.Failed
 		}
 	}

@@ -12,6 +12,7 @@
 package vfs
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -202,10 +203,7 @@ func Replace(d Dir, name string, data []byte) error {
 	if err == nil {
 		err = f.Sync()
 	}
-	if e := f.Close(); err == nil {
-		err = e
-	}
-	if err == nil {
+	if err = cmp.Or(err, f.Close()); err == nil {
 		err = d.Rename(tmp, d, name)
 	}
 	if err != nil {
@@ -226,10 +224,7 @@ func CheckName(op, name string) error {
 // AlignedBuffer returns size zero bytes whose address direct I/O accepts.
 func AlignedBuffer(size int) []byte {
 	p := make([]byte, size+DirectAlign)
-	skip := 0
-	if size > 0 {
-		skip = int(-uintptr(unsafe.Pointer(&p[0])) & (DirectAlign - 1))
-	}
+	skip := int(-uintptr(unsafe.Pointer(&p[0])) & (DirectAlign - 1))
 	return p[skip : skip+size : skip+size]
 }
 
