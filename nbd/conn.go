@@ -60,7 +60,7 @@ type conn struct {
 	entry      *socket.Entry   // with the Guard of clients, or that of relays
 	secured    *socket.TLSConn // nil without TLS
 	relayed    bool            // the peer is a relay
-	patient    bool            // the client sent PATIENT; see patient.go
+	patient    bool            // the client sent PATIENT; see failover.go
 	client     net.Addr        // the relay's client, unless it is on the relay's host
 	export     string          // kept for reopening; contains a token
 	observer   Observer        // or nil; it outlasts the Devices
