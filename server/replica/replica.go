@@ -313,3 +313,45 @@ func (rep *Replica) noteSpace(err error) error {
 func (rep *Replica) wrap(op string, err error) error {
 	return fmt.Errorf("%s volume %s on disk %s: %w", op, rep.desc.ID, rep.disk.ID(), err)
 }
+
+// redescribe rewrites volume.json of a disk's open replicas if their policy has changed. A closed
+// replica is updated at its next seal.
+func (s *Store) redescribe(d *image.Disk) {
+	if s.cfg.Describe == nil {
+		return
+	}
+	for _, id := range d.Images() {
+		st := s.findSeat(d, id)
+		if st == nil {
+			continue
+		}
+		t := st.admits.Load()
+		if t == nil || st.enter(t, t.generation) != nil {
+			continue
+		}
+		old, _ := t.img.Description()
+		// This server's metadata may be older than the primary's at the seal.
+		if next, ok := s.cfg.Describe(id); ok && next.Version > old.Version && !maps.Equal(next.Policy, old.Policy) {
+			if err := t.img.SetDescription(next); err != nil {
+				s.cfg.Log.Debug("cannot write volume.json; will retry", "volume_id", id.String(), "disk_id", d.ID().String(), "err", err)
+			}
+		}
+		st.exit()
+	}
+}
+
+// SuggestLineage supplies the lineage that a remote primary knows, for the same reason as
+// SuggestRelatives. Call it before Seal.
+func (rep *Replica) SuggestLineage(l block.Lineage) { rep.lineage = l }
+
+// create creates an empty image: a logged one for a snapshot.
+func (rep *Replica) create(size int64) (*image.Image, error) {
+	desc := rep.desc
+	desc.Size = size
+	for _, l := range []block.Lineage{rep.store.cfg.Lineage(desc.ID), rep.lineage} {
+		if !l.Source.IsZero() {
+			return rep.disk.CreateSnapshotImage(desc, l.Source, l.Older)
+		}
+	}
+	return rep.disk.CreateImage(desc)
+}

@@ -1,7 +1,13 @@
 package replica
 
 import (
+	"cmp"
 	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image"
@@ -62,4 +68,98 @@ func (rep *Replica) compareImages(ctx context.Context, img *image.Image, q block
 		return img.Diff(ctx, sibling, m)
 	}
 	return rep.noteSpace(img.Adopt(sibling, m, q.Sequence))
+}
+
+const (
+	noteLifetime = 24 * time.Hour
+	// maxNotedSets limits the notes of a server to 128 MiB.
+	maxNotedSets = 4 << 20
+	// noteOverhead is the memory of a note without its blocks, in sets.
+	noteOverhead = 8
+)
+
+// notebook keeps what moving snapshots have verified for their heirs; see "Notes" in
+// server/primary/FAMILIES.md. The zero value is empty. It is safe for concurrent use.
+type notebook struct {
+	mu    sync.Mutex
+	notes map[noteKey]note
+	sets  int
+}
+
+type noteKey struct {
+	heir           key
+	offset, length int64
+}
+
+type note struct {
+	author   block.VolumeID
+	verified [3]block.DiskID
+	blocks   []block.BlockSet // those that the heir must still check
+	expires  time.Duration
+	used     bool
+}
+
+// leave stores a note, in place of the one that its author has inherited. It relies on the same
+// checks, so it ends at the same time.
+func (b *notebook) leave(author key, q block.Comparison, blocks []block.BlockSet, now time.Duration) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	at := noteKey{key{author.disk, q.Sibling}, q.Offset, q.Length}
+	b.remove(at)
+	inherited, expires := noteKey{author, q.Offset, q.Length}, now+noteLifetime
+	if n := b.notes[inherited]; n.used {
+		expires = n.expires
+	}
+	b.remove(inherited)
+	size := len(blocks) + noteOverhead
+	if b.sets+size > maxNotedSets {
+		b.removeOlderHalf()
+	}
+	if b.notes == nil {
+		b.notes = map[noteKey]note{}
+	}
+	b.notes[at] = note{author: author.volume, verified: q.Verified, blocks: slices.Clone(blocks), expires: expires}
+	b.sets += size
+}
+
+// read adds the blocks of a note.
+func (b *notebook) read(heir key, q block.Comparison, blocks []block.BlockSet, now time.Duration) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	at := noteKey{heir, q.Offset, q.Length}
+	n, ok := b.notes[at]
+	if !ok || n.author != q.Sibling || n.verified != q.Verified || n.expires <= now {
+		return fmt.Errorf("%w: snapshot %s has left no note for snapshot %s at offset %d", block.ErrNotFound, q.Sibling, heir.volume, q.Offset)
+	}
+	n.used = true
+	b.notes[at] = n
+	for i, set := range n.blocks {
+		blocks[i] = blocks[i].Union(set)
+	}
+	return nil
+}
+
+// withdraw removes an author's notes about some extent groups.
+func (b *notebook) withdraw(author key, g block.Geometry, groups []block.GroupIndex) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for at, n := range b.notes {
+		if (key{at.heir.disk, n.author}) == author && slices.Contains(groups, g.ExtentGroup(at.offset)) {
+			b.remove(at)
+		}
+	}
+}
+
+func (b *notebook) removeOlderHalf() {
+	byAge := slices.SortedFunc(maps.Keys(b.notes), func(x, y noteKey) int { return cmp.Compare(b.notes[x].expires, b.notes[y].expires) })
+	for _, at := range byAge[:len(byAge)/2] {
+		b.remove(at)
+	}
+}
+
+func (b *notebook) remove(at noteKey) {
+	if n, ok := b.notes[at]; ok {
+		b.sets -= len(n.blocks) + noteOverhead
+		delete(b.notes, at)
+	}
 }

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -147,5 +148,55 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	if !wait.For(ctx, s.running.Wait) {
 		return fmt.Errorf("link: shutdown: %w: %d connections wait for their disks: %w", block.ErrUnavailable, s.Stats().Connections, ctx.Err())
 	}
+	return nil
+}
+
+// Stats holds the counters of a Dialer or Server since its creation.
+type Stats struct {
+	Connections int    // open now
+	Accepted    uint64 // connections that passed the handshake
+	Requests    uint64 // sent by a Dialer's clients, or served; without pings
+	Received    uint64 // bytes
+	Sent        uint64 // bytes
+}
+
+type counters struct {
+	connections                        atomic.Int64
+	accepted, requests, received, sent atomic.Uint64
+}
+
+// Stats may be called at any time.
+func (c *counters) Stats() Stats {
+	return Stats{
+		Connections: int(c.connections.Load()), Accepted: c.accepted.Load(), Requests: c.requests.Load(),
+		Received: c.received.Load(), Sent: c.sent.Load(),
+	}
+}
+
+// linkName is the random number by which a trunk finds a link. See TRUNKS.md.
+type linkName [16]byte
+
+var errLinkGone = fmt.Errorf("%w: the connection of this channel has ended", block.ErrUnavailable)
+
+// setName replaces the name of a link.
+func (s *Server) setName(c *conn, name linkName) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.named, c.name)
+	c.name, s.named[name] = name, c
+}
+
+// bind makes a channel stand for the named link, for all later requests.
+func (c *conn) bind(channel uint16, name linkName) error {
+	c.srv.mu.Lock()
+	link := c.srv.named[name]
+	c.srv.mu.Unlock()
+	if link == nil || link.disk != c.disk {
+		return errLinkGone
+	}
+	if c.channels == nil {
+		c.channels = map[uint16]*conn{}
+	}
+	c.channels[channel] = link
 	return nil
 }

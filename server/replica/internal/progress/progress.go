@@ -2,7 +2,13 @@
 // busy. See "Hung and slow disks" in ../../DESIGN.md.
 package progress
 
-import "time"
+import (
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/blockstat"
+)
 
 // Tick is the interval at which a disk is observed. Durations are counted in ticks, so a process
 // that was itself stalled does not blame its disk.
@@ -131,4 +137,21 @@ func (d *Detector) late() {
 		d.strikes = max(d.strikes-1, 0)
 	}
 	d.ticks = 0
+}
+
+// OfDevice returns what a block device has completed. It does not wait for the device. A file
+// system without a single block device, such as btrfs, has no such statistics.
+func OfDevice(device uint64) (w Work, ok bool) {
+	stat, _ := blockstat.Of(unix.Major(device), unix.Minor(device))
+	return workOf(stat.Completed)
+}
+
+// workOf measures the writes in bytes, because a frozen file system still sends empty ones to flush
+// the cache.
+func workOf(c blockstat.Completed) (w Work, ok bool) {
+	w = Work{
+		Written: c.WrittenBytes, Ops: c.Reads + c.Writes, Bytes: c.ReadBytes + c.WrittenBytes, Millis: c.Millis,
+		Flushes: c.Flushes, FlushMillis: c.FlushMillis,
+	}
+	return w, w.Ops > 0
 }
