@@ -90,3 +90,88 @@ func (f *osFile) Extents(dst []Extent, off int64) (n int, err error) {
 	}
 	return n, nil
 }
+
+const (
+	fiemapExtentUnwritten = 0x800
+	// The flags that leave an extent's address meaningful.
+	fiemapExtentPlain = fiemapExtentLast | fiemapExtentUnwritten | fiemapExtentShared
+)
+
+func (f *osFile) Addresses(dst []Address, off int64) error {
+	for n := range dst {
+		dst[n] = AddressZeros
+	}
+	start, end := uint64(off), uint64(off)+uint64(len(dst))*AddressedBlock
+	var m fiemap
+	for pos := start; pos < end; {
+		extents, err := m.read(f, pos, end)
+		if len(extents) == 0 {
+			return err
+		}
+		for _, e := range extents {
+			e.locate(dst, start)
+			pos = max(pos+1, e.logical+e.length)
+		}
+	}
+	return nil
+}
+
+// locate sets the addresses of the extent's blocks in dst, which begins at the offset start.
+func (e fiemapExtent) locate(dst []Address, start uint64) {
+	stop := e.logical + e.length
+	end := min(stop, start+uint64(len(dst))*AddressedBlock)
+	for at := max(e.logical, start) / AddressedBlock * AddressedBlock; at < end; at += AddressedBlock {
+		a := &dst[(at-start)/AddressedBlock]
+		switch partial := at < e.logical || at+AddressedBlock > stop; {
+		case partial, e.flags&^fiemapExtentPlain != 0:
+			*a = AddressUnknown
+		case e.flags&fiemapExtentUnwritten != 0:
+			*a = AddressZeros
+		case e.flags&fiemapExtentShared == 0:
+			*a = AddressPrivate
+		default:
+			*a = Address(e.physical + at - e.logical)
+		}
+	}
+}
+
+func (f *osFile) Fragments(dst []Fragment, off, end int64) (n int, err error) {
+	var m fiemap
+	for n < len(dst) && off < end {
+		extents, err := m.read(f, uint64(off), uint64(end))
+		for _, e := range extents[:min(len(extents), len(dst)-n)] {
+			from, to := max(off, int64(e.logical)), min(end, int64(e.logical+e.length))
+			if to <= from {
+				return n, nil
+			}
+			dst[n] = Fragment{Offset: from, End: to, Unwritten: e.flags&fiemapExtentUnwritten != 0, Shared: e.flags&fiemapExtentShared != 0}
+			n, off = n+1, to
+		}
+		if len(extents) < len(m.extents) {
+			return n, err
+		}
+	}
+	return n, nil
+}
+
+// Deduplicate reads ahead, because the kernel compares in the page cache even for a direct file, and
+// would wait for the device once per page.
+func (f *osFile) Deduplicate(src File, srcOff, off, length int64) error {
+	s, ok := src.(*osFile)
+	if !ok {
+		return &OpError{Op: "deduplicate", Name: f.name, Kind: block.ErrUnsupported}
+	}
+	f.StartRead(off, length)
+	r := unix.FileDedupeRange{
+		Src_offset: uint64(srcOff), Src_length: uint64(length),
+		Info: []unix.FileDedupeRangeInfo{{Dest_fd: int64(f.fd), Dest_offset: uint64(off)}},
+	}
+	err := f.exclusivelyWith(s, func() error { return unix.IoctlFileDedupeRange(s.fd, &r) })
+	if status := r.Info[0].Status; err == nil && status < 0 {
+		err = unix.Errno(-status)
+	}
+	if f.direct {
+		_ = unix.Fadvise(f.fd, off, length, unix.FADV_DONTNEED)
+	}
+	return wrap("deduplicate", f.name, err)
+}
