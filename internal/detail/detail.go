@@ -11,6 +11,8 @@ const (
 	Deadline = "deadline"
 	// Checking is the key of the snapshot whose check a revert is waiting for.
 	Checking = "checking"
+	// Vacant is the key of the reason why the successor of a disk is not there yet.
+	Vacant = "vacant"
 	// RefusalDomain marks the ErrorInfo of a refused certificate. It has details, but is no answer
 	// of the service.
 	RefusalDomain = "gabion-refusal"

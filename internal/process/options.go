@@ -4,7 +4,10 @@ import (
 	"cmp"
 	"io"
 	"log/slog"
+	"os"
 	"time"
+
+	"golang.org/x/term"
 
 	"github.com/gabion-storage/gabion/internal/daemon"
 )
@@ -47,4 +50,10 @@ func (c *Options) Logger(to io.Writer) (*slog.Logger, error) {
 		return nil, err
 	}
 	return daemon.NewLogger(to, c.LogFormat == "text" || c.LogFormat == "auto" && IsTerminal(to), level), nil
+}
+
+// IsTerminal reports whether w is a terminal.
+func IsTerminal(w io.Writer) bool {
+	f, ok := w.(*os.File)
+	return ok && term.IsTerminal(int(f.Fd()))
 }

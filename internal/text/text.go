@@ -3,6 +3,7 @@ package text
 
 import (
 	"fmt"
+	"regexp"
 	"strconv"
 	"strings"
 	"unicode"
@@ -80,3 +81,24 @@ func EditDistance(a, b string) int {
 	}
 	return previous[len(b)]
 }
+
+var plainWord = regexp.MustCompile(`^[-\pL\d_.,:/=@%+]+$`)
+
+// ShellWord quotes an argument of a suggested command, if a shell needs that.
+func ShellWord(s string) string {
+	if plainWord.MatchString(s) {
+		return s
+	}
+	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
+}
+
+// Error returns an error that wraps a sentinel without repeating its text.
+func Error(sentinel error, message string) error { return &reworded{sentinel, message} }
+
+type reworded struct {
+	sentinel error
+	message  string
+}
+
+func (e *reworded) Error() string { return e.message }
+func (e *reworded) Unwrap() error { return e.sentinel }
