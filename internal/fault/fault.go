@@ -35,9 +35,7 @@ var kinds = map[string]error{
 }
 
 type armed struct {
-	Rule
-	left    int // hits left; -1: unlimited
-	hits    int
+	Status
 	cleared chan struct{}
 }
 
@@ -59,13 +57,9 @@ func (s *Set) Arm(r Rule) error {
 	if r.Count < 0 || r.Delay < 0 {
 		return fmt.Errorf("%w: a fault's count and delay cannot be negative", block.ErrInvalid)
 	}
-	a := &armed{Rule: r, left: r.Count, cleared: make(chan struct{})}
-	if r.Count == 0 {
-		a.left = -1
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.rules = append(s.rules, a)
+	s.rules = append(s.rules, &armed{Status{Rule: r}, make(chan struct{})})
 	s.inUse.Store(true)
 	return nil
 }
@@ -106,7 +100,7 @@ func (s *Set) Hits(point string) int {
 	n := 0
 	for _, a := range s.rules {
 		if a.Point == point {
-			n += a.hits
+			n += a.Hits
 		}
 	}
 	return n
@@ -124,7 +118,7 @@ func (s *Set) Rules() []Status {
 	defer s.mu.Unlock()
 	list := make([]Status, len(s.rules))
 	for i, a := range s.rules {
-		list[i] = Status{a.Rule, a.hits}
+		list[i] = a.Status
 	}
 	return list
 }
@@ -142,10 +136,8 @@ func (s *Set) Hit(point, detail string) error {
 	if a.Hold {
 		<-a.cleared
 	} else if a.Delay > 0 {
-		t := time.NewTimer(a.Delay)
-		defer t.Stop()
 		select {
-		case <-t.C:
+		case <-time.After(a.Delay):
 		case <-a.cleared:
 		}
 	}
@@ -159,20 +151,16 @@ func (s *Set) take(point, detail string) *armed {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	a := s.find(point, detail)
-	if a == nil {
-		return nil
+	if a != nil {
+		a.Hits++
 	}
-	if a.left > 0 {
-		a.left--
-	}
-	a.hits++
 	return a
 }
 
 // find returns the first rule that applies. Called with mu held.
 func (s *Set) find(point, detail string) *armed {
 	for _, a := range s.rules {
-		if a.Point == point && a.left != 0 && (a.Match == "" || a.Match == detail) {
+		if a.Point == point && (a.Count == 0 || a.Hits < a.Count) && (a.Match == "" || a.Match == detail) {
 			return a
 		}
 	}
