@@ -5,12 +5,10 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"os"
 	"os/signal"
 	"runtime"
-	"runtime/debug"
 	"syscall"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli"
@@ -22,14 +20,6 @@ import (
 // version is set by the linker: -ldflags "-X main.version=v1.2.3".
 var version string
 
-// moduleVersion returns the version that `go install` recorded, or "" if there is none.
-func moduleVersion() string {
-	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "(devel)" {
-		return info.Main.Version
-	}
-	return ""
-}
-
 // Keep main on the initial thread. The parent-death signal is a per-thread setting, and would be
 // lost if a server re-executed itself from another thread.
 func init() { runtime.LockOSThread() }
@@ -39,7 +29,7 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends the process at once
 	os.Exit(cli.Run(ctx, cli.Config{
-		Program: os.Args[0], Version: cmp.Or(version, moduleVersion()), Stdout: os.Stdout, Stderr: os.Stderr,
+		Program: os.Args[0], Version: version, Stdout: os.Stdout, Stderr: os.Stderr,
 		Tuning: process.Tuning{
 			StayAwake: daemon.StayAwake, Harden: daemon.Harden, HardenRunner: daemon.HardenRunner,
 			IsolateChildren: child.Isolate,

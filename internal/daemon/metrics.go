@@ -152,12 +152,10 @@ func (t *TrafficTable) Describe(ch chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector. An operation that a volume has never seen has no series.
 func (t *TrafficTable) Collect(ch chan<- prometheus.Metric) {
 	t.mu.Lock()
-	volumes := make(map[string]*Traffic, len(t.volumes))
-	for id, v := range t.volumes {
-		volumes[id.String()] = v
-	}
+	volumes := maps.Clone(t.volumes)
 	t.mu.Unlock()
-	for id, v := range volumes {
+	for volume, v := range volumes {
+		id := volume.String()
 		ch <- prometheus.MustNewConstMetric(inFlightDesc, prometheus.GaugeValue, float64(v.inFlight.Load()), id)
 		for op := range v.ops {
 			v.ops[op].collect(ch, id, block.Op(op).String())

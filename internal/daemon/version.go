@@ -22,6 +22,9 @@ type Version struct {
 func ReadVersion(linked string) Version {
 	v := Version{Version: linked, Go: runtime.Version(), OS: runtime.GOOS, Arch: runtime.GOARCH}
 	if info, ok := debug.ReadBuildInfo(); ok {
+		if info.Main.Version != "(devel)" { // `go install` has recorded one
+			v.Version = cmp.Or(linked, info.Main.Version)
+		}
 		for _, s := range info.Settings {
 			switch s.Key {
 			case "vcs.revision":

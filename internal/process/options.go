@@ -8,8 +8,6 @@ import (
 	"time"
 
 	"golang.org/x/term"
-
-	"github.com/gabion-storage/gabion/internal/daemon"
 )
 
 // Options holds the settings that `gabion server`, `gabion csi` and `gabion attachd` share.
@@ -43,13 +41,18 @@ func (c *Options) Complete() (err error) {
 	return nil
 }
 
-// Logger returns a logger with the configured level and format.
+// Logger returns a logger with the configured level and format. The format auto is text for a person
+// at a terminal, and JSON for a collector.
 func (c *Options) Logger(to io.Writer) (*slog.Logger, error) {
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(c.LogLevel)); err != nil {
 		return nil, err
 	}
-	return daemon.NewLogger(to, c.LogFormat == "text" || c.LogFormat == "auto" && IsTerminal(to), level), nil
+	o := &slog.HandlerOptions{Level: level}
+	if c.LogFormat == "text" || c.LogFormat == "auto" && IsTerminal(to) {
+		return slog.New(slog.NewTextHandler(to, o)), nil
+	}
+	return slog.New(slog.NewJSONHandler(to, o)), nil
 }
 
 // IsTerminal reports whether w is a terminal.

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/gabion-storage/gabion/internal/wait"
 )
 
 // A dead peer is detected by keepalive on an idle connection, and by unacknowledged data otherwise.
@@ -75,10 +77,7 @@ func Accept(ctx context.Context, ln net.Listener, log *slog.Logger, handle func(
 			// The kernel lacks a resource, or reports the network error of one new connection. Waiting
 			// delays new clients, whereas returning would stop the server for all.
 			log.Warn("cannot accept a connection; check the limit of open files", "err", err)
-			select {
-			case <-time.After(retryAfter):
-			case <-ctx.Done():
-			}
+			wait.Sleep(ctx, retryAfter)
 		default:
 			return err
 		}

@@ -19,7 +19,10 @@ func Count[N ~int | ~int32 | ~int64 | ~uint32 | ~uint64](n N, noun string) strin
 
 // FirstFew joins at most limit items, and counts the rest: "a, b and 3 more".
 func FirstFew(items []string, limit int) string {
-	return AndMore(strings.Join(items[:min(limit, len(items))], ", "), len(items)-limit)
+	if len(items) <= limit {
+		return strings.Join(items, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(items[:limit], ", "), len(items)-limit)
 }
 
 // Abridge returns at most limit items, followed by rest if it omits any.
@@ -28,14 +31,6 @@ func Abridge(items []string, limit int, rest string) []string {
 		return items
 	}
 	return append(items[:limit:limit], rest)
-}
-
-// AndMore appends the number of items that a list omits, if there are any.
-func AndMore(list string, omitted int) string {
-	if omitted <= 0 {
-		return list
-	}
-	return fmt.Sprintf("%s and %d more", list, omitted)
 }
 
 // Truncate returns at most limit bytes of s, as valid UTF-8.

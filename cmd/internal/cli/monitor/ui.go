@@ -14,7 +14,6 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/cli/backup"
 	"github.com/gabion-storage/gabion/cmd/internal/web"
 	"github.com/gabion-storage/gabion/csi/kube/kubetrust"
-	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -105,7 +104,7 @@ func withEnrolledClient(ctx context.Context, a *app.App, pod kubetrust.Plugin, f
 	defer running.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	running.Go(func() { enrollment.Run(ctx, c, daemon.NewLogger(a.Err, false, slog.LevelInfo)) })
+	running.Go(func() { enrollment.Run(ctx, c, slog.New(slog.NewJSONHandler(a.Err, nil))) })
 	return f(ctx, c)
 }
 
