@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/cmd/internal/progress"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -134,3 +135,18 @@ func (a *App) ErrorMessage(err error) string {
 
 // ErrUnhealthy is the failure of `gabion status --check`.
 var ErrUnhealthy = errors.New("the cluster is not healthy")
+
+// withTarget completes the backup commands in a message with the flags by which cmd reached its
+// target. The packages that suggest them do not know those flags. It is not for usage errors, where
+// an invalid URL may hold a password.
+func withTarget(cmd *cobra.Command, message string) string {
+	var words []string
+	for _, name := range []string{"target", "endpoint", "region", "addressing", "ca-file", "credentials-file", "key-file"} {
+		if f := cmd.Flags().Lookup(name); f != nil && f.Value.String() != "" {
+			words = append(words, "--"+name, text.ShellWord(f.Value.String()))
+		} else if name == "target" {
+			return message
+		}
+	}
+	return strings.ReplaceAll(message, "--target TARGET`", strings.Join(words, " ")+"`")
+}

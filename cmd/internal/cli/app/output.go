@@ -148,3 +148,12 @@ func Printable(text string) string {
 		return ' '
 	}, text)
 }
+
+// Argument names a volume in a suggested command: by its name if that is safe to paste, or else by
+// its id.
+func Argument(v *metapb.Volume) string {
+	if name := v.GetName(); text.ShellWord(name) == name && !strings.HasPrefix(name, "-") {
+		return name
+	}
+	return v.GetId()
+}

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -55,6 +56,52 @@ func diskPrepareCommand(a *app.App) *cobra.Command {
 	flags.add(cmd.Flags())
 	cmd.Flags().StringVar(&allowFile, "allow-file", "", "the keeper's `FILE` of further devices. A server with an empty --data takes over the\n"+
 		"Gabion file systems on them; this command never formats them")
+	return cmd
+}
+
+const diskKeeperHelp = `Maintain the block devices of a server that may not do so itself. Run it as root
+beside the server, with the flags of "gabion disk prepare". The chart and the
+Debian package do that, and a server that runs as root needs no keeper.
+
+The keeper trims the file systems, grows them with their devices, and mounts them
+again after a failure. It formats a device only for "gabion disk add" and
+"gabion disk replace", and only if --device or --allow-file names it.
+
+It listens only on a UNIX socket in --data. The mounts stay when it stops.`
+
+func diskKeeperCommand(a *app.App) *cobra.Command {
+	var flags deviceFlags
+	var config rawdisk.KeeperConfig
+	cmd := &cobra.Command{
+		Use: "keeper --data DIR --device [NODE=]PATH...", Short: "Maintain block devices of this machine for an unprivileged server", Long: diskKeeperHelp,
+		Example: "  gabion disk keeper --data /var/lib/gabion --device /dev/sdb",
+		Args:    onlyServerFlags,
+		RunE: a.Action(func(ctx context.Context, serverFlags []string) (err error) {
+			if config.Host, config.Listed, err = flags.resolve(serverFlags); err != nil {
+				return err
+			}
+			if !rawdisk.Privileged() {
+				return fmt.Errorf("%w: the disk keeper needs CAP_SYS_ADMIN: run it as root, and in a container with the privileged flag", block.ErrPermission)
+			}
+			if config.Log, err = (&process.Options{LogLevel: "info", LogFormat: "auto"}).Logger(a.Err); err != nil {
+				return err
+			}
+			config.TrimInterval = flags.trimInterval
+			config.Log.Info("keeping block devices", "devices", config.Listed, "path", config.Host.Mounts())
+			keeper := rawdisk.NewKeeper(config)
+			var serving sync.WaitGroup
+			serving.Go(func() { keeper.Serve(ctx) })
+			keeper.Run(ctx)
+			serving.Wait()
+			return nil
+		}),
+	}
+	f := cmd.Flags()
+	flags.add(f)
+	flags.addTrimInterval(f)
+	f.StringVar(&config.AllowFile, "allow-file", "", "`FILE` with further devices that may be formatted on request: one name or pattern per line.\n"+
+		"It is read for every request, and may be missing")
+	f.StringVar(&config.Unit, "unit", "", "warn in \"gabion status\" while the systemd unit `NAME` is not enabled")
 	return cmd
 }
 
@@ -208,5 +255,35 @@ func diskForgetCommand(a *app.App) *cobra.Command {
 		}),
 	}
 	cmd.Flags().StringVar(&data, "data", "", "the server's --data `DIR`")
+	return cmd
+}
+
+const diskHoldHelp = `Keep Gabion from mounting a block device again, so that xfs_repair can run beside
+the server. Run it on the disk's machine, or in its server's container. It does
+not unmount a working file system. The hold lasts until --undo, also across reboots.
+
+DEVICE is the device or the path that "gabion disk list" shows.`
+
+func diskHoldCommand(a *app.App) *cobra.Command {
+	var data string
+	var undo bool
+	cmd := &cobra.Command{
+		Use: "hold --data DIR DEVICE", Short: "Keep a block device unmounted for a repair", Long: diskHoldHelp,
+		Example: "  gabion disk hold --data /var/lib/gabion /dev/sdb\n  gabion disk hold --data /var/lib/gabion /dev/sdb --undo",
+		Args:    app.ExactArgs("name one device", "DEVICE"),
+		RunE: a.Action(func(ctx context.Context, args []string) error {
+			data, err := dataDirectory(data)
+			if err != nil {
+				return err
+			}
+			d, err := rawdisk.Recorded(data).Hold(ctx, filepath.Clean(args[0]), !undo)
+			if err != nil {
+				return err
+			}
+			return a.PrintLine(d, "device "+d.Seen.Device+app.Choose(undo, " is no longer held", " is held: Gabion will not remount "+d.Path))
+		}),
+	}
+	cmd.Flags().StringVar(&data, "data", "", "the server's --data `DIR`")
+	cmd.Flags().BoolVar(&undo, "undo", false, "end the hold")
 	return cmd
 }

@@ -2,14 +2,18 @@ package daemons
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
+	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/claimevents"
+	"github.com/gabion-storage/gabion/csi/kube/scaler"
 	"github.com/gabion-storage/gabion/csi/plugin"
+	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/raft/apiclient"
 )
 
@@ -134,5 +138,35 @@ A machine that runs the CSI node plugin does not need attachd.`,
 	}
 	cmd.Flags().SortFlags = false
 	AddPluginFlags(cmd.Flags(), &c)
+	return cmd
+}
+
+// countServersCommand is for the chart's start script, which must hear from every storage node
+// before it bootstraps a cluster.
+func countServersCommand(a *app.App) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:    "count-servers NAMESPACE/STATEFULSET",
+		Short:  "Print the number of server pods that the storage nodes need",
+		Args:   cobra.ExactArgs(1),
+		Hidden: true,
+	}
+	kubeconfig := cmd.Flags().String("kubeconfig", "", "kubeconfig `FILE` for the Kubernetes API (default the pod's ServiceAccount)")
+	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
+		var target scaler.Target
+		if err := target.Set(args[0]); err != nil {
+			return process.Usagef("%.60q %v", args[0], err)
+		}
+		api, err := kube.Connect(*kubeconfig)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = api.Close() }()
+		count, err := scaler.Count(ctx, api, target)
+		if err != nil {
+			return fmt.Errorf("cannot count the storage nodes: %w", err)
+		}
+		_, err = fmt.Fprintln(a.Out, count)
+		return err
+	})
 	return cmd
 }

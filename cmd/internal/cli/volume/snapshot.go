@@ -256,3 +256,14 @@ func printChanges(ctx context.Context, a *app.App, api client.Differ, base, snap
 	_, err := fmt.Fprintf(a.Err, "%s of %s in %s\n", block.FormatSize(w.total), block.FormatSize(size), text.Count(w.lines, "range"))
 	return err
 }
+
+// withCloner runs f, which creates snapshots or clones, within --timeout. It then checks those that an
+// earlier call has created. That may read much data, so it has no default time limit.
+func withCloner[T any](ctx context.Context, a *app.App, cmd *cobra.Command, f func(context.Context, *client.Client, *transfer.Cloner) (T, error)) (T, error) {
+	var cloner transfer.Cloner
+	made, err := a.Ask(ctx, func(ctx context.Context, c *client.Client) (T, error) { return f(ctx, c, &cloner) })
+	if err != nil || !cloner.Repeated() {
+		return made, err
+	}
+	return made, a.WithClientFor(ctx, a.WaitLimit(cmd), func(ctx context.Context, c *client.Client) error { return cloner.Check(ctx, a.Transfers(c)) })
+}
