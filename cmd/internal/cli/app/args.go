@@ -35,8 +35,13 @@ func OneVolume(cmd *cobra.Command, args []string) error {
 
 // ExactArgs requires one argument for each word of usage, such as "VOLUME SNAPSHOT".
 func ExactArgs(advice, usage string) cobra.PositionalArgs {
+	return CheckArgs(cobra.ExactArgs(len(strings.Fields(usage))), advice, usage)
+}
+
+// CheckArgs replaces the error of a check with advice and the command's usage.
+func CheckArgs(check cobra.PositionalArgs, advice, usage string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
-		if len(args) != len(strings.Fields(usage)) {
+		if check(cmd, args) != nil {
 			return fmt.Errorf("%s: %s %s", advice, cmd.CommandPath(), usage)
 		}
 		return nil

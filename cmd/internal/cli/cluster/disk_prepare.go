@@ -233,29 +233,21 @@ At the server's next start, the old file system is unmounted. If the name is
 still listed, the blank device that has it then is formatted.`
 
 func diskForgetCommand(a *app.App) *cobra.Command {
-	var data string
 	cmd := &cobra.Command{
 		Use: "forget --data DIR DEVICE", Short: "Free the name of a removed block device for a new one", Long: diskForgetHelp,
 		Example: "  gabion disk forget --data /var/lib/gabion /dev/sdb",
 		Args:    app.ExactArgs("name one device, as it was listed", "DEVICE"),
-		RunE: a.Action(func(ctx context.Context, args []string) error {
-			data, err := dataDirectory(data)
-			if err != nil {
-				return err
-			}
-			paths, err := replica.RecordedPaths(vfs.OS{}, data)
-			if err != nil {
-				return err
-			}
-			name := filepath.Clean(args[0])
-			if err := rawdisk.Recorded(data).Forget(ctx, name, paths); err != nil {
-				return err
-			}
-			return a.PrintLine(rawdisk.Disk{Names: []string{name}}, "device "+name+" is forgotten")
-		}),
 	}
-	cmd.Flags().StringVar(&data, "data", "", "the server's --data `DIR`")
-	return cmd
+	return withRecordedDevice(a, cmd, func(ctx context.Context, data, device string) error {
+		paths, err := replica.RecordedPaths(vfs.OS{}, data)
+		if err != nil {
+			return err
+		}
+		if err := rawdisk.Recorded(data).Forget(ctx, device, paths); err != nil {
+			return err
+		}
+		return a.PrintLine(rawdisk.Disk{Names: []string{device}}, "device "+device+" is forgotten")
+	})
 }
 
 const diskHoldHelp = `Keep Gabion from mounting a block device again, so that xfs_repair can run beside
@@ -265,25 +257,31 @@ not unmount a working file system. The hold lasts until --undo, also across rebo
 DEVICE is the device or the path that "gabion disk list" shows.`
 
 func diskHoldCommand(a *app.App) *cobra.Command {
-	var data string
 	var undo bool
 	cmd := &cobra.Command{
 		Use: "hold --data DIR DEVICE", Short: "Keep a block device unmounted for a repair", Long: diskHoldHelp,
 		Example: "  gabion disk hold --data /var/lib/gabion /dev/sdb\n  gabion disk hold --data /var/lib/gabion /dev/sdb --undo",
 		Args:    app.ExactArgs("name one device", "DEVICE"),
-		RunE: a.Action(func(ctx context.Context, args []string) error {
-			data, err := dataDirectory(data)
-			if err != nil {
-				return err
-			}
-			d, err := rawdisk.Recorded(data).Hold(ctx, filepath.Clean(args[0]), !undo)
-			if err != nil {
-				return err
-			}
-			return a.PrintLine(d, "device "+d.Seen.Device+app.Choose(undo, " is no longer held", " is held: Gabion will not remount "+d.Path))
-		}),
 	}
-	cmd.Flags().StringVar(&data, "data", "", "the server's --data `DIR`")
 	cmd.Flags().BoolVar(&undo, "undo", false, "end the hold")
+	return withRecordedDevice(a, cmd, func(ctx context.Context, data, device string) error {
+		d, err := rawdisk.Recorded(data).Hold(ctx, device, !undo)
+		if err != nil {
+			return err
+		}
+		return a.PrintLine(d, "device "+d.Seen.Device+app.Choose(undo, " is no longer held", " is held: Gabion will not remount "+d.Path))
+	})
+}
+
+// withRecordedDevice completes a command that changes what a server's --data records of one device.
+func withRecordedDevice(a *app.App, cmd *cobra.Command, f func(ctx context.Context, data, device string) error) *cobra.Command {
+	flag := cmd.Flags().String("data", "", "the server's --data `DIR`")
+	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
+		data, err := dataDirectory(*flag)
+		if err != nil {
+			return err
+		}
+		return f(ctx, data, filepath.Clean(args[0]))
+	})
 	return cmd
 }

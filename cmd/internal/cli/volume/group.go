@@ -39,12 +39,7 @@ volumes still have the group's content.`,
 			}
 			return a.CompleteVolume(cmd, nil, typed)
 		},
-		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) < 2 {
-				return fmt.Errorf("name the group snapshot and then its volumes: %s GROUP VOLUME [VOLUME...]", cmd.CommandPath())
-			}
-			return nil
-		},
+		Args: app.CheckArgs(cobra.MinimumNArgs(2), "name the group snapshot and then its volumes", "GROUP VOLUME [VOLUME...]"),
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
 		members, err := withCloner(ctx, a, cmd, func(ctx context.Context, c *client.Client, cloner *transfer.Cloner) ([]*metapb.Volume, error) {

@@ -132,12 +132,7 @@ if the command succeeds.`,
 		ValidArgsFunction: func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 			return a.CompleteVolumes(cmd, args[min(len(args), 1):], &metapb.ListVolumesRequest{Snapshots: true})
 		},
-		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) != 1 && len(args) != 2 {
-				return fmt.Errorf("name one or two snapshots: %s [BASE] SNAPSHOT", cmd.CommandPath())
-			}
-			return nil
-		},
+		Args: app.CheckArgs(cobra.RangeArgs(1, 2), "name one or two snapshots", "[BASE] SNAPSHOT"),
 	}
 	cmd.RunE = a.Action(func(ctx context.Context, args []string) error {
 		volumes, err := findVolumes(ctx, a, args)
@@ -156,18 +151,17 @@ if the command succeeds.`,
 }
 
 // findVolumes looks up volumes or snapshots by name or id.
-func findVolumes(ctx context.Context, a *app.App, texts []string) (volumes []*metapb.Volume, err error) {
-	err = a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {
+func findVolumes(ctx context.Context, a *app.App, texts []string) ([]*metapb.Volume, error) {
+	return a.Ask(ctx, func(ctx context.Context, c *client.Client) (volumes []*metapb.Volume, _ error) {
 		for _, text := range texts {
 			found, err := a.FindVolume(ctx, c, text)
 			if err != nil {
-				return err
+				return nil, err
 			}
 			volumes = append(volumes, found.GetVolume())
 		}
-		return nil
+		return volumes, nil
 	})
-	return volumes, err
 }
 
 // pageLimiter applies --timeout to each page, because the whole listing has no limit by default.

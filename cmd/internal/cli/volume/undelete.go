@@ -97,15 +97,7 @@ movers do not.
 
 If no replica is reachable, the volume is undeleted, but the command fails.`,
 		Example: "  gabion volume undelete db\n  gabion volume undelete --namespace shop",
-		Args: func(cmd *cobra.Command, args []string) error {
-			if namespace == "" {
-				return app.OneVolume(cmd, args)
-			}
-			if len(args) > 0 || name != "" {
-				return errors.New("--namespace selects the volumes: omit NAME and --name")
-			}
-			return nil
-		},
+		Args:    volumeOrNamespace,
 		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
 			live, err := apiclient.ListVolumes(ctx, c, &metapb.ListVolumesRequest{})
 			if err != nil {
@@ -121,6 +113,17 @@ If no replica is reachable, the volume is undeleted, but the command fails.`,
 	cmd.Flags().Var(app.NameFlag(&namespace), "namespace", "undelete the volumes of all claims of this Kubernetes `NAMESPACE`")
 	cmd.Flags().Var(app.NameFlag(&name), "name", "give the volume this `NAME`, and do not give it to its claim")
 	return cmd
+}
+
+// volumeOrNamespace requires one volume, unless --namespace selects them.
+func volumeOrNamespace(cmd *cobra.Command, args []string) error {
+	switch f := cmd.Flags(); {
+	case !f.Changed("namespace"):
+		return app.OneVolume(cmd, args)
+	case len(args) > 0 || f.Changed("name"):
+		return errors.New("--namespace selects the volumes: omit NAME" + app.Choose(f.Lookup("name") == nil, "", " and --name"))
+	}
+	return nil
 }
 
 // byClaim groups the volumes that have a claim by NAMESPACE/NAME.
@@ -234,15 +237,7 @@ func purgeCommand(a *app.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "purge {NAME | --namespace NAMESPACE}", Short: "Remove a deleted volume's data before its retention period ends",
 		Long: "Remove a deleted volume's data and its scheduled snapshots now. NAME is its former\nname, its id, or NAMESPACE/CLAIM. This cannot be undone.",
-		Args: func(cmd *cobra.Command, args []string) error {
-			if namespace == "" {
-				return app.OneVolume(cmd, args)
-			}
-			if len(args) > 0 {
-				return errors.New("--namespace selects the volumes: omit NAME")
-			}
-			return nil
-		},
+		Args: volumeOrNamespace,
 		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
 			if namespace != "" {
 				return purgeNamespace(ctx, a, c, namespace)
