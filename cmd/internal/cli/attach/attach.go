@@ -188,14 +188,18 @@ func detach(ctx context.Context, a *app.App, c *client.Client, found *metapb.Get
 	if err := checkOwnConsumer(a, d); err != nil {
 		return err
 	}
-	held, err := attachmentOf(a, found, d.Node)
+	v := found.GetVolume()
+	id, err := metapb.ParseVolumeID("volume id", v.GetId())
 	if err != nil {
 		return err
 	}
-	if err := detachDevice(ctx, a, c, found, d); err != nil {
+	held, err := attachmentOf(a, id, found, d.Node)
+	if err != nil {
 		return err
 	}
-	v := found.GetVolume()
+	if err := detachDevice(ctx, a, c, id, v.GetName(), d); err != nil {
+		return err
+	}
 	if hasRole(a, metapb.Identity_NODE) {
 		return a.PrintVolume(v, app.Label(v)+" has no device on this machine now; node credentials cannot end an attachment")
 	}
@@ -208,7 +212,7 @@ func detach(ctx context.Context, a *app.App, c *client.Client, found *metapb.Get
 // attachmentOf returns the id of the consumer's attachment, or "" if the volume has none. It fails
 // if only other consumers are attached. The API would report success in that case, which would hide
 // a forgotten --node.
-func attachmentOf(a *app.App, v *metapb.GetVolumeResponse, consumer string) (string, error) {
+func attachmentOf(a *app.App, id block.VolumeID, v *metapb.GetVolumeResponse, consumer string) (string, error) {
 	var others []string
 	for _, t := range metapb.OnePerNode(v.GetAttachments()) {
 		if t.GetNode() == consumer {
@@ -219,33 +223,25 @@ func attachmentOf(a *app.App, v *metapb.GetVolumeResponse, consumer string) (str
 	if len(others) == 0 {
 		return "", nil
 	}
-	remedy, err := detachAdvice(a, v)
+	here, err := devicesOf(a, id)
 	if err != nil {
 		return "", err
 	}
 	return "", fmt.Errorf("%w: volume %s is attached to %s, not to %s: %s",
-		block.ErrInUse, text.Quote(v.GetVolume().GetName()), strings.Join(others, ", "), consumer, remedy)
+		block.ErrInUse, text.Quote(v.GetVolume().GetName()), strings.Join(others, ", "), consumer, detachAdvice(v, here))
 }
 
 // detachAdvice returns the remedy for a volume that is attached only to other consumers. A local
 // device identifies this machine's attachment. If that attachment is gone, the remaining ones are
 // in use elsewhere, so the advice must not be to detach them.
-func detachAdvice(a *app.App, v *metapb.GetVolumeResponse) (string, error) {
-	id, err := metapb.ParseVolumeID("volume id", v.GetVolume().GetId())
-	if err != nil {
-		return "", err
-	}
-	here, err := devicesOf(a, id)
-	if err != nil {
-		return "", err
-	}
+func detachAdvice(v *metapb.GetVolumeResponse, here map[string]string) string {
 	for _, t := range v.GetAttachments() {
 		if _, mine := here[t.GetId()]; mine || len(here) == 0 {
-			return fmt.Sprintf("add --node %s to detach that consumer", t.GetNode()), nil
+			return fmt.Sprintf("add --node %s to detach that consumer", t.GetNode())
 		}
 	}
 	stale := slices.Min(slices.Collect(maps.Values(here)))
-	return fmt.Sprintf("%s on this machine belongs to a revoked attachment: disconnect it with `gabion detach --give-up %s`", stale, stale), nil
+	return fmt.Sprintf("%s on this machine belongs to a revoked attachment: disconnect it with `gabion detach --give-up %s`", stale, stale)
 }
 
 type attachView struct {
@@ -271,9 +267,8 @@ func attachExport(ctx context.Context, a *app.App, c *client.Client, volume *met
 	}
 	if hasRole(a, metapb.Identity_CONTROLLER) { // it gets no token, and so no URI
 		v := attachView{Volume: view.VolumeOf(r.GetVolume()), Attached: view.AttachmentOf(r.GetAttachment())}
-		return a.Print(v, func(t *app.Table) {
-			t.Line(fmt.Sprintf("%s is attached to %s: get its URI with the credentials of node:%[2]s", app.Label(r.GetVolume()), in.GetNode()))
-		})
+		return a.PrintLine(v, fmt.Sprintf("%s is attached to %s: get its URI with the credentials of node:%[2]s",
+			app.Label(r.GetVolume()), in.GetNode()))
 	}
 	access, err := security.NBDAccess(ctx, a, c, r, dir)
 	if err != nil {

@@ -76,17 +76,13 @@ func attachDevice(ctx context.Context, a *app.App, c *client.Client, volume *met
 
 // detachDevice disconnects the volume's local device, if there is one. It returns ErrInUse and
 // keeps the device if it is mounted or held open.
-func detachDevice(ctx context.Context, a *app.App, c *client.Client, found *metapb.GetVolumeResponse, d *plugin.Devices) error {
-	id, err := metapb.ParseVolumeID("volume id", found.GetVolume().GetId())
-	if err != nil {
-		return err
-	}
+func detachDevice(ctx context.Context, a *app.App, c *client.Client, id block.VolumeID, volume string, d *plugin.Devices) error {
 	name, err := plugin.RecordedNode(d.State)
 	if err == nil && name != "" && name != d.Node {
 		return nil // the consumer is not this machine
 	}
 	unlink := func() error {
-		return linksIn(d.State).remove(func(name, _ string) bool { return name == found.GetVolume().GetName() })
+		return linksIn(d.State).remove(func(name, _ string) bool { return name == volume })
 	}
 	if here, err := devicesOf(a, id); err != nil {
 		return err
