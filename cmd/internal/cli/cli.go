@@ -39,7 +39,7 @@ func Run(ctx context.Context, c Config, args []string) int {
 	if filepath.Base(c.Program) == "kubectl-gabion" {
 		return runAsPlugin(ctx, a, args)
 	}
-	return run(ctx, a, args)
+	return execute(ctx, a, rootCommand(a), args)
 }
 
 // runAsPlugin executes a command line of `kubectl gabion`.
@@ -57,10 +57,6 @@ func runAsPlugin(ctx context.Context, a *app.App, args []string) (code int) {
 		return a.Report(line.Command, args, err)
 	}
 	return code
-}
-
-func run(ctx context.Context, a *app.App, args []string) int {
-	return execute(ctx, a, rootCommand(a), args)
 }
 
 func execute(ctx context.Context, a *app.App, root *cobra.Command, args []string) int {

@@ -440,3 +440,8 @@ func TestServerNotThere(t *testing.T) {
 		t.Errorf("exit %d, %s", code, errs.String())
 	}
 }
+
+// run executes a command line with a prepared App.
+func run(ctx context.Context, a *app.App, args []string) int {
+	return execute(ctx, a, rootCommand(a), args)
+}

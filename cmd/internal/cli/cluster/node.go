@@ -207,30 +207,27 @@ that they missed. The replicas of its other disks are rebuilt at once.
 With TLS, the command prints the server's join token on standard output.`,
 		Example: "  gabion node readmit n3\n  gabion node readmit n3 | ssh n3 'umask 077; cat > /etc/gabion-token'",
 		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, args []string) error {
-			return readmit(ctx, a, c, args[0])
+			name := args[0]
+			if _, err := app.FindNode(ctx, c, name); err != nil {
+				return err
+			}
+			token, err := tokenIfNeeded(ctx, c) // first, because the readmission cannot be undone
+			if err != nil {
+				return err
+			}
+			n, err := c.ReadmitNode(ctx, &metapb.ReadmitNodeRequest{Name: name})
+			if err != nil {
+				return err
+			}
+			shown, next := readmissionView{viewNode(n), token}, "node "+name+" is readmitted: start its server with --join"
+			if token == "" {
+				return a.PrintLine(shown, next+" and an empty --data")
+			}
+			a.Notice(next + ", an empty --data and this token")
+			a.Notice("its old data directory holds the CA key: unless that was erased, run `gabion tls rotate-ca` when the server has joined")
+			return a.PrintLine(shown, token)
 		}),
 	}
-}
-
-func readmit(ctx context.Context, a *app.App, c *client.Client, name string) error {
-	if _, err := app.FindNode(ctx, c, name); err != nil {
-		return err
-	}
-	token, err := tokenIfNeeded(ctx, c) // first, because the readmission cannot be undone
-	if err != nil {
-		return err
-	}
-	n, err := c.ReadmitNode(ctx, &metapb.ReadmitNodeRequest{Name: name})
-	if err != nil {
-		return err
-	}
-	shown, next := readmissionView{viewNode(n), token}, "node "+name+" is readmitted: start its server with --join"
-	if token == "" {
-		return a.PrintLine(shown, next+" and an empty --data")
-	}
-	a.Notice(next + ", an empty --data and this token")
-	a.Notice("its old data directory holds the CA key: unless that was erased, run `gabion tls rotate-ca` when the server has joined")
-	return a.PrintLine(shown, token)
 }
 
 // tokenIfNeeded returns a new join token, or "" if TLS is off.

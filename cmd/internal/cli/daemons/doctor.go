@@ -77,7 +77,6 @@ func runDoctor(ctx context.Context, a *app.App, c doctor.Config) error {
 			v.Errors++
 		case doctor.Warning:
 			v.Warnings++
-		case doctor.OK, doctor.Skipped:
 		}
 	}
 	if err := a.Print(v, v.fill); err != nil || v.Errors == 0 {
