@@ -102,12 +102,12 @@ func restoreCommand(a *app.App) *cobra.Command {
 			}
 			b, err := r.which.find(ctx, r.place, repo, source)
 			switch {
+			case r.group && (err == nil || b.State == backup.Unfinished): // the backup only names the group
+				return r.restoreGroup(ctx, repo, b)
 			case err != nil:
 				return err
 			case r.inPlace:
 				return r.restoreInPlace(ctx, repo, b, cmp.Or(name, source))
-			case r.group:
-				return r.restoreGroup(ctx, repo, b)
 			}
 			return r.restoreVolume(ctx, repo, b, cmp.Or(name, b.VolumeName), !isID(source))
 		})

@@ -57,7 +57,8 @@ func (s *selector) check(source string) error {
 // inTime reports whether --before admits a moment.
 func (s *selector) inTime(t time.Time) bool { return s.Before.IsZero() || t.Before(s.Before) }
 
-// find returns the backup that an argument stands for. It returns an incomplete backup without an error.
+// find returns the backup that an argument stands for. It returns an incomplete backup without an error,
+// and an unfinished one with its error.
 func (s *selector) find(ctx context.Context, from *place, repo repository, source string) (backup.Backup, error) {
 	if isID(source) {
 		return usable(ctx, repo, source)
