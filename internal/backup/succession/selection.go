@@ -36,13 +36,23 @@ type Selection struct {
 
 func (s Selection) spell(key string) string { return cmp.Or(s.Spelling[key], key) }
 
+// InTime reports whether Before admits a moment.
+func (s Selection) InTime(t time.Time) bool { return s.Before.IsZero() || t.Before(s.Before) }
+
+// Wants reports whether a backup may be of a volume that the selection asks for. The backup itself may be too new.
+func (s Selection) Wants(b Backup) bool {
+	existed := s.InTime(b.TakenAt) || !b.CreatedAt.IsZero() && s.InTime(b.CreatedAt)
+	// Unlike in isSource, a list that is set but empty admits no cluster: it may come from an unset shell variable.
+	return b.Unreadable || existed && (s.Clusters == nil || slices.Contains(s.Clusters, b.Cluster)) && !slices.Contains(s.Ignored, b.Volume)
+}
+
 // Choose returns the backup to restore, or zero if the claim starts empty. Every error is a refusal.
 func (s Selection) Choose(history []Backup) (Backup, error) {
 	if i := slices.IndexFunc(history, func(b Backup) bool { return b.Unreadable && !b.Unrelated }); i >= 0 {
 		return Backup{}, history[i].UnreadableError(s.Target)
 	}
 	known := slices.ContainsFunc(history, func(b Backup) bool { return !b.Unreadable })
-	tooNew := func(b Backup) bool { return !s.Before.IsZero() && !b.TakenAt.Before(s.Before) }
+	tooNew := func(b Backup) bool { return !s.InTime(b.TakenAt) }
 	ended := slices.DeleteFunc(endedInOrder(history), tooNew)
 	switch {
 	case !known && !s.OrEmpty:

@@ -40,17 +40,9 @@ func attachCommand(a *app.App) *cobra.Command {
 		if err := which.check(args[0]); err != nil {
 			return err
 		}
-		if err := from.resolve(ctx); err != nil {
-			return err
-		}
-		if from.name != "" {
+		repo, b, err := from.findItself(ctx, which, args[0], func() error {
 			return process.Usagef("the command reads the target itself: give --target %s, with the target's credentials and key", from.location)
-		}
-		repo, err := backup.Open(ctx, from.Target)
-		if err != nil {
-			return err
-		}
-		b, err := which.find(ctx, from, direct{repo}, args[0])
+		})
 		if err != nil {
 			return err
 		}

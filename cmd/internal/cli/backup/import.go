@@ -34,7 +34,7 @@ encrypted volume.`,
 	flags := addNewVolumeFlags(cmd, "image")
 	cmd.Flags().BoolVar(&raw, "raw", false, "import the bytes as they are, even if they look truncated, or like qcow2, an archive or compressed data")
 	cmd.RunE = longAction(a, "importing", func(ctx context.Context, args []string, m *meter) error {
-		in, err := flags.request(args[0])
+		in, err := flags.requestOver(args[0], nil)
 		if err != nil {
 			return err
 		}

@@ -50,6 +50,21 @@ func (p *place) withRepository(ctx context.Context, ids []string, f func(context
 	return f(ctx, direct{repo})
 }
 
+// findItself resolves a place, opens its repository in this process, and finds a backup there. For a
+// target of the servers it returns the refusal.
+func (p *place) findItself(ctx context.Context, which *selector, source string, refusal func() error) (repo *backup.Repository, b backup.Backup, err error) {
+	if err := p.resolve(ctx); err != nil {
+		return nil, b, err
+	}
+	if p.name != "" {
+		return nil, b, refusal()
+	}
+	if repo, err = backup.Open(ctx, p.Target); err == nil {
+		b, err = which.find(ctx, p, direct{repo}, source)
+	}
+	return repo, b, err
+}
+
 // withName runs f with a target of the servers.
 func (p *place) withName(ctx context.Context, name string, f func(context.Context, remote.Target) error) error {
 	return p.app.WithClientFor(ctx, 0, func(ctx context.Context, c *client.Client) error {

@@ -137,23 +137,15 @@ func (r *restoration) checkFlags() error {
 	case toFile && newVolume:
 		return process.Usagef("--file creates no volume: omit the flags for its size, racks and policy")
 	}
-	_, err := r.volume.request("")
+	_, err := r.volume.requestOver("", nil)
 	return err
 }
 
 func (r *restoration) restoreFile(ctx context.Context, source string) error {
-	if err := r.resolve(ctx); err != nil {
-		return err
-	}
-	if r.name != "" {
+	repo, b, err := r.findItself(ctx, r.which, source, func() error {
 		return process.Usagef("--file cannot read a target of the servers: give its URL and credentials, or restore into a volume and run `gabion volume export NAME %s`",
 			text.ShellWord(r.file.Path))
-	}
-	repo, err := backup.Open(ctx, r.Target)
-	if err != nil {
-		return err
-	}
-	b, err := r.which.find(ctx, r.place, direct{repo}, source)
+	})
 	if err != nil {
 		return err
 	}

@@ -12,7 +12,6 @@ import (
 
 	"github.com/gabion-storage/gabion/cmd/internal/cli/app"
 	"github.com/gabion-storage/gabion/internal/backup"
-	"github.com/gabion-storage/gabion/internal/backup/succession"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/apiclient"
@@ -66,7 +65,7 @@ func (s *selector) chooseAll(list []backup.Backup, notice func(string)) (chosen 
 		if b.State == backup.Finished { // the newest decides
 			deletedAt[b.VolumeID] = b.DeletedAt
 		}
-		if b.State != backup.Unreadable && s.inTime(b.TakenAt) {
+		if b.State != backup.Unreadable && s.InTime(b.TakenAt) {
 			clusters[b.ClusterID] = fmt.Sprintf("%s (newest %s)", app.Printable(b.ClusterID), app.LocalTime(b.TakenAt))
 		}
 	}
@@ -74,7 +73,7 @@ func (s *selector) chooseAll(list []backup.Backup, notice func(string)) (chosen 
 		return nil, fmt.Errorf("%w: the target has backups of the clusters %s: choose one with --cluster",
 			block.ErrPrecondition, strings.Join(slices.Sorted(maps.Values(clusters)), ", "))
 	}
-	maps.DeleteFunc(deletedAt, func(_ string, at time.Time) bool { return at.IsZero() || !s.inTime(at) })
+	maps.DeleteFunc(deletedAt, func(_ string, at time.Time) bool { return at.IsZero() || !s.InTime(at) })
 	live := *s
 	live.Ignored = slices.AppendSeq(slices.Clone(s.Ignored), maps.Keys(deletedAt))
 	histories := backup.Histories(list)
@@ -82,13 +81,13 @@ func (s *selector) chooseAll(list []backup.Backup, notice func(string)) (chosen 
 		history := histories[name]
 		// A deleted volume counts at first, so that the volume which it has replaced does not return.
 		b, err := s.choose(list, name, history)
-		if err != nil && slices.ContainsFunc(history, live.wants) {
+		if err != nil && slices.ContainsFunc(history, live.Wants) {
 			b, err = live.choose(list, name, history)
 		}
 		switch _, deleted := deletedAt[b.VolumeID]; {
-		case !slices.ContainsFunc(history, s.wants):
+		case !slices.ContainsFunc(history, s.Wants):
 			notice(fmt.Sprintf("leaving out volume %s, whose backups --cluster, --before or --ignore exclude", text.Quote(name)))
-		case deleted || !slices.ContainsFunc(history, live.wants):
+		case deleted || !slices.ContainsFunc(history, live.Wants):
 			notice(fmt.Sprintf("leaving out volume %s, which was deleted", text.Quote(name)))
 		case err != nil:
 			refusals = errors.Join(refusals, err)
@@ -98,12 +97,6 @@ func (s *selector) chooseAll(list []backup.Backup, notice func(string)) (chosen 
 		}
 	}
 	return chosen, refusals
-}
-
-// wants reports whether a backup may be of a volume that the flags ask for. The backup itself may be too new.
-func (s *selector) wants(b succession.Backup) bool {
-	existed := s.inTime(b.TakenAt) || !b.CreatedAt.IsZero() && s.inTime(b.CreatedAt)
-	return b.Unreadable || existed && (s.Clusters == nil || slices.Contains(s.Clusters, b.Cluster)) && !slices.Contains(s.Ignored, b.Volume)
 }
 
 // restoreEach restores backups under their volumes' names. It checks all names and requests first, so

@@ -61,7 +61,7 @@ func (r *restoration) begun(ctx context.Context, c transfer.Cluster, repo reposi
 		return chosen, err
 	}
 	earlier, err := usable(ctx, repo, id)
-	if errors.Is(err, block.ErrNotFound) || err == nil && !r.which.inTime(earlier.TakenAt) {
+	if errors.Is(err, block.ErrNotFound) || err == nil && !r.which.InTime(earlier.TakenAt) {
 		return chosen, nil
 	} else if err == nil {
 		r.notice(fmt.Sprintf("volume %s resumes from backup %s as of %s", text.Quote(name), id, app.LocalTime(earlier.TakenAt)))
@@ -80,7 +80,7 @@ func (r *restoration) request(ctx context.Context, c transfer.Cluster, b backup.
 		return in, fmt.Errorf("%w: a restored volume keeps the encryption of the original: omit --encrypted=false", block.ErrInvalid)
 	}
 	if b.Policy == "" || r.defaultPolicy {
-		in.CreateVolumeRequest, err = r.volume.request(name)
+		in.CreateVolumeRequest, err = r.volume.requestOver(name, nil)
 		return in, err
 	}
 	recorded := b.Policy.Values()

@@ -54,9 +54,6 @@ func (s *selector) check(source string) error {
 	return nil
 }
 
-// inTime reports whether --before admits a moment.
-func (s *selector) inTime(t time.Time) bool { return s.Before.IsZero() || t.Before(s.Before) }
-
 // find returns the backup that an argument stands for. It returns an incomplete backup without an error,
 // and an unfinished one with its error.
 func (s *selector) find(ctx context.Context, from *place, repo repository, source string) (backup.Backup, error) {
@@ -67,22 +64,26 @@ func (s *selector) find(ctx context.Context, from *place, repo repository, sourc
 	if err != nil {
 		return backup.Backup{}, err
 	}
-	history := backup.History(list, source)
-	if !slices.ContainsFunc(list, func(b backup.Backup) bool { return b.Claim() == source || b.FormerClaim == source }) {
-		histories := backup.Histories(list)
-		history = histories[source]
-		for _, named := range histories { // the source may be a volume's id
-			history = append(history, slices.DeleteFunc(slices.Clone(named), func(b succession.Backup) bool {
-				return b.Volume != source && (!b.Unreadable || !backup.IsOfVolume(b.ID, source))
-			})...)
-		}
-		history = append(history, histories[""]...)
-	}
-	b, err := s.choose(list, source, history)
+	b, err := s.choose(list, source, historyOf(list, source))
 	if err == nil {
 		from.notice(fmt.Sprintf("using backup %s of volume %s as of %s", b.ID, text.Quote(b.VolumeName), app.LocalTime(b.TakenAt)))
 	}
 	return b, err
+}
+
+// historyOf returns the history of a claim, or else of the volumes with a name or an id.
+func historyOf(list []backup.Backup, source string) []succession.Backup {
+	if slices.ContainsFunc(list, func(b backup.Backup) bool { return b.Claim() == source || b.FormerClaim == source }) {
+		return backup.History(list, source)
+	}
+	histories := backup.Histories(list)
+	history := histories[source]
+	for _, named := range histories { // the source may be a volume's id
+		history = append(history, slices.DeleteFunc(slices.Clone(named), func(b succession.Backup) bool {
+			return b.Volume != source && (!b.Unreadable || !backup.IsOfVolume(b.ID, source))
+		})...)
+	}
+	return append(history, histories[""]...)
 }
 
 // choose returns the backup of a list that has the current data of one name.

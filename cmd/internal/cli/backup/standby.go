@@ -47,7 +47,7 @@ gives the standby its size, block size and encryption.`,
 		if err := checkFollow(follow); err != nil {
 			return err
 		}
-		in, err := flags.request(args[0])
+		in, err := flags.requestOver(args[0], nil)
 		if err != nil {
 			return err
 		}

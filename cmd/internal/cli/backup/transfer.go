@@ -89,11 +89,8 @@ func addNewVolumeFlags(cmd *cobra.Command, source string) *newVolumeFlags {
 	return v
 }
 
-func (v *newVolumeFlags) request(name string) (*metapb.CreateVolumeRequest, error) {
-	return v.requestOver(name, nil)
-}
-
-// requestOver is request, with the values of some flags that the user may not have given.
+// requestOver returns the request for the volume. stored has values for the flags that the user has not
+// given, and may be nil.
 func (v *newVolumeFlags) requestOver(name string, stored map[string]string) (*metapb.CreateVolumeRequest, error) {
 	policy, err := v.policy.PolicyOver(stored)
 	if err != nil {
