@@ -56,6 +56,9 @@ func (r *Repository) check(ctx context.Context, k known, choose func([]uint32) [
 	return root, s.verdict(ctx)
 }
 
+// noShards makes check read only the root.
+func noShards([]uint32) []uint32 { return nil }
+
 // findAbsent finds the objects of some shards that cannot be read, as far as listings tell.
 func (s *scan) findAbsent(ctx context.Context, root table, shards []uint32) error {
 	work := s.r.newPipeline(ctx)

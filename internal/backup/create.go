@@ -205,7 +205,7 @@ func (c creation) start(ctx context.Context, base *known) (known, checkpoint, er
 	}
 	if err == nil && base != nil {
 		if err = c.r.checkAlive(ctx, base.id); err == nil {
-			saved.root, err = c.r.check(ctx, *base, func([]uint32) []uint32 { return nil }, nil) // repair checks the shards
+			saved.root, err = c.r.check(ctx, *base, noShards, nil) // repair checks the shards
 		}
 		err = againIfLost(err)
 	}

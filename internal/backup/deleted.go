@@ -29,11 +29,8 @@ func (r *Repository) SetDeletedAt(ctx context.Context, id string, at time.Time) 
 
 // readDeletedAt returns zero for a damaged record, so that the volume counts as live.
 func (r *Repository) readDeletedAt(ctx context.Context, id backupID) (time.Time, error) {
-	data, _, err := r.read(ctx, id.record(deletedRecord), maxRecord)
-	if err != nil && !isUnreadable(err) {
-		return time.Time{}, err
-	}
+	data, err := r.readIfIntact(ctx, id.record(deletedRecord), maxRecord)
 	var d deletion
 	_ = json.Unmarshal(data, &d)
-	return d.At, nil
+	return d.At, err
 }

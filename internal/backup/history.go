@@ -35,18 +35,11 @@ func After(list []Backup, known Backup) (newer []Backup) {
 	return newer
 }
 
-func (b Backup) inHistory() succession.Backup {
-	return succession.Backup{
-		ID: b.ID, Cluster: b.ClusterID, Moment: b.Moment(), Origin: b.Origin,
-		Finished: b.State == Finished, Incomplete: b.State == Incomplete, Unreadable: b.State == Unreadable, Problem: b.Problem,
-	}
-}
-
 // VolumesOf groups the finished and incomplete backups of one claim by volume.
 func VolumesOf(list []Backup) succession.Volumes {
-	var history []succession.Backup
-	for _, b := range list {
-		history = append(history, b.inHistory())
+	history, groups := make([]succession.Backup, len(list)), GroupsIn(list)
+	for i, b := range list {
+		history[i] = groups.inHistory(b)
 	}
 	return succession.Of(history)
 }
@@ -105,9 +98,11 @@ func Histories(list []Backup) map[string][]succession.Backup {
 }
 
 func (g Groups) inHistory(b Backup) succession.Backup {
-	h := b.inHistory()
-	h.Grouped, h.PartialGroup, h.GroupOmits = b.GroupID != "", g.Partial(b), b.GroupOmitted > 0
-	return h
+	return succession.Backup{
+		ID: b.ID, Cluster: b.ClusterID, Moment: b.Moment(), Origin: b.Origin,
+		Finished: b.State == Finished, Incomplete: b.State == Incomplete, Unreadable: b.State == Unreadable, Problem: b.Problem,
+		Grouped: b.GroupID != "", PartialGroup: g.Partial(b), GroupOmits: b.GroupOmitted > 0,
+	}
 }
 
 func (b Backup) group() group {

@@ -133,8 +133,8 @@ func (m *marking) addShard(ctx context.Context, work *pipeline, k known, at shar
 		}
 		m.visited[at] = true
 		delete(m.unneeded, m.group.key(p, at.ref))
-		for object := range x.refs() {
-			delete(m.unneeded, m.group.key(p, object))
+		for _, key := range x.keys(m.group, at.shard) {
+			delete(m.unneeded, key)
 		}
 		return nil
 	})

@@ -51,12 +51,12 @@ func (s *scan) addPatches(work *pipeline, shard uint32, patches []patch, keep bo
 // readPatch returns the verified data of the blocks that p names, and the patch's stored size.
 func (s *scan) readPatch(ctx context.Context, shard uint32, p patch) (data [][]byte, stored int64, err error) {
 	key := s.id.group.key(place(shard), p.ref)
-	err = s.read(ctx, key, func() (err error) {
+	data, err = s.read(ctx, key, func() (_ [][]byte, err error) {
 		var content []byte
-		if content, stored, err = s.r.readData(ctx, s.id.group, place(shard), p.ref, int(p.bytes)); err == nil {
-			data, err = parsePatch(key, content, p.blocks)
+		if content, stored, err = s.r.readData(ctx, s.id.group, place(shard), p.ref, int(p.bytes)); err != nil {
+			return nil, err
 		}
-		return err
+		return parsePatch(key, content, p.blocks)
 	})
 	return data, stored, err
 }

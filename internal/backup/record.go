@@ -271,20 +271,26 @@ func (r *Repository) describeAll(ctx context.Context, listed recordSet, ids []ba
 	work := r.newPipeline(ctx)
 	defer work.stop()
 	for i, id := range ids {
-		if all[i].copied {
+		k, deleted := &all[i], listed.has(id, deletedRecord)
+		if k.copied && !deleted {
 			continue
 		}
 		err := work.add(func(ctx context.Context) (err error) {
-			if all[i], err = r.describe(ctx, id); errors.Is(err, block.ErrNotFound) {
-				return nil
+			if !k.copied {
+				if *k, err = r.describe(ctx, id); errors.Is(err, block.ErrNotFound) {
+					return nil
+				}
+				// A manifest outlives its start record, and retention deletes unfinished backups.
+				if k.state == Unfinished && listed.has(id, manifestRecord) {
+					*k = denied(id, manifestRecord)
+				}
+				k.copy.Version = listed.version(id, manifestRecord)
+				if k.state != Finished || ids[0].group != ids[len(ids)-1].group {
+					k.copy = summarized{}
+				}
 			}
-			// A manifest outlives its start record, and retention deletes unfinished backups.
-			if all[i].state == Unfinished && listed.has(id, manifestRecord) {
-				all[i] = denied(id, manifestRecord)
-			}
-			all[i].copy.Version = listed.version(id, manifestRecord)
-			if all[i].state != Finished || ids[0].group != ids[len(ids)-1].group {
-				all[i].copy = summarized{}
+			if err == nil && deleted {
+				k.deletedAt, err = r.readDeletedAt(ctx, id)
 			}
 			return err
 		}, nil)
@@ -297,19 +303,7 @@ func (r *Repository) describeAll(ctx context.Context, listed recordSet, ids []ba
 	}
 	all = slices.DeleteFunc(all, func(k known) bool { return k.state == "" })
 	for i, k := range all {
-		if all[i].suspect = listed.has(k.chain(), suspectRecord); !listed.has(k.id, deletedRecord) {
-			continue
-		}
-		err := work.add(func(ctx context.Context) (err error) {
-			all[i].deletedAt, err = r.readDeletedAt(ctx, k.id)
-			return err
-		}, nil)
-		if err != nil {
-			return nil, err
-		}
-	}
-	if err := work.drain(); err != nil {
-		return nil, err
+		all[i].suspect = listed.has(k.chain(), suspectRecord)
 	}
 	sortKnown(all)
 	return all, nil

@@ -193,6 +193,15 @@ func (r *Repository) read(ctx context.Context, key string, limit int) (content [
 	return content, size, err
 }
 
+// readIfIntact returns nil for an object that is missing or damaged.
+func (r *Repository) readIfIntact(ctx context.Context, key string, limit int) ([]byte, error) {
+	content, _, err := r.read(ctx, key, limit)
+	if isUnreadable(err) {
+		return nil, nil
+	}
+	return content, err
+}
+
 // write stores content, and returns its stored size.
 func (r *Repository) write(ctx context.Context, key string, content []byte) (int64, error) {
 	stored := r.codec.seal(key, content)

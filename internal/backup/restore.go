@@ -71,7 +71,7 @@ func (b Backup) CheckWhole() error {
 func WriteSparse(ctx context.Context, sink Sink, data []byte, offset int64) error {
 	for start := 0; start < len(data); {
 		end := start
-		for end < len(data) && len(trimZeros(data[end:min(end+holeSize, len(data))])) > 0 {
+		for end < len(data) && !isZero(data[end:min(end+holeSize, len(data))]) {
 			end = min(end+holeSize, len(data))
 		}
 		if end > start {
@@ -127,10 +127,7 @@ func (r *Repository) Verify(ctx context.Context, id string, progress ProgressFun
 		return report, err
 	}
 	s := scan{r: r, known: k, notify: progress, damage: add, badSectors: true}
-	err = s.read(ctx, k.id.record(startRecord), func() error {
-		_, err := r.readRecord(ctx, k.id, startRecord)
-		return err
-	})
+	_, err = s.read(ctx, k.id.record(startRecord), func() (record, error) { return r.readRecord(ctx, k.id, startRecord) })
 	if err = s.check(err); err == nil {
 		err = s.run(ctx)
 	}

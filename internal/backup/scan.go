@@ -119,50 +119,47 @@ func (s *scan) addChunk(work *pipeline, r Range, e entry, o *overlay) error {
 }
 
 // readRoot passes damage to s.damage. If that accepts it, the root is empty.
-func (s *scan) readRoot(ctx context.Context) (root table, err error) {
-	err = s.read(ctx, s.id.group.key(rootPlace, *s.Root), func() (err error) {
-		root, err = s.r.readRoot(ctx, s.id.group, *s.Root, s.Size)
-		return err
+func (s *scan) readRoot(ctx context.Context) (table, error) {
+	root, err := s.read(ctx, s.id.group.key(rootPlace, *s.Root), func() (table, error) {
+		return s.r.readRoot(ctx, s.id.group, *s.Root, s.Size)
 	})
 	return root, s.check(err, Range{0, s.Size})
 }
 
-func (s *scan) readShard(ctx context.Context, shard uint32, at ref) (x shardIndex, err error) {
-	err = s.read(ctx, s.id.group.key(place(shard), at), func() (err error) {
-		x, err = s.r.readShard(ctx, s.id.group, shard, at, s.Size)
-		return err
+func (s *scan) readShard(ctx context.Context, shard uint32, at ref) (shardIndex, error) {
+	return s.read(ctx, s.id.group.key(place(shard), at), func() (shardIndex, error) {
+		return s.r.readShard(ctx, s.id.group, shard, at, s.Size)
 	})
-	return x, err
 }
 
 // readChunk returns the verified chunk at an offset without its trailing zeros, and its stored size.
 func (s *scan) readChunk(ctx context.Context, offset int64, e entry) (chunk []byte, stored int64, err error) {
 	shard := place(offset / shardSize)
-	err = s.read(ctx, s.id.group.key(shard, e.ref), func() (err error) {
-		chunk, stored, err = s.r.readData(ctx, s.id.group, shard, e.ref, int(e.bytes))
-		return err
+	chunk, err = s.read(ctx, s.id.group.key(shard, e.ref), func() (content []byte, err error) {
+		content, stored, err = s.r.readData(ctx, s.id.group, shard, e.ref, int(e.bytes))
+		return content, err
 	})
 	return chunk, stored, err
 }
 
 // read runs the read of an object. It returns damage only if that fails twice, while the target
 // answers other requests correctly: neither an outage nor a deletion is damage.
-func (s *scan) read(ctx context.Context, key string, read func() error) (err error) {
+func (s *scan) read[T any](ctx context.Context, key string, read func() (T, error)) (content T, err error) {
 	for range 2 {
-		if err = read(); !s.mayBeDamage(err) {
-			return err
+		if content, err = read(); !s.mayBeDamage(err) {
+			return content, err
 		}
 		if err := s.r.checkConfig(ctx); err != nil {
-			return err
+			return content, err
 		}
 		if err := s.r.checkAlive(ctx, s.id); err != nil {
-			return err
+			return content, err
 		}
 	}
 	if isDamage(err) {
-		return err
+		return content, err
 	}
-	return damaged(key, fmt.Sprintf("cannot be read (%v)", err))
+	return content, damaged(key, fmt.Sprintf("cannot be read (%v)", err))
 }
 
 func (s *scan) mayBeDamage(err error) bool {

@@ -46,12 +46,9 @@ func (s Scrub) dueUntil(size int64, interval time.Duration, now time.Time) int64
 }
 
 // readScrub starts a round if the backup has no valid record.
-func (r *Repository) readScrub(ctx context.Context, k known) (s Scrub, err error) {
-	data, _, err := r.read(ctx, k.id.record(scrubRecord), maxRecord)
-	if err != nil && !isUnreadable(err) {
-		return Scrub{}, err
-	}
-	return parseScrub(data, k.record), nil
+func (r *Repository) readScrub(ctx context.Context, k known) (Scrub, error) {
+	data, err := r.readIfIntact(ctx, k.id.record(scrubRecord), maxRecord)
+	return parseScrub(data, k.record), err
 }
 
 func parseScrub(data []byte, of record) (s Scrub) {

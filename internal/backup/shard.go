@@ -2,7 +2,6 @@ package backup
 
 import (
 	"encoding/binary"
-	"iter"
 	"slices"
 )
 
@@ -21,26 +20,13 @@ type shardIndex struct {
 	patches []patch // no two name the same block
 }
 
-// refs yields the objects that the index refers to.
-func (x shardIndex) refs() iter.Seq[ref] {
-	return func(yield func(ref) bool) {
-		for _, e := range x.chunks {
-			if !yield(e.ref) {
-				return
-			}
-		}
-		for _, p := range x.patches {
-			if !yield(p.ref) {
-				return
-			}
-		}
-	}
-}
-
 // keys returns the keys of the objects that the index of a group's shard refers to.
 func (x shardIndex) keys(g group, shard uint32) (keys []string) {
-	for at := range x.refs() {
-		keys = append(keys, g.key(place(shard), at))
+	for _, e := range x.chunks {
+		keys = append(keys, g.key(place(shard), e.ref))
+	}
+	for _, p := range x.patches {
+		keys = append(keys, g.key(place(shard), p.ref))
 	}
 	return keys
 }

@@ -116,9 +116,5 @@ func (r *Repository) readSummary(ctx context.Context, g group) ([]byte, error) {
 	if !r.hasSummaries() {
 		return nil, nil
 	}
-	data, _, err := r.read(ctx, g.summary(), maxSummary)
-	if isUnreadable(err) {
-		return nil, nil
-	}
-	return data, err
+	return r.readIfIntact(ctx, g.summary(), maxSummary)
 }

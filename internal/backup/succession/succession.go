@@ -104,10 +104,6 @@ func Of(backups []Backup) (volumes Volumes) {
 	return volumes
 }
 
-func (all Volumes) index(id string) int {
-	return slices.IndexFunc(all, func(v Volume) bool { return v.ID == id })
-}
-
 // reach returns the ids of the volumes that steps lead to from some volumes.
 func (all Volumes) reach(from Volumes, step func(from, to Volume) bool) map[string]bool {
 	reached := map[string]bool{}
@@ -181,7 +177,7 @@ const rivalGrace = 25 * time.Hour
 
 // Rivals returns the volumes that may have taken the claim over from a standby's source.
 func (all Volumes) Rivals(sourceID string) Volumes {
-	at := all.index(sourceID)
+	at := slices.IndexFunc(all, func(v Volume) bool { return v.ID == sourceID })
 	if at < 0 {
 		return all
 	}
