@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/backup"
@@ -90,15 +89,9 @@ type series struct {
 // prefix starts the names of the series' snapshots. No user chooses such a name by accident.
 func (s series) prefix() string { return "backup-" + digest(s.of.GetId(), s.repo.ID()) + "-" }
 
-// snapshots returns the snapshots that the series took.
-func (s series) snapshots(ctx context.Context) ([]*metapb.Volume, error) {
-	list, err := s.snapshotsOf(ctx, s.of.GetId())
-	return slices.DeleteFunc(list, func(v *metapb.Volume) bool { return !strings.HasPrefix(v.GetName(), s.prefix()) }), err
-}
-
 // extend adds a backup of the volume's present content.
 func (s series) extend(ctx context.Context) (backup.Backup, error) {
-	older, err := s.snapshots(ctx)
+	older, err := s.snapshotsOf(ctx, s.of.GetId(), s.prefix())
 	if err != nil {
 		return backup.Backup{}, err
 	}

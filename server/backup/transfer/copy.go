@@ -36,44 +36,35 @@ func contentOfImage(img image, size int64) content {
 // eachPiece calls do with a buffer for each piece of some ranges that is not marked as zeros. It runs
 // the pieces of a batch concurrently, and reports after each batch unless report is nil.
 func eachPiece(ctx context.Context, ranges iter.Seq2[backup.Change, error], size int64, report backup.ProgressFunc, do func(p []byte, offset int64) error) error {
-	b := batch{do: do, report: report, buffer: make([]byte, batchPieces*pieceSize), progress: backup.Progress{Size: size}}
+	buffer, progress := make([]byte, batchPieces*pieceSize), backup.Progress{Size: size}
+	var batch []backup.Range
+	run := func(end int64) error { // the batch is all that is left below end
+		errs := make([]error, len(batch))
+		var calls sync.WaitGroup
+		for i, piece := range batch {
+			progress.Data += piece.Length
+			calls.Go(func() { errs[i] = do(buffer[i*pieceSize:][:piece.Length], piece.Offset) })
+		}
+		calls.Wait()
+		batch, progress.Offset = batch[:0], end
+		if err := cmp.Or(ctx.Err(), cmp.Or(errs...)); err != nil {
+			return err
+		}
+		return report.Report(progress)
+	}
 	for r, err := range ranges {
 		if err != nil {
 			return err
 		}
 		for at, end := r.Offset, r.Offset+r.Length; at < end && !r.Zero; at += pieceSize {
-			b.pieces = append(b.pieces, backup.Change{Offset: at, Length: min(pieceSize, end-at)})
-			if len(b.pieces) < batchPieces {
+			batch = append(batch, backup.Range{Offset: at, Length: min(pieceSize, end-at)})
+			if len(batch) < batchPieces {
 				continue
 			}
-			if err := b.run(ctx, min(at+pieceSize, end)); err != nil {
+			if err := run(min(at+pieceSize, end)); err != nil {
 				return err
 			}
 		}
 	}
-	return b.run(ctx, size)
-}
-
-type batch struct {
-	do       func(p []byte, offset int64) error
-	report   backup.ProgressFunc
-	buffer   []byte // one pieceSize for each piece
-	pieces   []backup.Change
-	progress backup.Progress
-}
-
-// run processes the collected pieces, which are all that is left below end.
-func (b *batch) run(ctx context.Context, end int64) error {
-	errs := make([]error, len(b.pieces))
-	var calls sync.WaitGroup
-	for i, piece := range b.pieces {
-		b.progress.Data += piece.Length
-		calls.Go(func() { errs[i] = b.do(b.buffer[i*pieceSize:][:piece.Length], piece.Offset) })
-	}
-	calls.Wait()
-	b.pieces, b.progress.Offset = b.pieces[:0], end
-	if err := cmp.Or(ctx.Err(), cmp.Or(errs...)); err != nil {
-		return err
-	}
-	return b.report.Report(b.progress)
+	return run(size)
 }

@@ -6,7 +6,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
@@ -69,15 +68,13 @@ type export struct {
 }
 
 // openSource attaches v if it is a snapshot, and otherwise a new snapshot of v.
-func (e *export) openSource(ctx context.Context, v *metapb.Volume) (*device, error) {
+func (e *export) openSource(ctx context.Context, v *metapb.Volume) (_ *device, err error) {
 	if v.GetSnapshot() {
 		return e.open(ctx, v.GetId(), e.consumer, true)
 	}
-	all, err := e.snapshotsOf(ctx, v.GetId())
-	if err != nil {
+	if e.snapshots, err = e.snapshotsOf(ctx, v.GetId(), e.prefix); err != nil {
 		return nil, err
 	}
-	e.snapshots = slices.DeleteFunc(all, func(s *metapb.Volume) bool { return !strings.HasPrefix(s.GetName(), e.prefix) })
 	now, err := e.snapshotToCopy(ctx, v, fmt.Sprintf("%s-%.8s", e.prefix, block.NewUUID()), "")
 	if err != nil {
 		return nil, err

@@ -3,6 +3,8 @@ package transfer
 import (
 	"context"
 	"errors"
+	"slices"
+	"strings"
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/apiclient"
@@ -37,8 +39,8 @@ func (c Cluster) snapshotToCopy(ctx context.Context, of *metapb.Volume, name, se
 	return v, err
 }
 
-// snapshotsOf lists a volume's snapshots by name.
-func (c Cluster) snapshotsOf(ctx context.Context, volumeID string) (list []*metapb.Volume, err error) {
+// snapshotsOf lists those of a volume's snapshots whose names have a prefix, by name.
+func (c Cluster) snapshotsOf(ctx context.Context, volumeID, prefix string) (list []*metapb.Volume, err error) {
 	in := &metapb.ListVolumesRequest{Snapshots: true, SourceId: volumeID}
 	for {
 		page, err := call(ctx, c.API.ListVolumes, in)
@@ -47,7 +49,7 @@ func (c Cluster) snapshotsOf(ctx context.Context, volumeID string) (list []*meta
 		}
 		list = append(list, page.GetVolumes()...)
 		if in.StartingToken = page.GetNextToken(); in.StartingToken == "" {
-			return list, nil
+			return slices.DeleteFunc(list, func(v *metapb.Volume) bool { return !strings.HasPrefix(v.GetName(), prefix) }), nil
 		}
 	}
 }
