@@ -25,6 +25,7 @@ import (
 type backupBench struct {
 	server     *cluster.Server
 	image, key string // files
+	targets    string // the servers' file
 	digest     []byte // of the image
 	scratch    string // holds the repository and the restored image of one round
 }
@@ -45,7 +46,11 @@ type backupProgram func(ctx context.Context, to repository, restored string) (ba
 type backupTimes struct{ backup, restore float64 } // in seconds
 
 func runBackup(ctx context.Context, c config, s *storage, out io.Writer) (err error) {
-	g, err := startCluster(ctx, s, cmp.Or(c.replicas, 1), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "buffered")})
+	targets := filepath.Join(s.dir, "targets.yaml")
+	if err := os.WriteFile(targets, []byte("targets: {}\n"), 0o600); err != nil {
+		return err
+	}
+	g, err := startCluster(ctx, s, cmp.Or(c.replicas, 1), &peer.Gabion{Binary: c.binary, IOMode: cmp.Or(c.mode, "buffered"), ServerFlags: []string{"--backup-targets", targets}})
 	if err != nil {
 		return err
 	}
@@ -54,13 +59,16 @@ func runBackup(ctx context.Context, c config, s *storage, out io.Writer) (err er
 	if err != nil {
 		return err
 	}
-	b := backupBench{server: g.Servers[0], image: filepath.Join(disk, "image"), key: filepath.Join(disk, "key"), scratch: filepath.Join(disk, "scratch")}
+	b := backupBench{server: g.Servers[0], targets: targets, image: filepath.Join(disk, "image"), key: filepath.Join(disk, "key"), scratch: filepath.Join(disk, "scratch")}
 	if err := b.prepare(ctx, cmp.Or(c.size, gib)/mib, len(g.Servers)); err != nil {
 		return err
 	}
 	fmt.Fprintln(out, peer.FirstLine("restic", "version"))
 	if c.bucketDelay > 0 {
-		return b.compareInBucket(ctx, c, out)
+		if err := b.compareInBucket(ctx, c, out); err != nil {
+			return err
+		}
+		return b.firstByte(ctx, c, out)
 	}
 	var backups, restores []float64
 	for i := range c.rounds {
