@@ -61,7 +61,7 @@ func (w *world) restoreLive(source *volume) {
 	}
 	defer hold(v)()
 	w.update(v)
-	oneOf(w, w.trim, w.movePrimary, w.update)(v)
+	[]func(*volume){w.trim, w.movePrimary, w.update}[w.random.IntN(3)](v)
 	w.await(finishes, func() error {
 		if o := w.seen.find(v.id); o.Filling() {
 			return fmt.Errorf("%s is not filled: %v", v.name, o.GetLoad())
