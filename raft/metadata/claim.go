@@ -25,19 +25,6 @@ type claimant struct {
 	volume block.VolumeID
 }
 
-// indexClaim notes that a volume's claim changes. Either may be nil.
-func (d *draft) indexClaim(id block.VolumeID, from, to *metapb.Claim) {
-	if from.GetName() == to.GetName() && from.GetNamespace() == to.GetNamespace() {
-		return
-	}
-	if from != nil {
-		d.claimants = d.claimants.Delete(claimant{from.Text(), id})
-	}
-	if to != nil {
-		d.claimants = d.claimants.Set(claimant{to.Text(), id}, struct{}{})
-	}
-}
-
 // Claimants returns the volumes that record the claim NAMESPACE/NAME, deleted ones included.
 func (v *View) Claimants(claim string) (list []*metapb.Volume) {
 	it := v.claimants.Iterator()

@@ -22,28 +22,15 @@ func (v *volume) descent() (_ descent, ok bool) {
 	return descent{ancestor, v.id}, err == nil
 }
 
-func (d *draft) joinFamily(v *volume) {
-	if entry, ok := v.descent(); ok {
-		d.descents = d.descents.Set(entry, struct{}{})
-	}
-}
-
-// leaveFamily removes a volume that is being deleted from the index. Older clones that are linked
-// to the family only through this volume get the family recorded.
+// leaveFamily records the family in the older clones that are linked to it only through a volume
+// which is being deleted.
 func (d *draft) leaveFamily(v *volume) {
-	entry, ok := v.descent()
-	if !ok {
-		return
-	}
-	d.descents = d.descents.Delete(entry)
-	if !d.rules.plansMoves() {
+	if _, ok := v.descent(); !ok || !d.rules.plansMoves() {
 		return
 	}
 	for _, clone := range d.indexedUnder(v.id) {
 		next := clone.changed()
 		next.Family = d.family(v).String()
-		d.descents = d.descents.Delete(descent{v.id, clone.id})
-		d.joinFamily(next)
 		d.store(next)
 	}
 }

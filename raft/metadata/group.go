@@ -22,27 +22,6 @@ func (v *volume) inPartialGroup() bool { return len(v.group().GetOmitted()) > 0 
 // groupPrefix begins the index keys of a group's members. A name cannot contain the separator.
 func groupPrefix(name string) string { return name + "\x00" }
 
-func (d *draft) joinGroup(v *volume) {
-	if g := v.group(); g != nil {
-		d.groups = d.groups.Set(groupPrefix(g.Name)+v.Id, v.id)
-	}
-}
-
-// leaveGroup removes a volume from the index. It does not change the volume.
-func (d *draft) leaveGroup(v *volume) {
-	if g := v.group(); g != nil {
-		d.groups = d.groups.Delete(groupPrefix(g.Name) + v.Id)
-	}
-}
-
-// ungroup turns a changed member into a single snapshot. The caller stores it.
-func (d *draft) ungroup(v *volume) {
-	if v.group() != nil {
-		d.leaveGroup(v)
-		v.Source.Group = nil
-	}
-}
-
 // groupMembers returns the members of the group with a name, in id order.
 func (v *View) groupMembers(name string) (members []*volume) {
 	it, prefix := v.groups.Iterator(), groupPrefix(name)
@@ -204,7 +183,7 @@ func (d *draft) deleteMember(v *volume, c *metapb.DeleteVolume) error {
 func (d *draft) dissolveGroup(name string) {
 	for _, m := range d.groupMembers(name) {
 		next := m.changed()
-		d.ungroup(next)
+		next.Source.Group = nil
 		d.store(next)
 	}
 }

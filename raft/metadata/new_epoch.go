@@ -83,8 +83,8 @@ func (d *draft) close(v *volume, recorded bool) *volume {
 	next.suspendLoad()
 	next.suspendRetention()
 	next.suspendDeletion()
-	if v.pending() { // the disks may hold members of different attempts
-		d.ungroup(next)
+	if v.pending() && v.group() != nil { // the disks may hold members of different attempts
+		next.Source.Group = nil
 	}
 	if next.Source != nil { // a pending clone is kept, since it may have been finished and written since
 		next.Source.Pending = false

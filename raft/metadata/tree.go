@@ -3,6 +3,7 @@ package metadata
 import (
 	"cmp"
 	"iter"
+	"slices"
 
 	"github.com/benbjohnson/immutable"
 
@@ -93,4 +94,49 @@ func values[K, V any](m tree[K, V]) iter.Seq[V] {
 			}
 		}
 	}
+}
+
+// reindex brings a volume's entries in the indexes from its old state to its present one. For a new
+// volume the two are the same, and for a removed one now is nil.
+func (d *draft) reindex(old, now *volume) {
+	d.busy = refile(d.busy, old, now, func(v *volume) (block.VolumeID, *volume, bool) { return v.id, v, v.busy() })
+	d.preallocated = refile(d.preallocated, old, now, func(v *volume) (block.VolumeID, *metapb.Volume, bool) {
+		return v.id, v.Volume, v.Preallocated() && !v.deleted()
+	})
+	d.deleted = refile(d.deleted, old, now, func(v *volume) (deletion, *metapb.Volume, bool) {
+		return deletion{v.Deletion.GetDeletedAt(), v.id}, v.Volume, v.deleted()
+	})
+	d.claimants = refile(d.claimants, old, now, func(v *volume) (claimant, struct{}, bool) {
+		return claimant{v.Claim.Text(), v.id}, struct{}{}, v.Claim != nil
+	})
+	d.descents = refile(d.descents, old, now, func(v *volume) (descent, struct{}, bool) {
+		key, ok := v.descent()
+		return key, struct{}{}, ok
+	})
+	d.groups = refile(d.groups, old, now, func(v *volume) (string, block.VolumeID, bool) {
+		return groupPrefix(v.group().GetName()) + v.Id, v.id, v.group() != nil
+	})
+}
+
+// refile is reindex for one index. entry returns a volume's key and value, and whether it is listed.
+func refile[K, V comparable](index *immutable.SortedMap[K, V], old, now *volume, entry func(*volume) (K, V, bool)) *immutable.SortedMap[K, V] {
+	oldKey, _, _ := entry(old) // it may be listed all the same, if the command has modified it since
+	if now == nil {
+		return index.Delete(oldKey)
+	}
+	key, value, listed := entry(now)
+	if !listed || key != oldKey {
+		index = index.Delete(oldKey)
+	}
+	if stored, ok := index.Get(key); listed && (!ok || stored != value) {
+		index = index.Set(key, value)
+	}
+	return index
+}
+
+// busy reports whether a volume is in one of the states that the leader's loops look for.
+// It must depend on nothing but the volume, because only store updates the index.
+func (v *volume) busy() bool {
+	return v.move != nil || v.Share != nil || v.pending() || v.Loading() || v.Filling() || v.Integrity.GetRunning() != nil || v.awaitsWriteThrough() ||
+		v.awaitsClaim() || slices.ContainsFunc(v.records, func(m *metapb.Replica) bool { return isOut(m) || m.MovedGeneration > 0 })
 }

@@ -52,15 +52,6 @@ type deletion struct {
 	volume block.VolumeID
 }
 
-func (v *volume) deletion() deletion { return deletion{v.Deletion.GetDeletedAt(), v.id} }
-
-// indexDeleted adds or updates the entry of a deleted volume. undelete and remove drop it.
-func (d *draft) indexDeleted(v *volume) {
-	if v.deleted() {
-		d.deleted = d.deleted.Set(v.deletion(), v.Volume)
-	}
-}
-
 // Deleted yields the volumes that are deleted but not purged, the earliest deletion first.
 func (v *View) Deleted() iter.Seq[*metapb.Volume] { return values(v.deleted) }
 
@@ -127,7 +118,6 @@ func (d *draft) undelete(c *metapb.UndeleteVolumeRequest) (*metapb.Volume, error
 	if err := d.rename(next, cmp.Or(c.Name, v.Deletion.Name)); err != nil {
 		return nil, err
 	}
-	d.deleted = d.deleted.Delete(v.deletion())
 	d.addProvisioned(next.Volume, next.WantedSize)
 	d.emitVolume(volumeUndeleted, next, v.grant.GetNode(), "volume %q was undeleted", next.Name)
 	return next.Volume, nil
@@ -169,7 +159,7 @@ func (d *draft) endStaleDeletion(v *volume, name string) error {
 	if d.VolumeByName(name) != nil {
 		name = d.freeName(name, ".", v.Id)
 	}
-	d.deleted, v.Deletion = d.deleted.Delete(v.deletion()), nil
+	v.Deletion = nil
 	err := d.rename(v, name)
 	d.emitVolume(volumeUndeleted, v, "", "volume %q is not deleted: its disks show that it was undeleted", name)
 	return err

@@ -89,12 +89,7 @@ func pinnedTo(p *metapb.Policy, rack string) string {
 
 // account adds a volume to the indexes and to the totals.
 func (d *draft) account(v *volume) {
-	d.indexBusy(v)
-	d.indexDeleted(v)
-	d.indexPreallocated(v)
-	d.indexClaim(v.id, nil, v.Claim)
-	d.joinFamily(v)
-	d.joinGroup(v)
+	d.reindex(v, v)
 	d.addProvisioned(v.Volume, v.WantedSize)
 	for _, a := range v.attachments {
 		d.countAttachment(a.Node, 1)
@@ -253,11 +248,8 @@ func (d *draft) remove(v *volume) {
 	}
 	d.cancelClone(v)
 	d.leaveFamily(v)
-	d.leaveGroup(v)
-	d.volumes, d.names, d.busy = d.volumes.Delete(v.id), d.names.Delete(v.Name), d.busy.Delete(v.id)
-	d.preallocated = d.preallocated.Delete(v.id)
-	d.indexClaim(v.id, v.Claim, nil)
-	d.deleted = d.deleted.Delete(v.deletion())
+	d.volumes, d.names = d.volumes.Delete(v.id), d.names.Delete(v.Name)
+	d.reindex(v, nil)
 	d.tombstones = d.tombstones.Set(v.id, d.index)
 	d.addProvisioned(v.Volume, -v.WantedSize)
 	d.emitVolume(VolumeDeleted, v, v.grant.GetNode(), "volume %q was deleted", v.Name)
@@ -299,12 +291,8 @@ func (v *volume) changed() *volume {
 
 // store saves a changed volume in the draft.
 func (d *draft) store(v *volume) *metapb.Volume {
-	if old, ok := d.volumes.Get(v.id); ok { // account indexes a new one
-		d.indexClaim(v.id, old.Claim, v.Claim)
-	}
+	old, _ := d.volumes.Get(v.id)
 	d.volumes = d.volumes.Set(v.id, v)
-	d.indexBusy(v)
-	d.indexDeleted(v)
-	d.indexPreallocated(v)
+	d.reindex(cmp.Or(old, v), v)
 	return v.Volume
 }
