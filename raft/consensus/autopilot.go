@@ -78,7 +78,7 @@ func (n *Node) pilotTerm(ctx context.Context, app Application, term Leadership) 
 	auto := autopilot.New(piloted{n.raft, n}, p, autopilot.WithPromoter(votes), autopilot.WithLogger(newLogger(n.config.Log, "autopilot")),
 		autopilot.WithUpdateInterval(t.Survey), autopilot.WithReconcileInterval(t.Survey))
 	auto.Start(ctx)
-	defer n.surveys.set(nil)
+	defer n.survey.Store(nil)
 	defer func() { <-auto.Stop() }()
 	tick := time.NewTicker(t.Survey)
 	defer tick.Stop()
@@ -191,7 +191,7 @@ func (p *pilot) FetchServerStats(ctx context.Context, servers map[hraft.ServerID
 		})
 	}
 	wait.Wait()
-	p.node.surveys.set(answers)
+	p.node.survey.Store(&answers)
 	return stats
 }
 

@@ -37,7 +37,7 @@ type Node struct {
 
 	leadership leadership
 	followers  followers
-	surveys    surveys
+	survey     atomic.Pointer[map[string]Progress] // the members that answered the last one, by name
 	claims     claims
 	storage    storage
 	sizes      sizes

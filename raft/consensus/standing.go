@@ -3,7 +3,6 @@ package consensus
 import (
 	"context"
 	"errors"
-	"sync"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
@@ -22,22 +21,11 @@ type Standing struct {
 // Sound reports whether the member can be relied on to append.
 func (s Standing) Sound() bool { return s.Problem == "" && s.Lag == "" }
 
-// surveys keeps the members' last answers to the leader's survey.
-type surveys struct {
-	mu sync.Mutex
-	by map[string]Progress // without those that did not answer
-}
-
-func (s *surveys) set(by map[string]Progress) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.by = by
-}
-
-func (s *surveys) get(name string) (Progress, bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	p, answered := s.by[name]
+// surveyed returns a member's answer to the leader's last survey.
+func (n *Node) surveyed(name string) (p Progress, answered bool) {
+	if by := n.survey.Load(); by != nil {
+		p, answered = (*by)[name]
+	}
 	return p, answered
 }
 
@@ -50,7 +38,7 @@ func (n *Node) Standing(name string) Standing {
 	if !state.Leads {
 		return Standing{}
 	}
-	p, _ := n.surveys.get(name)
+	p, _ := n.surveyed(name)
 	return Standing{Problem: p.Problem, Warning: p.Warning, Lag: n.lag(name, state.Term)}
 }
 
@@ -59,7 +47,7 @@ func (n *Node) soundVoters(among func(node string) bool) (best hraft.Server, cou
 	var newest uint64
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
 		name := string(s.ID)
-		p, answered := n.surveys.get(name)
+		p, answered := n.surveyed(name)
 		lately := time.Since(n.LastAnswer(name)) < n.config.Timing.Election
 		if s.Suffrage == hraft.Voter && name != n.config.Node && answered && lately && n.Standing(name).Sound() && among(name) {
 			if count++; p.LastIndex >= newest {

@@ -24,7 +24,7 @@ func TestAbdicatedLeaderAbstains(t *testing.T) {
 			}
 		}
 	}
-	old.surveys.set(map[string]Progress{"n1": {}, "n2": {}, "n3": {}})
+	old.survey.Store(&map[string]Progress{"n1": {}, "n2": {}, "n3": {}})
 	began := time.Now()
 	var abdicating sync.WaitGroup
 	defer abdicating.Wait()
@@ -54,7 +54,7 @@ func TestLeadIsPassedOnlyToAnAcceptedVoter(t *testing.T) {
 	c.converged()
 	old := c.leader()
 	pass := func(from *Node, to string) {
-		from.surveys.set(map[string]Progress{"n1": {}, "n2": {}, "n3": {}})
+		from.survey.Store(&map[string]Progress{"n1": {}, "n2": {}, "n3": {}})
 		from.PassLead(t.Context(), "it lacks a repository", func(node string) bool { return node == to })
 	}
 	term := old.Term()
