@@ -3,8 +3,10 @@ package metadata
 import (
 	"bytes"
 	"cmp"
+	"crypto/subtle"
 	"fmt"
 	"slices"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -189,4 +191,115 @@ func (d *draft) pruneExpired(by *metapb.SecurityCommand_Prune) {
 	d.deleteCredentials(func(c *metapb.Credential) bool {
 		return abandoned(c) || !isServer(c) && c.ExpiresAt <= by.Clients && !d.inUse(c)
 	})
+}
+
+func (v *View) revoked(id *metapb.Identity) bool {
+	return slices.ContainsFunc(v.security.Revoked, id.Equal)
+}
+
+// revoke deletes the keys of an identity, and stops Kubernetes and external CAs from vouching for
+// it. A server may still hold a join token, so those are revoked with it.
+func (d *draft) revoke(id *metapb.Identity) error {
+	if err := ValidateIdentity(id); err != nil {
+		return err
+	}
+	server := id.Role == metapb.Identity_SERVER
+	if server && d.Node(id.Name) != nil {
+		return fmt.Errorf("%w: %s is a node of the cluster: stop it and run `gabion node remove %s` first", block.ErrInUse, id.Text(), text.ShellWord(id.Name))
+	}
+	hadKeys, listed := d.deleteCredentials(ownedBy(id)), d.revoked(id)
+	if !listed {
+		if len(d.security.Revoked) >= maxRevoked {
+			return fmt.Errorf("%w: a cluster lists at most %d revoked identities: run `gabion credentials revoke ROLE:NAME --undo` for one that no longer exists",
+				block.ErrTooLarge, maxRevoked)
+		}
+		s := d.editSecurity()
+		s.Revoked = append(s.Revoked, proto.CloneOf(id))
+	}
+	removed := d.forgetRemoval(id)
+	switch {
+	case server && hadKeys:
+		d.emitServerLockedOut(id.Name, "was revoked")
+		d.revokeJoinTokens()
+	case hadKeys || !listed || removed:
+		d.emit(&metapb.Event{Type: CredentialRevoked}, "%s was revoked", id.Text())
+	}
+	return nil
+}
+
+// revokeRemoved revokes the server of a removed node. Kubernetes may vouch for it again, unless an
+// operator has revoked it too.
+func (d *draft) revokeRemoved(node string) error {
+	id := serverIdentity(node)
+	byOperator := d.revoked(id) && !d.onlyRemoved(id)
+	if err := d.revoke(id); err != nil || byOperator || !d.rules.replacesHardware() {
+		return err
+	}
+	s := d.editSecurity()
+	s.Removed = append(s.Removed, node)
+	return nil
+}
+
+// onlyRemoved reports whether an identity is revoked only because its node was removed.
+func (v *View) onlyRemoved(id *metapb.Identity) bool {
+	return id.Role == metapb.Identity_SERVER && slices.Contains(v.security.Removed, id.Name)
+}
+
+// forgetRemoval makes onlyRemoved false, and reports whether it was true.
+func (d *draft) forgetRemoval(id *metapb.Identity) bool {
+	if !d.onlyRemoved(id) {
+		return false
+	}
+	s := d.editSecurity()
+	s.Removed = slices.DeleteFunc(s.Removed, func(node string) bool { return node == id.Name })
+	return true
+}
+
+func (d *draft) emitServerLockedOut(node, why string) {
+	d.emit(&metapb.Event{Type: CredentialRevoked, Node: node},
+		"server:%s %s; it is locked out, but knows the CA key: unless its data directory was destroyed, run `gabion tls rotate-ca`", node, why)
+}
+
+func (d *draft) undoRevocation(id *metapb.Identity) error {
+	if err := ValidateIdentity(id); err != nil || !d.revoked(id) {
+		return err
+	}
+	d.forgetRemoval(id)
+	s := d.editSecurity()
+	s.Revoked = slices.DeleteFunc(s.Revoked, id.Equal)
+	d.emit(&metapb.Event{Type: RevocationUndone}, "Kubernetes and external CAs may vouch for %s again", id.Text())
+	return nil
+}
+
+// ErrJoinToken refuses a join token. It wraps block.ErrPermission.
+var ErrJoinToken = fmt.Errorf("%w: the join token has expired or was revoked: run `gabion token create` again", block.ErrPermission)
+
+// JoinToken returns the token with a digest, or nil. It may have expired.
+func (v *View) JoinToken(digest []byte) *metapb.JoinToken {
+	for _, t := range v.security.GetTokens() {
+		if subtle.ConstantTimeCompare(t.Digest, digest) == 1 {
+			return t
+		}
+	}
+	return nil
+}
+
+func (d *draft) addJoinToken(t *metapb.JoinToken) error {
+	if err := validateJoinToken(t); err != nil || d.JoinToken(t.Digest) != nil {
+		return err
+	}
+	if len(d.security.Tokens) >= maxJoinTokens {
+		return fmt.Errorf("%w: a cluster has at most %d join tokens: use one token for several servers, or run `gabion token revoke`", block.ErrTooLarge, maxJoinTokens)
+	}
+	s := d.editSecurity()
+	s.Tokens = append(s.Tokens, proto.CloneOf(t))
+	d.emit(&metapb.Event{Type: JoinTokenCreated}, "a new join token is valid until %s", time.Unix(0, t.ExpiresAt).UTC().Format(time.RFC3339))
+	return nil
+}
+
+func (d *draft) revokeJoinTokens() {
+	if len(d.security.Tokens) > 0 {
+		d.editSecurity().Tokens = nil
+		d.emit(&metapb.Event{Type: JoinTokensRevoked}, "all join tokens were revoked")
+	}
 }

@@ -199,3 +199,135 @@ func (r replicas) among(set map[diskNumber]bool) (n int) {
 	}
 	return n
 }
+
+// maxStampedVolumes limits one ReportStamps command.
+const maxStampedVolumes = 256
+
+// reportStamps applies each volume's report on its own, so that one deleted volume or replaced
+// primary does not refuse the others.
+func (d *draft) reportStamps(c *metapb.ReportStampsRequest) error {
+	if len(c.Volumes) > maxStampedVolumes {
+		return fmt.Errorf("%w: a report has the stamps of %d volumes, but the limit is %d", block.ErrInvalid, len(c.Volumes), maxStampedVolumes)
+	}
+	d.level = max(d.level, d.rules) // even an empty report raises the level, as in 0.5.0
+	for _, report := range c.Volumes {
+		v, err := d.find(report.GetVolumeId())
+		if err != nil || v.checkFence(&metapb.Fence{Generation: report.GetGeneration(), Version: v.Version}) != nil {
+			continue
+		}
+		next, changed := *v, false
+		for _, r := range report.GetReplicas() {
+			changed = next.raiseStamp(r.GetDiskId(), r.GetStamp()) || changed
+			if m := next.record(r.GetDiskId()); r.GetRolledBackVersion() == v.Version && m != nil && !isOut(m) && !m.RolledBack {
+				d.markRolledBack(&next, m)
+				changed = true
+			}
+		}
+		if changed {
+			d.store(&next)
+		}
+	}
+	return nil
+}
+
+// raiseStamp raises the stamp of a replica, and reports whether that changed it.
+func (v *volume) raiseStamp(disk string, stamp uint64) bool {
+	m := v.record(disk)
+	if m == nil || m.Stamp >= stamp {
+		return false
+	}
+	m = proto.CloneOf(m)
+	m.Stamp = stamp
+	v.setReplica(m)
+	return true
+}
+
+func (d *draft) markRolledBack(v *volume, m *metapb.Replica) {
+	m = proto.CloneOf(m)
+	m.RolledBack = true
+	v.setReplica(m)
+	node := d.diskOf(m).GetNode()
+	d.emit(&metapb.Event{Type: replicaRolledBack, VolumeId: v.Id, VolumeName: v.Name, Node: node, DiskId: m.DiskId},
+		"disk %s of node %q was rolled back to older content of volume %q, and no other replica can resync it", m.DiskId, node, v.Name)
+}
+
+// sameButForStamps compares two states of a replica record, except for what ReportStamps sets.
+func sameButForStamps(a, b *metapb.Replica) bool {
+	b = proto.CloneOf(b)
+	b.Stamp, b.RolledBack = a.Stamp, a.RolledBack
+	return proto.Equal(a, b)
+}
+
+// declareLost makes the replicas that an operator chose the only in-sync ones, discarding newer
+// data on the others. It deposes the primary and raises the cache epoch, because existing sessions
+// may rely on the discarded data.
+func (d *draft) declareLost(c *metapb.DeclareLost) (*metapb.Volume, error) {
+	v, err := d.findFinished(c.VolumeId)
+	if err != nil {
+		return nil, err
+	}
+	if c.Version != v.Version {
+		return nil, fmt.Errorf("%w: volume %q is at version %d, not %d: check its replicas again, then retry", block.ErrStale, v.Name, v.Version, c.Version)
+	}
+	server, err := d.checkChoice(v, c.Disks)
+	if err != nil {
+		return nil, err
+	}
+	next := v.changed()
+	next.records = nil
+	for _, m := range v.records {
+		if m = proto.CloneOf(m); slices.Contains(c.Disks, m.DiskId) {
+			m.State, m.Chosen = metapb.Replica_IN, m.Chosen || m.State == metapb.Replica_OUT || m.RolledBack
+		} else {
+			m.State, m.Chosen = metapb.Replica_OUT, false
+		}
+		m.RolledBack = false
+		next.records = append(next.records, m)
+	}
+	if slices.ContainsFunc(next.records, func(m *metapb.Replica) bool { return m.Chosen }) {
+		d.distrustApplied(v)
+	}
+	next.CacheEpoch++
+	next.grant = &metapb.Grant{Generation: v.grant.GetGeneration() + 1, Node: server.Name, Process: server.Process}
+	d.emitVolume(LossDeclared, next, server.Name, "an operator declared data loss on volume %q and kept only the replicas on disks %s: older sessions are refused, cache epoch %d",
+		v.Name, strings.Join(c.Disks, ", "), next.CacheEpoch)
+	return d.store(next), nil
+}
+
+// checkChoice refuses a set of replicas that does not cover the volume, or in which two may differ.
+// It returns the node of the first.
+func (d *draft) checkChoice(v *volume, disks []string) (server *metapb.Node, err error) {
+	chosen := map[diskNumber]bool{}
+	for _, disk := range disks {
+		m := v.record(disk)
+		if m == nil {
+			return nil, noReplica(v, disk)
+		}
+		if m.AdmittedGeneration == 0 || isOut(m) && m.Incarnation == nil && v.clonedFrom() != "" {
+			return nil, fmt.Errorf("%w: disk %s never had an in-sync replica of volume %q", block.ErrPrecondition, disk, v.Name)
+		}
+		n := d.number(disk)
+		node := d.Node(d.Disk(d.numbered[n-1]).GetNode())
+		if node == nil {
+			return nil, fmt.Errorf("%w: disk %s belongs to no node: start a server with it, or choose another replica", block.ErrPrecondition, disk)
+		}
+		if chosen[n] = true; server == nil {
+			server = node
+		}
+	}
+	if server == nil {
+		return nil, fmt.Errorf("%w: no replica of volume %q was chosen to be kept", block.ErrInvalid, v.Name)
+	}
+	in := d.trustedDisks(v)
+	for index, r := range entries(v.extentGroups) {
+		switch n := r.among(chosen); {
+		case n == 0:
+			return nil, fmt.Errorf("%w: extent group %d of volume %q is on none of the chosen disks: also choose disk %s",
+				block.ErrPrecondition, index, v.Name, strings.Join(d.extentGroup(index, r).Disks, " or disk "))
+		case n > 1 && slices.ContainsFunc(r[:], func(n diskNumber) bool { return chosen[n] && !in[n] }):
+			return nil, fmt.Errorf("%w: extent group %d of volume %q is on %d of the chosen disks, which may differ: choose one of them",
+				block.ErrPrecondition, index, v.Name, n)
+		}
+	}
+	return server, nil
+}
