@@ -3,16 +3,28 @@
 package credentials
 
 import (
+	"cmp"
+	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"net/netip"
+	"os"
+	"os/user"
+	"path/filepath"
 	"slices"
+	"strconv"
 	"sync"
 	"time"
 
+	"golang.org/x/sys/unix"
+	"google.golang.org/grpc"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/security/pki"
 	"github.com/gabion-storage/gabion/raft/security/trust"
 )
@@ -155,4 +167,156 @@ func (s *Source) describe(c *pki.Credentials) string {
 func same(a, b *pki.Credentials) bool {
 	equal := (*x509.Certificate).Equal
 	return slices.EqualFunc(a.Chain, b.Chain, equal) && slices.EqualFunc(a.CAs, b.CAs, equal)
+}
+
+// read returns the stored credentials, or nil if there is nothing to read.
+func (s *Source) read() (*pki.Credentials, error) {
+	path := cmp.Or(s.path, s.borrowed)
+	if path == "" || isStream(path) && s.held() != nil {
+		return nil, nil
+	}
+	return pki.Load(path)
+}
+
+// isStream reports whether a path can be read only once, such as a pipe from a secret store.
+func isStream(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && !info.IsDir() && !info.Mode().IsRegular()
+}
+
+// writable returns why the stored credentials cannot be replaced.
+func (s *Source) writable() error {
+	if s.path == "" {
+		return nil
+	}
+	if isStream(s.path) {
+		return errors.New("not a regular file")
+	}
+	path := resolve(s.path)
+	if err := unix.Access(path, unix.W_OK); err != nil || isDir(path) {
+		return err
+	}
+	return unix.Access(filepath.Dir(path), unix.W_OK)
+}
+
+// store makes credentials durable, and only then current.
+func (s *Source) store(c *pki.Credentials) error {
+	s.storage.Lock()
+	defer s.storage.Unlock()
+	if s.path != "" {
+		if err := save(resolve(s.path), c); err != nil {
+			return fmt.Errorf("%w: storing %s: %w", block.ErrIO, s.describe(c), err)
+		}
+	}
+	s.hold(c)
+	return nil
+}
+
+// save keeps the form of existing credentials. An empty directory gets the layout of NBD clients.
+func save(path string, c *pki.Credentials) error {
+	has := func(l pki.Layout) bool {
+		_, err := os.Stat(filepath.Join(path, l.Chain))
+		return err == nil
+	}
+	switch {
+	case !isDir(path):
+		return c.Save(path)
+	case has(pki.CertManagerLayout) && !has(pki.NBDLayout):
+		return pki.CertManagerLayout.Save(path, c)
+	}
+	return pki.NBDLayout.Save(path, c)
+}
+
+// resolve follows symbolic links, so that a renewal replaces their target.
+func resolve(path string) string {
+	if target, err := filepath.EvalSymlinks(path); err == nil {
+		return target
+	}
+	return path
+}
+
+func isDir(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.IsDir()
+}
+
+// Find returns the first of: the credentials at path, those of a local server at one of the
+// addresses, and the user's default file. Without any, connections are plain until such a server
+// has credentials, which Renew checks.
+func Find(ctx context.Context, path string, servers []string) (*Source, error) {
+	if path != "" {
+		return openExisting(path)
+	}
+	local, found := trust.Local(ctx, servers)
+	s := At("")
+	s.servers, s.borrowed = servers, local
+	err := s.reload() // fails if that server runs in a container
+	if file, exists := defaultFile(); exists && (!found || err != nil) {
+		return openExisting(file)
+	}
+	if err != nil {
+		err = fmt.Errorf("the local server's %w: pass --credentials", err)
+	}
+	return s, err
+}
+
+// CheckOwnerOf makes the source refuse plain connections while an untrusted user listens at an
+// address of this machine. Call it before the first connection. The zero address checks nothing.
+func (s *Source) CheckOwnerOf(address netip.AddrPort) { s.guessed = address }
+
+// borrow looks for a local server's credentials, if the source is still without any.
+func (s *Source) borrow(ctx context.Context) {
+	if len(s.servers) == 0 || s.held() != nil {
+		return
+	}
+	if path, _ := trust.Local(ctx, s.servers); path != "" {
+		s.storage.Lock()
+		defer s.storage.Unlock()
+		s.borrowed = path
+	}
+}
+
+// UserDir returns the directory of the user's credentials. It need not exist.
+func UserDir() (string, error) {
+	dir, err := os.UserConfigDir()
+	return filepath.Join(dir, "gabion"), err
+}
+
+func defaultFile() (path string, exists bool) {
+	dir, err := UserDir()
+	if err != nil {
+		return "", false
+	}
+	path = filepath.Join(dir, "credentials.pem")
+	_, err = os.Lstat(path) // a broken link must not lead to plain connections
+	return path, err == nil
+}
+
+// DialOptions returns the options of a metadata client. With a server's credentials the client
+// calls as admin:USER@NODE, so that events name the user.
+func (s *Source) DialOptions() []grpc.DialOption {
+	options := []grpc.DialOption{client.WithTLS(s)}
+	var node string
+	switch c := s.held(); {
+	case c != nil && c.Identity.GetRole() == metapb.Identity_SERVER:
+		node = c.Identity.GetName()
+	case len(s.servers) > 0: // it may borrow them later; servers ignore the name in plain calls
+		node, _ = os.Hostname()
+	default:
+		return options
+	}
+	return append(options, client.OnBehalfOf(&metapb.Identity{Role: metapb.Identity_ADMIN, Name: userName() + "@" + node}))
+}
+
+// CommandOptions is DialOptions for apiclient.WithClient. It fails if the credentials are unusable.
+func (s *Source) CommandOptions(context.Context) ([]grpc.DialOption, error) {
+	_, err := s.Current()
+	return s.DialOptions(), err
+}
+
+func userName() string {
+	if u, err := user.Current(); err == nil {
+		return u.Username
+	}
+	return strconv.Itoa(os.Getuid())
 }
