@@ -5,9 +5,12 @@ import (
 	"crypto/x509"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/detail"
 	"github.com/gabion-storage/gabion/internal/socket"
+	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/security/pki"
 )
@@ -135,4 +138,127 @@ func (k *Keeper) verifyServer(chain []*x509.Certificate) error {
 	k.awaitRegistration(chain)
 	_, err := k.view.Load().holderOf(chain[0])
 	return err
+}
+
+// Identify returns the identity of a TLS peer, or nil if it has no certificate. It verifies a
+// connection's chain until that succeeds once, and checks at every call that the peer has not been
+// revoked.
+func (k *Keeper) Identify(state *tls.ConnectionState) (*metapb.Identity, error) {
+	if state == nil || len(state.PeerCertificates) == 0 {
+		return nil, nil
+	}
+	v, chain := k.view.Load(), state.PeerCertificates
+	k.verdicts.Lock()
+	verified := len(state.VerifiedChains) > 0
+	k.verdicts.Unlock()
+	if !verified {
+		if _, err := pki.Verify(chain, v.issuersOf(chain[0]), x509.ExtKeyUsageClientAuth); err != nil {
+			return nil, err
+		}
+		k.markVerified(state)
+	}
+	return v.holderOf(chain[0])
+}
+
+// markVerified lets a connection outlive its certificate and its CA.
+func (k *Keeper) markVerified(state *tls.ConnectionState) {
+	k.verdicts.Lock()
+	defer k.verdicts.Unlock()
+	state.VerifiedChains = [][]*x509.Certificate{state.PeerCertificates}
+}
+
+// issuersOf returns the CAs that may vouch for a certificate. It splits certificates as holderOf
+// does, so that the cluster CA's key cannot sign one that passes as external.
+func (v *view) issuersOf(leaf *x509.Certificate) []*x509.Certificate {
+	credentials := v.external
+	if pki.Managed(leaf) {
+		credentials = v.own
+	}
+	if credentials == nil {
+		return nil
+	}
+	return credentials.CAs
+}
+
+// holderOf returns the identity of a verified certificate, unless it is locked out.
+func (v *view) holderOf(leaf *x509.Certificate) (*metapb.Identity, error) {
+	id, err := pki.IdentityOf(leaf)
+	switch {
+	case err != nil:
+		return nil, err
+	case pki.Managed(leaf) && v.registered(leaf, id):
+		return id, nil
+	case v.revoked(id) && id.GetRole() == metapb.Identity_SERVER:
+		remedy := "run `gabion credentials revoke " + text.ShellWord(id.Text()) + " --undo`"
+		if pki.Managed(leaf) {
+			remedy = "start it with a new join token"
+		}
+		err := fmt.Errorf("%w: %s was removed from the cluster, and its certificate is revoked: to admit it again, %s", block.ErrPermission, id.Text(), remedy)
+		return nil, metapb.WithDetail(err, detail.Removed, id.Text())
+	case v.revoked(id):
+		return nil, fmt.Errorf("%w: the credentials of %s were revoked", block.ErrPermission, id.Text())
+	case pki.Managed(leaf):
+		return nil, fmt.Errorf("%w: the key of %s is not registered: it has expired, or was revoked or replaced", block.ErrPermission, id.Text())
+	}
+	return id, nil
+}
+
+func (v *view) registered(leaf *x509.Certificate, id *metapb.Identity) bool {
+	return id.Equal(v.holders[string(pki.Fingerprint(leaf.RawSubjectPublicKeyInfo))].GetIdentity())
+}
+
+// SaysRemoved reports whether err is another server's refusal of a node that was removed.
+func SaysRemoved(err error, node string) bool {
+	return metapb.DetailOf(err, detail.Removed) == "server:"+node
+}
+
+func (v *view) revoked(id *metapb.Identity) bool {
+	return slices.ContainsFunc(v.state.GetRevoked(), id.Equal)
+}
+
+// registrationLag is how long a follower may take to learn of a key that the leader has registered.
+const registrationLag = time.Second
+
+// awaitRegistration delays a handshake briefly if the peer's certificate is valid and its key is
+// not known yet.
+func (k *Keeper) awaitRegistration(chain []*x509.Certificate) {
+	if len(chain) == 0 || !pki.Managed(chain[0]) {
+		return
+	}
+	for late := time.After(registrationLag); ; {
+		v := k.view.Load()
+		if _, err := v.holderOf(chain[0]); err == nil {
+			return
+		}
+		if id, err := pki.Verify(chain, v.own.CAs, x509.ExtKeyUsageClientAuth); err != nil || v.revoked(id) {
+			return
+		}
+		select {
+		case <-v.replaced:
+		case <-late:
+			return
+		}
+	}
+}
+
+// IdentifyNBD is Identify for the NBD port. It also accepts an expired certificate of a node, because
+// qemu reads its credentials only at its start. If the certificate has expired, the caller must confine
+// the client to the attachments of that time. See "Attachments outlive certificates" in DESIGN.md.
+func (k *Keeper) IdentifyNBD(state *tls.ConnectionState) (id *metapb.Identity, expired time.Time, err error) {
+	if state != nil && len(state.PeerCertificates) > 0 {
+		if leaf := state.PeerCertificates[0]; time.Now().After(leaf.NotAfter) {
+			if expired = leaf.NotAfter; k.view.Load().issuedToNode(leaf) {
+				k.markVerified(state)
+			}
+		}
+	}
+	id, err = k.Identify(state)
+	return id, expired, err
+}
+
+// issuedToNode reports whether a trusted cluster CA has signed a certificate for the role node.
+func (v *view) issuedToNode(leaf *x509.Certificate) bool {
+	id, err := pki.IdentityOf(leaf)
+	return err == nil && id.GetRole() == metapb.Identity_NODE && pki.Managed(leaf) &&
+		slices.ContainsFunc(v.own.CAs, func(ca *x509.Certificate) bool { return leaf.CheckSignatureFrom(ca) == nil })
 }
