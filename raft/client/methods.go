@@ -128,53 +128,21 @@ var kinds = map[string]kind{
 
 // What follows is keyed by a name that may come to mean another thing between
 // two attempts. The key is resolved once, and the attempts act on the id.
-
-// withID replaces a reference by name, in a request that the caller has copied, with one by id.
-func (c *Client) withID(ctx context.Context, ref **metapb.VolumeRef) error {
-	if (*ref).GetId() != "" {
-		return nil
-	}
-	v, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: *ref})
-	*ref = &metapb.VolumeRef{Id: v.GetVolume().GetId()}
-	return err
-}
+// The callers of the other methods that change a volume give its id.
 
 // DeleteVolume deletes a volume; one that is absent is deleted.
 func (c *Client) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeRequest, opts ...grpc.CallOption) (*metapb.DeleteVolumeResponse, error) {
-	in = proto.CloneOf(in)
-	if err := c.withID(ctx, &in.Volume); errors.Is(err, block.ErrNotFound) {
-		return &metapb.DeleteVolumeResponse{}, nil
-	} else if err != nil {
-		return nil, err
+	if in.GetVolume().GetId() == "" {
+		v, err := c.GetVolume(ctx, &metapb.GetVolumeRequest{Volume: in.GetVolume()})
+		if errors.Is(err, block.ErrNotFound) {
+			return &metapb.DeleteVolumeResponse{}, nil
+		} else if err != nil {
+			return nil, err
+		}
+		in = proto.CloneOf(in)
+		in.Volume = &metapb.VolumeRef{Id: v.GetVolume().GetId()}
 	}
 	return c.MetadataClient.DeleteVolume(ctx, in, opts...)
-}
-
-// ResizeVolume grows a volume; see metadata.proto.
-func (c *Client) ResizeVolume(ctx context.Context, in *metapb.ResizeVolumeRequest, opts ...grpc.CallOption) (*metapb.Volume, error) {
-	in = proto.CloneOf(in)
-	if err := c.withID(ctx, &in.Volume); err != nil {
-		return nil, err
-	}
-	return c.MetadataClient.ResizeVolume(ctx, in, opts...)
-}
-
-// ScrubVolume starts, joins or cancels a scrub; see metadata.proto.
-func (c *Client) ScrubVolume(ctx context.Context, in *metapb.ScrubVolumeRequest, opts ...grpc.CallOption) (*metapb.ScrubVolumeResponse, error) {
-	in = proto.CloneOf(in)
-	if err := c.withID(ctx, &in.Volume); err != nil {
-		return nil, err
-	}
-	return c.MetadataClient.ScrubVolume(ctx, in, opts...)
-}
-
-// SetFormat records how far formatting has come; see metadata.proto.
-func (c *Client) SetFormat(ctx context.Context, in *metapb.SetFormatRequest, opts ...grpc.CallOption) (*metapb.Volume, error) {
-	in = proto.CloneOf(in)
-	if err := c.withID(ctx, &in.Volume); err != nil {
-		return nil, err
-	}
-	return c.MetadataClient.SetFormat(ctx, in, opts...)
 }
 
 // Detach takes a consumer's right away, or, without a node, that of all; see
