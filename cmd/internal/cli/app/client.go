@@ -70,6 +70,17 @@ func (a *App) Call[In, Out proto.Message](ctx context.Context, method func(metap
 	return a.Ask(ctx, func(ctx context.Context, c *client.Client) (Out, error) { return method(c, ctx, in) })
 }
 
+// CallAction is like ClientAction, for a command that begins with a call that has no parameters.
+func (a *App) CallAction[In, Out any](method func(metapb.MetadataClient, context.Context, *In, ...grpc.CallOption) (Out, error), f func(context.Context, *client.Client, Out) error) RunFunc {
+	return a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
+		answer, err := method(c, ctx, new(In))
+		if err != nil {
+			return err
+		}
+		return f(ctx, c, answer)
+	})
+}
+
 // WithVolume is like WithClient, for a command that acts on the volume with this name or id.
 func (a *App) WithVolume(ctx context.Context, name string, f func(context.Context, *client.Client, *metapb.GetVolumeResponse) error) error {
 	return a.WithClient(ctx, func(ctx context.Context, c *client.Client) error {

@@ -59,11 +59,7 @@ func diskListCommand(a *app.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List disks by node and path", Args: cobra.NoArgs,
 		Long: "List disks by node and path.\n\n" + drainColumnsHelp + "\n\n" + damageHelp + "\n\n" + latencyHelp,
-		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
-			r, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
-			if err != nil {
-				return err
-			}
+		RunE: a.CallAction(metapb.MetadataClient.ListDisks, func(_ context.Context, _ *client.Client, r *metapb.ListDisksResponse) error {
 			views := view.All(viewDisk, r.GetDisks())
 			for i, d := range views {
 				views[i].Space, views[i].Latency = view.SpaceOf(r.GetSpaces()[d.ID]), view.LatencyOf(r.GetLatencies()[d.ID])

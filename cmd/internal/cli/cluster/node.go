@@ -33,11 +33,7 @@ func nodeListCommand(a *app.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List nodes by name", Args: cobra.NoArgs,
 		Long: "List nodes by name. SEEN is the age of the last heartbeat, and OUTDATED the number\nof stale replicas.\n\n" + drainColumnsHelp,
-		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
-			r, err := c.ListNodes(ctx, &metapb.ListNodesRequest{})
-			if err != nil {
-				return err
-			}
+		RunE: a.CallAction(metapb.MetadataClient.ListNodes, func(ctx context.Context, c *client.Client, r *metapb.ListNodesResponse) error {
 			disks, err := c.ListDisks(ctx, &metapb.ListDisksRequest{})
 			if err != nil {
 				return err

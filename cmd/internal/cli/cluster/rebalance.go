@@ -37,11 +37,7 @@ func RebalanceCommand(a *app.App) *cobra.Command {
 		pauseCommand(a, "resume", "Resume paused moves", false),
 		limitCommand(a))
 	cmd.Long = rebalanceHelp
-	cmd.RunE = a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
-		r, err := c.GetRebalance(ctx, &metapb.GetRebalanceRequest{})
-		if err != nil {
-			return err
-		}
+	cmd.RunE = a.CallAction(metapb.MetadataClient.GetRebalance, func(ctx context.Context, c *client.Client, r *metapb.GetRebalanceResponse) error {
 		v := viewRebalance(r)
 		return a.Print(v, func(t *app.Table) { v.write(t, app.DiskNamer(ctx, c)) })
 	})

@@ -80,11 +80,7 @@ func StatusCommand(a *app.App) *cobra.Command {
 	var all, check bool
 	cmd := &cobra.Command{
 		Use: "status", Short: "Show the cluster's health, problems and remedies", Long: statusHelp, Args: cobra.NoArgs,
-		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
-			r, err := c.GetStatus(ctx, &metapb.GetStatusRequest{})
-			if err != nil {
-				return err
-			}
+		RunE: a.CallAction(metapb.MetadataClient.GetStatus, func(ctx context.Context, c *client.Client, r *metapb.GetStatusResponse) error {
 			s := viewStatus(r)
 			if all && !s.leaderless {
 				claimOf := app.ClaimNamer(ctx, c)
@@ -92,7 +88,7 @@ func StatusCommand(a *app.App) *cobra.Command {
 					s.Conditions[i].Claim = claimOf(x.GetVolumeId())
 				}
 			}
-			err = a.Print(s, func(t *app.Table) {
+			err := a.Print(s, func(t *app.Table) {
 				showProblems(t, s, all, app.DiskNamer(ctx, c))
 				showStatus(t, s)
 			})

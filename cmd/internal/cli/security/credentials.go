@@ -91,11 +91,7 @@ func credentialsListCommand(a *app.App) *cobra.Command {
 		Long: `List the registered keys and the revoked identities. The state "outdated" means
 that a CA rotation waits for the client to renew its certificate. The cluster
 does not know the certificates of an external CA.`,
-		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
-			r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
-			if err != nil {
-				return err
-			}
+		RunE: a.CallAction(metapb.MetadataClient.GetTLS, func(_ context.Context, _ *client.Client, r *metapb.GetTLSResponse) error {
 			views := view.All(viewCredential, r.GetSecurity().GetCredentials())
 			for _, id := range r.GetSecurity().GetRevoked() {
 				views = append(views, credentialView{Identity: id.Text(), State: "revoked"})

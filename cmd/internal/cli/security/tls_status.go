@@ -53,11 +53,7 @@ type (
 func tlsStatusCommand(a *app.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "status", Short: "Show the TLS settings, and each server's certificate and plain connections", Args: cobra.NoArgs,
-		RunE: a.ClientAction(func(ctx context.Context, c *client.Client, _ []string) error {
-			r, err := c.GetTLS(ctx, &metapb.GetTLSRequest{})
-			if err != nil {
-				return err
-			}
+		RunE: a.CallAction(metapb.MetadataClient.GetTLS, func(_ context.Context, _ *client.Client, r *metapb.GetTLSResponse) error {
 			v := viewTLS(r)
 			return a.Print(v, func(t *app.Table) { showTLS(t, v) })
 		}),
