@@ -188,7 +188,7 @@ const drainStallAfter = 5 * time.Second // without progress, before looking for 
 // awaitDrain shows progress on standard error until the disks are empty, and returns them. A drain
 // can take hours, so only an explicit --timeout limits the wait.
 func awaitDrain(ctx context.Context, a *app.App, cmd *cobra.Command, disks []*metapb.Disk) ([]*metapb.Disk, error) {
-	w := drainWatch{disks: disks, display: drainDisplay{Display: progress.New(a.Err)}}
+	w := drainWatch{disks: disks, display: progress.New(a.Err)}
 	err := a.WithClientFor(ctx, a.WaitLimit(cmd), func(ctx context.Context, c *client.Client) error { return w.run(ctx, c) })
 	return w.disks, err
 }
@@ -208,8 +208,9 @@ func (l drainLeft) String() string {
 type drainWatch struct {
 	disks     []*metapb.Disk // as last listed
 	left      drainLeft
+	total     drainLeft // the most that was ever left
 	checkedAt time.Time // of the last progress, or search for an obstacle
-	display   drainDisplay
+	display   progress.Display
 }
 
 func (w *drainWatch) run(ctx context.Context, c metapb.MetadataClient) error {
@@ -235,7 +236,7 @@ func (w *drainWatch) poll(ctx context.Context, c metapb.MetadataClient) error {
 		left.bytes += plan.GetLeavingBytes()[d.GetId()]
 	}
 	if left.groups > 0 {
-		w.display.show(left)
+		w.show(left)
 	}
 	switch {
 	case left.groups != w.left.groups:
@@ -266,23 +267,13 @@ func (w *drainWatch) obstacle(plan *metapb.GetRebalanceResponse) string {
 	return ""
 }
 
-// drainDisplay shows the progress of a drain.
-type drainDisplay struct {
-	progress.Display
-	total drainLeft // the most that was ever left
-}
-
-func (d *drainDisplay) show(left drainLeft) {
-	d.total = drainLeft{max(d.total.groups, left.groups), max(d.total.bytes, left.bytes)}
-	d.Update(d.bar(left), fmt.Sprintf("draining: %s left", left))
-}
-
-func (d *drainDisplay) bar(left drainLeft) string {
-	done, total := d.total.groups-left.groups, d.total.groups
+func (w *drainWatch) show(left drainLeft) {
+	w.total = drainLeft{max(w.total.groups, left.groups), max(w.total.bytes, left.bytes)}
+	done, total := w.total.groups-left.groups, w.total.groups
 	amount := fmt.Sprintf("%d of %s", done, text.Count(total, "extent group"))
 	if left.bytes > 0 {
-		done, total = d.total.bytes-left.bytes, d.total.bytes
+		done, total = w.total.bytes-left.bytes, w.total.bytes
 		amount = block.FormatSize(done) + " of " + block.FormatSize(total)
 	}
-	return "draining " + progress.Bar(done, total) + "  " + amount
+	w.display.Update("draining "+progress.Bar(done, total)+"  "+amount, fmt.Sprintf("draining: %s left", left))
 }

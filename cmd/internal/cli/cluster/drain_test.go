@@ -56,7 +56,7 @@ func TestWaitingForADrain(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var out strings.Builder
 			c.server.began = time.Now()
-			w := drainWatch{disks: []*metapb.Disk{{Id: "d"}}, display: drainDisplay{Display: progress.Display{Out: &out, Terminal: c.terminal}}}
+			w := drainWatch{disks: []*metapb.Disk{{Id: "d"}}, display: progress.Display{Out: &out, Terminal: c.terminal}}
 			fmt.Fprint(&out, w.run(t.Context(), c.server))
 			if !strings.Contains(out.String(), c.want) {
 				t.Errorf("%q lacks %q", out.String(), c.want)
