@@ -14,7 +14,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/gabion-storage/gabion/cmd/internal/support"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/internal/testkit/loopback"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -61,7 +60,12 @@ func TestBundleRecordsWhatFailed(t *testing.T) {
 		t.Fatalf("exit %d, %s", code, errs)
 	}
 	files := unpack(t, out)
-	var manifest support.Bundle
+	var manifest struct {
+		Parts []struct {
+			File, Error string
+			Size        int
+		}
+	}
 	testkit.Check(t, json.Unmarshal([]byte(files["manifest.json"]), &manifest))
 	for _, e := range manifest.Parts {
 		if content, saved := files[e.File]; saved != (e.Error == "") || len(content) != e.Size {
