@@ -21,8 +21,7 @@ type Event struct {
 	Actor      string    `json:"actor,omitempty"` // ROLE:NAME of the caller, if recorded
 }
 
-// EventOf converts an event.
-func EventOf(e *metapb.Event) Event {
+func eventOf(e *metapb.Event) Event {
 	return Event{
 		Index: e.GetIndex(), Ordinal: e.GetOrdinal(), Time: Time(e.GetTime()), Type: e.GetType(),
 		VolumeID: e.GetVolumeId(), VolumeName: e.GetVolumeName(), Node: e.GetNode(), DiskID: e.GetDiskId(), Message: e.GetMessage(), Actor: e.GetActor(),
@@ -41,7 +40,7 @@ type EventGroup struct {
 
 // EventGroupOf converts an event or a burst.
 func EventGroupOf(g *metapb.EventGroup) EventGroup {
-	v := EventGroup{Event: EventOf(g.GetFirst())}
+	v := EventGroup{Event: eventOf(g.GetFirst())}
 	if g.GetCount() > 1 {
 		v.Count, v.LastIndex, v.LastTime, v.SeveralVolumes = g.GetCount(), g.GetLastIndex(), Time(g.GetLastTime()), g.GetSeveralVolumes()
 	}

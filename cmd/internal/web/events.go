@@ -3,7 +3,6 @@ package web
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 	"time"
 
@@ -13,18 +12,7 @@ import (
 
 // eventView is a group of similar events, described by the first.
 type eventView struct {
-	Key      string    `json:"key"`
-	Time     time.Time `json:"time"`
-	LastTime time.Time `json:"last_time,omitzero"`
-	Count    int64     `json:"count"`
-	Type     string    `json:"type"`
-	Message  string    `json:"message"`
-	VolumeID string    `json:"volume_id,omitempty"`
-	Volume   string    `json:"volume,omitempty"`
-	Claim    string    `json:"claim,omitempty"`
-	Several  bool      `json:"several_volumes,omitempty"` // the others do not all concern Volume
-	Server   string    `json:"server,omitempty"`
-	Actor    string    `json:"actor,omitempty"`
+	view.EventGroup
 
 	text string // see searchable
 }
@@ -62,10 +50,7 @@ func (s *site) eventsReader() reader[[]eventView] {
 }
 
 func viewEvent(g *metapb.EventGroup, claim string) eventView {
-	e := view.EventOf(g.GetFirst())
-	return eventView{
-		Key: fmt.Sprintf("%d.%d", e.Index, e.Ordinal), Time: e.Time, LastTime: view.Time(g.GetLastTime()), Count: g.GetCount(),
-		Type: e.Type, Message: e.Message, VolumeID: e.VolumeID, Volume: e.VolumeName, Server: e.Node, Actor: e.Actor,
-		Claim: claim, Several: g.GetSeveralVolumes(), text: searchable(e.Type, e.Message, e.VolumeName, claim, e.Node, e.Actor),
-	}
+	e := view.EventGroupOf(g)
+	e.Claim = claim
+	return eventView{e, searchable(e.Type, e.Message, e.VolumeName, claim, e.Node, e.Actor)}
 }

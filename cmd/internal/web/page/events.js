@@ -13,20 +13,20 @@ const tones = {
   good: /(Up|Joined|Online|Repaired|Finished|Recovered|Relieved)$/,
 };
 
-function event(e) {
+function event({ ordinal = 0, count = 1, ...e }) {
   const tone = Object.keys(tones).find((name) => tones[name].test(e.type)) ?? "info";
-  const others = `${format.number(e.count - 1)} more${e.several_volumes ? ", on several volumes," : ""}`;
-  const more = e.count > 1 && muted(` (and ${others} until ${format.time(e.last_time)})`);
-  return h("li", { class: "event", "data-key": e.key, "data-type": e.type },
+  const others = `${format.number(count - 1)} more${e.several_volumes ? ", on several volumes," : ""}`;
+  const more = count > 1 && muted(` (and ${others} until ${format.time(e.last_time)})`);
+  return h("li", { class: "event", "data-key": `${e.index}.${ordinal}`, "data-type": e.type },
     icon(tone),
     h("p", { class: "type" }, h("strong", {}, e.type),
-      e.count > 1 && h("span", { class: "tag" }, `×${format.number(e.count)}`)),
+      count > 1 && h("span", { class: "tag" }, `×${format.number(count)}`)),
     h("p", { class: "message" }, e.claim && [h("strong", {}, e.claim), ": "], message(e), e.actor && muted(` by ${e.actor}`), more),
     timeOf(e.time));
 }
 
 /** Returns the message with a link to its volume, and with its subject if it does not name it. */
-function message({ message, volume, volume_id, server }) {
+function message({ message, volume_name: volume, volume_id, node: server }) {
   if (!volume) return [server && !message.includes(server) && `${server}: `, wholeFlags(message)];
   const link = volumeLink(volume_id, volume);
   const at = message.indexOf(`"${volume}"`);
