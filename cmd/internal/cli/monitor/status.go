@@ -17,57 +17,10 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/text"
 	"github.com/gabion-storage/gabion/internal/units"
-	"github.com/gabion-storage/gabion/raft/apiclient"
 	"github.com/gabion-storage/gabion/raft/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/view"
 )
-
-type statusView struct {
-	ClusterID       string             `json:"cluster_id"`
-	Healthy         bool               `json:"healthy"`
-	Causes          []view.Cause       `json:"causes"`
-	Conditions      []view.Condition   `json:"conditions"`
-	Leader          string             `json:"leader"`
-	Term            uint64             `json:"term"`
-	AppliedIndex    uint64             `json:"applied_index"`
-	Voters          []string           `json:"voters"`
-	FeatureLevel    uint32             `json:"feature_level"`
-	ExtentSize      int64              `json:"extent_size"`
-	FaultTolerance  string             `json:"endurance"` // fault tolerance of the metadata service
-	Nodes           int64              `json:"nodes"`
-	WithoutDisks    int64              `json:"nodes_without_disks"`
-	NodesUp         int64              `json:"nodes_up"`
-	Disks           int64              `json:"disks"`
-	DisksOnline     int64              `json:"disks_online"`
-	Volumes         int64              `json:"volumes"`
-	Snapshots       int64              `json:"snapshots"` // not counted in Volumes
-	Deleted         deletedView        `json:"deleted,omitzero"`
-	Backups         view.BackupSummary `json:"backups,omitzero"`
-	Attachments     int64              `json:"attachments"`
-	Capacity        int64              `json:"capacity"`
-	Used            int64              `json:"used"`
-	Space           *view.Space        `json:"space,omitempty"`
-	ProvisionedSize int64              `json:"provisioned"`
-	DiskTypes       []diskTypeView     `json:"disk_types"`
-	TLS             string             `json:"tls"` // the mode
-	PlainNBD        bool               `json:"plain_nbd"`
-	DefaultReplicas uint32             `json:"default_replicas,omitempty"`
-
-	leaderless bool
-}
-
-// diskTypeView is the space of the working disks of one type.
-type diskTypeView struct {
-	Type     string `json:"type,omitempty"` // absent: unknown
-	Disks    int64  `json:"disks"`
-	Capacity int64  `json:"capacity"`
-	Used     int64  `json:"used"`
-}
-
-func viewDiskType(c *metapb.TypeCapacity) diskTypeView {
-	return diskTypeView{c.GetType(), c.GetDisks(), c.GetCapacity(), c.GetUsed()}
-}
 
 const statusHelp = `Show the cluster's problems by root cause: how many volumes each affects, what
 the cluster is doing about it, the time left, and the next safe step.
@@ -81,8 +34,8 @@ func StatusCommand(a *app.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "status", Short: "Show the cluster's health, problems and remedies", Long: statusHelp, Args: cobra.NoArgs,
 		RunE: a.CallAction(metapb.MetadataClient.GetStatus, func(ctx context.Context, c *client.Client, r *metapb.GetStatusResponse) error {
-			s := viewStatus(r)
-			if all && !s.leaderless {
+			s := view.StatusOf(r)
+			if all && !s.Leaderless {
 				claimOf := app.ClaimNamer(ctx, c)
 				for i, x := range r.GetConditions() {
 					s.Conditions[i].Claim = claimOf(x.GetVolumeId())
@@ -103,23 +56,7 @@ func StatusCommand(a *app.App) *cobra.Command {
 	return cmd
 }
 
-func viewStatus(r *metapb.GetStatusResponse) statusView {
-	return statusView{
-		ClusterID: r.GetClusterId(), Healthy: len(r.GetConditions())+len(r.GetCauses()) == 0,
-		Causes: view.All(view.CauseOf, r.GetCauses()), Conditions: view.All(view.ConditionOf, r.GetConditions()),
-		Leader: r.GetLeader(), Term: r.GetTerm(), AppliedIndex: r.GetAppliedIndex(), Voters: append([]string{}, r.GetVoters()...),
-		FaultTolerance: r.GetFaultTolerance(), WithoutDisks: r.GetNodesWithoutDisks(),
-		FeatureLevel: r.GetFeatureLevel(), ExtentSize: r.GetExtentSize(),
-		Nodes: r.GetNodes(), NodesUp: r.GetNodesUp(), Disks: r.GetDisks(), DisksOnline: r.GetDisksOnline(),
-		Volumes: r.GetVolumes(), Snapshots: r.GetSnapshots(), Attachments: r.GetAttachments(),
-		Deleted:  deletedView{r.GetDeletedVolumes(), r.GetDeletedUsed(), r.GetDeleteRetention() / int64(time.Second)},
-		Capacity: r.GetCapacity(), Used: r.GetUsed(), Space: view.SpaceOf(r.GetSpace()), ProvisionedSize: r.GetProvisioned(),
-		DiskTypes: view.All(viewDiskType, r.GetDiskTypes()), TLS: r.GetTlsMode().Text(), PlainNBD: r.GetPlainNbd(),
-		DefaultReplicas: r.GetDefaultReplicas(), Backups: view.BackupSummaryOf(r.GetBackups()), leaderless: apiclient.Leaderless(r),
-	}
-}
-
-func showStatus(t *app.Table, s statusView) {
+func showStatus(t *app.Table, s view.Status) {
 	t.Line("")
 	t.Row("cluster", s.ClusterID)
 	t.Row("leader", fmt.Sprintf("%s (term %d, applied %d)", cmp.Or(s.Leader, "none"), s.Term, s.AppliedIndex))
@@ -139,7 +76,7 @@ func showStatus(t *app.Table, s statusView) {
 	if s.Backups.Volumes > 0 {
 		t.Row("backups", describeBackups(s.Backups))
 	}
-	if d := s.Deleted; d != (deletedView{}) {
+	if d := s.Deleted; d != (view.DeletedSummary{}) {
 		t.Row("deleted", fmt.Sprintf("%s using %s; the retention period is %s",
 			text.Count(d.Volumes, "volume"), block.FormatSize(d.Used), units.FormatDuration(time.Duration(d.RetentionSeconds)*time.Second)))
 	}
@@ -159,15 +96,8 @@ func describeBackups(b view.BackupSummary) string {
 	return line
 }
 
-// deletedView describes the volumes that can be undeleted.
-type deletedView struct {
-	Volumes          int64 `json:"volumes"`
-	Used             int64 `json:"used"`
-	RetentionSeconds int64 `json:"retention_seconds"`
-}
-
-func showHardware(t *app.Table, s statusView) {
-	if s.leaderless {
+func showHardware(t *app.Table, s view.Status) {
+	if s.Leaderless {
 		t.Row("nodes", fmt.Sprintf("%d, state unknown", s.Nodes))
 		t.Row("disks", fmt.Sprintf("%d, state unknown", s.Disks))
 		t.Row("space", "unknown")
@@ -183,7 +113,7 @@ func showHardware(t *app.Table, s statusView) {
 	}
 }
 
-func describeSpace(s statusView) string {
+func describeSpace(s view.Status) string {
 	size := block.FormatSize
 	if s.Space == nil {
 		return fmt.Sprintf("%s free of %s", size(s.Capacity-s.Used), size(s.Capacity))
@@ -218,12 +148,12 @@ const (
 	causesInFull, causesInBrief = 3, 7
 )
 
-func describeProblemCount(s statusView) string {
+func describeProblemCount(s view.Status) string {
 	n := len(s.Causes)
 	return text.Count(n, "problem") + app.Choose(n == 1, " needs", " need") + " attention"
 }
 
-func showProblems(t *app.Table, s statusView, all bool, diskName func(string) string) {
+func showProblems(t *app.Table, s view.Status, all bool, diskName func(string) string) {
 	if s.Healthy {
 		t.Line("All is well.")
 		return

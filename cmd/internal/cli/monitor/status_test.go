@@ -12,7 +12,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/view"
 )
 
-func problemsText(t *testing.T, s statusView, all bool) string {
+func problemsText(t *testing.T, s view.Status, all bool) string {
 	t.Helper()
 	var out strings.Builder
 	testkit.Check(t, (&app.App{Out: &out, Err: &out}).Print(s, func(t *app.Table) { showProblems(t, s, all, nil) }))
@@ -21,7 +21,7 @@ func problemsText(t *testing.T, s statusView, all bool) string {
 
 func TestStatusShowsACause(t *testing.T) {
 	left := int64(571)
-	got := problemsText(t, statusView{Causes: []view.Cause{{
+	got := problemsText(t, view.Status{Causes: []view.Cause{{
 		Severity: "error", Object: "node n3", Problem: "The node is down.", Volumes: 1000, BlockedVolumes: 2, Examples: []string{"a", "b c"},
 		Activity: "Waiting.", SecondsLeft: &left,
 		NextStep: "Start `gabion server` on it, or check its log and network. If it will not return, `gabion node drain n3` rebuilds them now.",
@@ -38,7 +38,7 @@ func TestStatusShowsACause(t *testing.T) {
 }
 
 func TestStatusOfManyCausesIsShort(t *testing.T) {
-	s := statusView{Conditions: []view.Condition{{Severity: "warning", Object: "volume v", Problem: "It is degraded"}}}
+	s := view.Status{Conditions: []view.Condition{{Severity: "warning", Object: "volume v", Problem: "It is degraded"}}}
 	for i := range 50 {
 		s.Causes = append(s.Causes, view.Cause{Severity: "warning", Object: view.NodeObject(fmt.Sprint("n", i)), Problem: "Wrong.", NextStep: "Fix it."})
 	}
@@ -66,7 +66,7 @@ func FuzzWrap(f *testing.F) {
 // One 64 GiB volume with three replicas must not read as "1 of 192GiB".
 func TestStatusSeparatesVolumeCountFromProvisionedSize(t *testing.T) {
 	var out strings.Builder
-	s := statusView{Volumes: 1, ProvisionedSize: 3 * 64 << 30}
+	s := view.Status{Volumes: 1, ProvisionedSize: 3 * 64 << 30}
 	err := (&app.App{Out: &out, Err: &out}).Print(s, func(t *app.Table) { showStatus(t, s) })
 	if want := "1 (0 attached), 192GiB provisioned counting all replicas\n"; err != nil || !strings.Contains(out.String(), want) {
 		t.Errorf("%v\n%s", err, &out)
@@ -75,7 +75,7 @@ func TestStatusSeparatesVolumeCountFromProvisionedSize(t *testing.T) {
 
 func TestStatusShowsClaims(t *testing.T) {
 	claims := map[string]string{"pvc-1": "shop/orders"}
-	s := viewStatus(&metapb.GetStatusResponse{Causes: []*metapb.Cause{
+	s := view.StatusOf(&metapb.GetStatusResponse{Causes: []*metapb.Cause{
 		{Object: "node n3", Problem: "Down", Volumes: 3, Snapshots: 2, Examples: []string{"pvc-1", "s"}, Claims: claims},
 		{Object: "volume pvc-1", Problem: "Damaged", Volumes: 1, Claims: claims},
 	}})

@@ -23,9 +23,9 @@ const row = (v) =>
       "Kept until": v.purge_at ? [timeOf(v.purge_at), note(timeLeft(v.purge_at))] : "It is purged by hand",
     })));
 
-export function drawRetention(nanoseconds) {
-  render(byId("retention"), prose(nanoseconds > 0
-    ? `The cluster keeps a deleted volume for ${format.duration(nanoseconds / 1e9)}, unless it needs the volume’s space or disk`
+export function drawRetention(seconds) {
+  render(byId("retention"), prose(seconds > 0
+    ? `The cluster keeps a deleted volume for ${format.duration(seconds)}, unless it needs the volume’s space or disk`
     : "The cluster removes a deleted volume at once, because the servers’ `--delete-retention` is 0"));
 }
 

@@ -39,7 +39,7 @@ export function showStatus({ data, read_at, error, code }) {
     h("li", {}, note(prose(`\`gabion status\` lists ${format.count(unlisted, "more problem")}`))));
   render(byId("figures"), figures(data));
   render(byId("cluster"), "Cluster ", h("code", {}, data.cluster_id), ` · TLS ${data.tls}`);
-  drawRetention(data.retention);
+  drawRetention(data.deleted?.retention_seconds);
   setLeaderless(data.leaderless ? read_at : null);
 }
 
@@ -107,22 +107,22 @@ const restorable = (b) => `${format.number(b.restorable)} of ${format.number(b.v
 
 function figures(s) {
   const figure = (value, unit, ...details) => [h("p", {}, h("b", {}, value), " ", muted(unit)), details];
-  const [tolerance] = s.tolerance.split(": "); // the rest is a remedy, which a cause repeats
+  const [tolerance] = s.endurance.split(": "); // the rest is a remedy, which a cause repeats
   return facts({
-    Servers: figure(s.servers_up, `of ${s.servers} up`,
+    Servers: figure(s.nodes_up, `of ${s.nodes} up`,
       note(`${s.disks_online} of ${format.count(s.disks, "disk")} online`)),
     Volumes: figure(format.number(s.volumes), "",
       note(`${format.count(s.attachments, "attachment")} · ${format.count(s.snapshots, "snapshot")}`),
       s.backups && note(h("a", { href: "#/backups" }, restorable(s.backups))),
-      s.deleted > 0 && note(h("a", { href: "#/deleted" }, format.count(s.deleted, "deleted volume")))),
+      s.deleted?.volumes > 0 && note(h("a", { href: "#/deleted" }, format.count(s.deleted.volumes, "deleted volume")))),
     Space: figure(format.size(inUse(s)), `of ${format.size(s.capacity)} ${s.space?.reserved > 0 ? "used or reserved" : "used"}`,
       spaceBar("Used space", s), note(`${format.size(s.provisioned)} provisioned`)),
-    Metadata: figure(s.leader, "leads", note(tolerance || format.count(s.voters, "voter"))),
+    Metadata: figure(s.leader, "leads", note(tolerance || format.count(s.voters.length, "voter"))),
     ...(s.leaderless && {
       Servers: figure("Unknown", "",
-        note(`${format.count(s.servers, "server")} · ${format.count(s.disks, "disk")}`)),
+        note(`${format.count(s.nodes, "server")} · ${format.count(s.disks, "disk")}`)),
       Space: figure("Unknown", "", note(`${format.size(s.provisioned)} provisioned`)),
-      Metadata: figure("No leader", "", note(format.count(s.voters, "voter"))),
+      Metadata: figure("No leader", "", note(format.count(s.voters.length, "voter"))),
     }),
   });
 }
