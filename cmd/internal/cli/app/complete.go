@@ -116,3 +116,12 @@ func (a *App) flagCompletion(f *pflag.Flag) cobra.CompletionFunc {
 func NamesPath(argument string) bool {
 	return strings.Contains(argument, "FILE") || strings.Contains(argument, "DIR") || strings.Contains(argument, "PATH")
 }
+
+// CompleteGroup completes the name of a group snapshot.
+func (a *App) CompleteGroup(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
+	return a.completions(cmd, func(ctx context.Context, c *client.Client) ([]string, error) {
+		snapshots, err := apiclient.ListVolumes(ctx, c, &metapb.ListVolumesRequest{Snapshots: true})
+		name := func(members []*metapb.Volume) string { return members[0].GetSource().GetGroup().GetName() }
+		return view.All(name, apiclient.Groups(snapshots)), err
+	})
+}
