@@ -2,6 +2,8 @@ package backup
 
 import (
 	"context"
+	"crypto/sha256"
+	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -11,6 +13,10 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
 	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/apiclient"
+	"github.com/gabion-storage/gabion/raft/client"
+	"github.com/gabion-storage/gabion/raft/client/remote"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/transfer"
 )
@@ -74,4 +80,51 @@ type createdView struct {
 func (b createdView) sentence() string {
 	return fmt.Sprintf("backup %s of volume %s as of %s is %s: read %s, uploaded %s to %s",
 		b.ID, text.Quote(b.VolumeName), app.LocalTime(b.TakenAt), b.State, block.FormatSize(b.Read), block.FormatSize(b.Uploaded), b.Location)
+}
+
+// openForBackup opens or starts the repository of a directory or a bucket. Without --init, it starts
+// none in a directory where the cluster has seen one, because a share may have failed to mount.
+func (p *place) openForBackup(ctx context.Context, api metapb.MetadataClient) (*backup.Repository, error) {
+	if !p.IsDir() {
+		return backup.OpenOrCreate(ctx, p.Target)
+	}
+	hash := sha256.Sum256([]byte(p.location))
+	request := &metapb.RecordRepositoryRequest{Target: fmt.Sprintf("%s%x", metadata.DirectoryPrefix, hash[:8]), Replace: true}
+	known, err := remote.RecordRepository(ctx, api, request)
+	if err != nil {
+		return nil, err
+	}
+	repo, err := backup.OpenKnown(ctx, p.Target, known)
+	if errors.Is(err, block.ErrNotFound) {
+		if known != "" && !p.Init {
+			return nil, fmt.Errorf("%w: %s holds no repository, but the cluster has backed up to that path; mount its file system, or start a new repository there with --init", block.ErrPrecondition, p.location)
+		}
+		repo, err = backup.OpenOrCreate(ctx, p.Target)
+	}
+	if err == nil && repo.ID() != known {
+		request.RepositoryId = repo.ID()
+		_, err = remote.RecordRepository(ctx, api, request)
+	}
+	return repo, err
+}
+
+// backUpGroup backs up each snapshot of a group. A repeated call skips the finished ones.
+func backUpGroup(ctx context.Context, to *place, group string, options transfer.BackupOptions) error {
+	members, err := to.app.Ask(ctx, func(ctx context.Context, c *client.Client) ([]*metapb.Volume, error) {
+		return apiclient.Group(ctx, c, group)
+	})
+	if err != nil {
+		return err
+	}
+	return withCluster(ctx, to.app, to.meter, "", func(ctx context.Context, c transfer.Cluster, _ *metapb.Volume) error {
+		var made []createdView
+		for _, snapshot := range members {
+			b, err := to.backUp(ctx, c, snapshot, options)
+			if to.meter.Clear(); err != nil {
+				return fmt.Errorf("snapshot %s: %w", text.Quote(snapshot.GetName()), err)
+			}
+			made = append(made, createdView{b, to.location})
+		}
+		return to.app.PrintEach(made, made, createdView.sentence)
+	})
 }

@@ -135,3 +135,29 @@ func (r *restoration) restoreEach(ctx context.Context, c transfer.Cluster, repo 
 	}
 	return errors.Join(failures, r.app.PrintVolumes(volumes, app.Choose(slices.ContainsFunc(volumes, (*metapb.Volume).Filling), stillFilling, "is ready")))
 }
+
+// restoreGroup restores every volume of the group snapshot that a backup belongs to.
+func (r *restoration) restoreGroup(ctx context.Context, repo repository, b backup.Backup) error {
+	if b.GroupID == "" {
+		return fmt.Errorf("%w: backup %s is not of a group snapshot: omit --group, and name the new volume", block.ErrInvalid, b.ID)
+	}
+	list, err := repo.Search(ctx, b.VolumeID)
+	if err != nil {
+		return err
+	}
+	groups := backup.GroupsIn(list)
+	if groups.Partial(b) {
+		if list, err = repo.Find(ctx, ""); err != nil { // a rule may have expired the links that a search follows
+			return err
+		}
+		groups = backup.GroupsIn(list)
+	}
+	if groups.Partial(b) {
+		return fmt.Errorf("%w: only %d of the %d volumes of group snapshot %s have a finished backup: choose another group in `gabion backup list --target TARGET`, or restore single volumes",
+			block.ErrPrecondition, len(groups[b.GroupID]), b.GroupSize, text.Quote(b.GroupName))
+	}
+	members := slices.SortedFunc(maps.Values(groups[b.GroupID]), func(a, b backup.Backup) int { return cmp.Compare(a.VolumeName, b.VolumeName) })
+	return withCluster(ctx, r.app, r.meter, "", func(ctx context.Context, c transfer.Cluster, _ *metapb.Volume) error {
+		return r.restoreEach(ctx, c, repo, members, nil)
+	})
+}
