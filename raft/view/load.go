@@ -62,3 +62,37 @@ func (s *Standby) Lag() string {
 	}
 	return (time.Duration(*s.LagSeconds) * time.Second).String()
 }
+
+// Load describes the restore or import that fills, or has filled, a volume.
+type Load struct {
+	From    string `json:"from"`
+	State   string `json:"state"` // loading, filling, failed, suspended or finished
+	Loaded  int64  `json:"loaded"`
+	Failure string `json:"failure,omitempty"`
+}
+
+// The states of a load that listings show differently.
+const (
+	LoadRunning  = "loading"
+	LoadFilling  = "filling" // a live restore
+	LoadFinished = "finished"
+)
+
+func loadOf(v *metapb.Volume) *Load {
+	l := v.GetLoad()
+	if l == nil {
+		return nil
+	}
+	view := &Load{From: l.Content(), State: LoadRunning, Loaded: v.Loaded(), Failure: l.GetFailure()}
+	switch {
+	case v.Filling():
+		view.State, view.Loaded = LoadFilling, l.GetOffset()-v.Missing().Bytes()
+	case l.GetFinished():
+		view.State, view.Loaded = LoadFinished, l.GetOffset()
+	case l.GetSuspended():
+		view.State = "suspended"
+	case l.GetFailure() != "":
+		view.State = "failed"
+	}
+	return view
+}
