@@ -30,8 +30,8 @@ type Preallocation struct {
 	Ready    int64  `json:"ready"`
 }
 
-// PreallocationOf returns nil for a thin volume.
-func PreallocationOf(r *metapb.GetVolumeResponse) *Preallocation {
+// preallocationOf returns nil for a thin volume.
+func preallocationOf(r *metapb.GetVolumeResponse) *Preallocation {
 	from := r.GetPreallocation()
 	if from.GetTotal() == 0 {
 		return nil

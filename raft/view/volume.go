@@ -215,7 +215,7 @@ func VolumeOf(v *metapb.Volume) Volume {
 // DetailsOf converts a volume with its replicas, attachments and problems.
 func DetailsOf(r *metapb.GetVolumeResponse) Details {
 	d := Details{
-		Volume: VolumeOf(r.GetVolume()), AllocatedExtents: r.GetAllocatedExtents(), Integrity: integrityOf(r), Preallocation: PreallocationOf(r),
+		Volume: VolumeOf(r.GetVolume()), AllocatedExtents: r.GetAllocatedExtents(), Integrity: integrityOf(r), Preallocation: preallocationOf(r),
 		Attachments: All(AttachmentOf, r.GetAttachments()), ReplicaList: []Replica{}, Conditions: All(ConditionOf, r.GetConditions()),
 	}
 	d.Restorability, d.AtLimit = RestorabilityOf(r.GetRestorability()), r.GetAtLimit()

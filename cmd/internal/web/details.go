@@ -42,15 +42,9 @@ type detailsView struct {
 }
 
 type replicaView struct {
-	DiskID string `json:"disk_id"`
-	Server string `json:"server"` // empty: no server has the disk
-	Rack   string `json:"rack"`
-	Path   string `json:"path"`
-	State  string `json:"state"`
-	Used   int64  `json:"used"`
-
-	Latency     view.Latency `json:"latency"` // as the primary sees it
-	DiskLatency view.Latency `json:"disk_latency"`
+	view.Replica
+	Path    string `json:"path"`
+	Summary string `json:"summary"` // of its state
 }
 
 // membership names the group of a snapshot.
@@ -116,41 +110,36 @@ func (s *site) detailsReader(id string) reader[detailsView] {
 }
 
 func viewDetails(r *metapb.GetVolumeResponse) detailsView {
-	v := r.GetVolume()
+	v, d := r.GetVolume(), view.DetailsOf(r)
 	p := v.GetPolicy()
 	out := detailsView{
 		volumeRow: *viewRow(v, &metapb.VolumeHealth{Primary: r.GetGrant().GetNode(), Restorability: r.GetRestorability()}, r.GetAttachments()),
 		CreatedAt: view.Time(v.GetCreatedAt()), IsSnapshot: v.GetSnapshot(), membership: membershipOf(v),
 		SourceID: v.GetSource().GetVolumeId(), SourceName: v.GetSource().GetVolumeName(),
-		Policy: view.VolumeOf(v).Policy, target: targetOf(v),
-		Preallocation: view.PreallocationOf(r).String(),
+		Policy: d.Policy, target: targetOf(v),
+		Preallocation: d.Preallocation.String(),
 		Conditions:    view.All(viewCondition, r.GetConditions()), Replicas: []replicaView{},
 		SnapshotSchedule: viewSchedule(p.GetSnapshotSchedule(), v.GetSchedules().GetSnapshot()),
 		BackupSchedule:   viewSchedule(p.GetBackupSchedule(), v.GetSchedules().GetBackup()),
-		Scrub:            view.ScrubOf(v.GetIntegrity().GetRunning()), LastScrub: view.ScrubOf(v.GetIntegrity().GetLast()),
+		Scrub:            d.Integrity.Scrub, LastScrub: d.Integrity.LastScrub,
 	}
-	out.Used = 0
-	for i, m := range r.GetReplicas() {
-		var at *metapb.Place
+	out.Used = d.Used
+	for i, m := range d.ReplicaList {
+		out.Replicas = append(out.Replicas, replicaView{Replica: m, Summary: replicaSummary(m)})
 		if i < len(r.GetPlaces()) {
-			at = r.GetPlaces()[i]
+			out.Replicas[i].Path = r.GetPlaces()[i].GetPath()
 		}
-		out.Replicas = append(out.Replicas, replicaView{
-			m.GetDiskId(), at.GetNode(), at.GetRack(), at.GetPath(), replicaState(m, at), at.GetUsed(),
-			view.LatencyOf(at.GetLatency()), view.LatencyOf(at.GetDiskLatency()),
-		})
-		out.Used += at.GetUsed()
 	}
 	return out
 }
 
-func replicaState(m *metapb.Replica, at *metapb.Place) string {
+func replicaSummary(m view.Replica) string {
 	switch {
-	case at.GetUnreachable():
+	case m.Unreachable:
 		return "unreachable"
-	case m.GetState() != metapb.Replica_IN:
+	case !m.InSync():
 		return "out of sync"
-	case m.GetLeaving():
+	case m.Leaving:
 		return "moving"
 	}
 	return "in sync"

@@ -112,7 +112,7 @@ func TestDetailsOfAVolume(t *testing.T) {
 	}
 
 	d := data[detailsView](t, c.handler(t), "/api/volumes/"+v.Id)
-	states := view.All(func(r replicaView) string { return r.State }, d.Replicas)
+	states := view.All(func(r replicaView) string { return r.Summary }, d.Replicas)
 	if d.Health != "degraded" || d.Used != 7 || !slices.Equal(states, []string{"in sync", "unreachable", "out of sync"}) {
 		t.Errorf("health %s, used %d, replicas %q", d.Health, d.Used, states)
 	}

@@ -111,17 +111,17 @@ function standby(s) {
 
 function replicas({ members, primary }, stale) {
   if (members.length === 0) return note("None yet: replicas are placed at the first write.");
-  const latency = (m, op) => [format.latency(m.latency[op]), m.disk_latency[op] && note(`disk ${format.latency(m.disk_latency[op])}`)];
+  const latency = (m, op) => [format.latency(m.latency?.[op]), m.disk_latency?.[op] && note(`disk ${format.latency(m.disk_latency[op])}`)];
   return table(["Server", "Rack", "Disk", "State", ">Used", ">Probe", ">Write", ">Flush"], members.map((m) => ({
     kind: "replica",
     id: m.disk_id,
     cells: [
-      [orDash(m.server), m.server && m.server === primary && h("span", { class: "tag" }, "primary")],
+      [orDash(m.node), m.node && m.node === primary && h("span", { class: "tag" }, "primary")],
       orDash(m.rack),
       h("code", {}, m.path || m.disk_id),
-      badge(stale ? "unknown" : m.state),
+      badge(stale ? "unknown" : m.summary),
       format.size(m.used),
-      format.latency(m.disk_latency.probe),
+      format.latency(m.disk_latency?.probe),
       latency(m, "write"),
       latency(m, "flush"),
     ],
