@@ -10,6 +10,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/process"
 )
@@ -105,4 +107,41 @@ func explain(s Status, text, fallback string) []Finding {
 		return found(s, text[:at[0]], text[at[2]:])
 	}
 	return found(s, text, fallback)
+}
+
+// minOpenFiles is the limit below which a server admits fewer new connections at once.
+const minOpenFiles = 32768
+
+// processChecks returns the checks of this process's limits. It hardens the process at once,
+// because that must happen on the main thread.
+func processChecks(c Config) (checks []check) {
+	harden := c.Tuning.HardenRunner
+	if c.Server {
+		harden = c.Tuning.Harden
+		checks = append(checks, check{name: "open-files", run: openFiles})
+	}
+	if harden == nil {
+		return checks
+	}
+	var findings []Finding
+	for _, err := range harden() {
+		findings = append(findings, explain(Warning, "the daemon is unprotected: "+err.Error(), "use Linux 5.6 or later, with a writable /proc")...)
+	}
+	return append(checks, check{name: "memory", run: func() []Finding {
+		return orOK(findings, "the daemon can lock its memory and avoid write-back deadlocks")
+	}})
+}
+
+func openFiles() []Finding {
+	var limit unix.Rlimit
+	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
+		return found(Skipped, err.Error(), "check ulimit -Hn")
+	}
+	// Go raises the soft limit to the hard one.
+	message := fmt.Sprintf("the hard limit is %d", limit.Max)
+	if limit.Max < minOpenFiles {
+		return found(Warning, message+"; a server needs files for each connection and open volume",
+			fmt.Sprintf("raise it to at least %d (LimitNOFILE in a systemd unit)", minOpenFiles))
+	}
+	return ok(message)
 }

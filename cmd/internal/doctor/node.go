@@ -195,3 +195,33 @@ func (h *host) hungTaskPanic() []Finding {
 	}
 	return ok("off")
 }
+
+func capable(capability uint) bool {
+	var sets [2]unix.CapUserData
+	err := unix.Capget(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &sets[0])
+	return err == nil && sets[capability/32].Effective&(1<<(capability%32)) != 0
+}
+
+func privileges() []Finding {
+	const remedy = "run the plugin, and this command, as root or in a privileged container"
+	if os.Geteuid() != 0 {
+		return found(Error, "this process is not root", remedy)
+	}
+	var findings []Finding
+	var names []string
+	for _, c := range []struct {
+		number        uint
+		name, purpose string
+		ifAbsent      Status
+	}{
+		{unix.CAP_SYS_ADMIN, "CAP_SYS_ADMIN", "attaching and mounting volumes", Error},
+		{unix.CAP_NET_ADMIN, "CAP_NET_ADMIN", "reconnecting devices", Error},
+		{unix.CAP_SYS_RESOURCE, "CAP_SYS_RESOURCE", "expanding ext4", Warning},
+		{unix.CAP_MKNOD, "CAP_MKNOD", "publishing raw volumes read-only", Warning},
+	} {
+		if names = append(names, c.name); !capable(c.number) {
+			findings = append(findings, found(c.ifAbsent, "this process lacks "+c.name+", needed for "+c.purpose, remedy)...)
+		}
+	}
+	return orOK(findings, "root, with "+strings.Join(names, ", "))
+}
