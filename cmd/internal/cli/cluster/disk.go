@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -192,4 +193,55 @@ func addOverwriteFlag(cmd *cobra.Command, fingerprint *string) {
 	parse := func(s string) (string, error) { return s, rawdisk.CheckFingerprints(s) }
 	cmd.Flags().Var(app.Flag(fingerprint, "FINGERPRINT", strings.Clone, parse), "overwrite",
 		"format the device although it has unknown data with this fingerprint, which its refusal names")
+}
+
+// diskView is a disk as -o json shows it; see package view for the rules.
+type diskView struct {
+	ID        string `json:"id"`
+	Node      string `json:"node"`
+	Path      string `json:"path"`
+	State     string `json:"state"`
+	Problem   string `json:"problem,omitempty"`
+	Capacity  int64  `json:"capacity"`
+	Available int64  `json:"available"`
+	IOMode    string `json:"io_mode"`
+	Reflink   bool   `json:"reflink"`
+	Drained   bool   `json:"drained"` // a drain was requested; complete when Left is 0
+	Lost      bool   `json:"lost"`    // unavailable for longer than --rebuild-after
+	Left      int64  `json:"left"`    // extent groups still to move off the disk
+
+	MaxFileSize int64  `json:"max_file_size,omitempty"` // bytes; absent: unknown
+	Type        string `json:"type,omitempty"`          // absent: unknown
+	Removed     bool   `json:"removed,omitempty"`       // listed until its replicas are rebuilt
+	Impairment  string `json:"impairment,omitempty"`    // hung, slow, failing, unreachable or flapping
+
+	Space   *view.Space  `json:"space,omitempty"`  // only in `disk list`
+	Latency view.Latency `json:"latency,omitzero"` // likewise
+
+	// Where it was last seen; absent: unknown.
+	Device   string `json:"device,omitempty"`
+	Serial   string `json:"serial,omitempty"`
+	LastNode string `json:"last_node,omitempty"` // of a disk without a node
+	Swapping bool   `json:"swapping,omitempty"`  // it is removed, and awaits its successor
+
+	// Totals since its server started.
+	CorruptBlocks        uint64 `json:"corrupt_blocks"`
+	DamagedChecksumPages uint64 `json:"damaged_checksum_pages"`
+	ReadErrors           uint64 `json:"read_errors"`
+	// Incidents holds the times of the newest incidents of corruption, which outlast restarts.
+	Incidents []time.Time `json:"incidents,omitempty"`
+}
+
+var diskStates = map[metapb.Disk_State]string{metapb.Disk_ONLINE: "online", metapb.Disk_FAILED: "failed", metapb.Disk_FULL: "full"}
+
+func viewDisk(d *metapb.Disk) diskView {
+	return diskView{
+		ID: d.GetId(), Node: d.GetNode(), Path: d.GetPath(), State: diskStates[d.GetState()], Problem: d.GetProblem(),
+		Capacity: d.GetCapacity(), Available: d.GetAvailable(), IOMode: d.GetIoMode(), Reflink: d.GetReflink(),
+		Drained: d.GetDrained(), Lost: d.GetLost(), Left: d.GetExtentGroups(), MaxFileSize: d.GetMaxFileSize(),
+		Type: placement.DiskType(d), Removed: d.GetRemoved(), Impairment: app.Choose(d.Impaired(), strings.ToLower(d.GetImpairment().String()), ""),
+		Device: d.GetLocation().GetDevice(), Serial: d.GetLocation().GetSerial(), LastNode: app.Choose(d.GetNode() == "", d.LastNode(), ""), Swapping: d.GetSwapping(),
+		CorruptBlocks: d.GetErrors().GetCorruptBlocks(), DamagedChecksumPages: d.GetErrors().GetDamagedPages(), ReadErrors: d.GetErrors().GetReadErrors(),
+		Incidents: view.All(view.Time, d.GetCorruption().GetIncidents()),
+	}
 }

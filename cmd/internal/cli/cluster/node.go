@@ -238,3 +238,44 @@ func tokenIfNeeded(ctx context.Context, c *client.Client) (string, error) {
 	}
 	return token.Reveal(), nil
 }
+
+// nodeView is a node as -o json shows it; see package view for the rules.
+type nodeView struct {
+	Name            string    `json:"name"`
+	Rack            string    `json:"rack"`
+	Up              bool      `json:"up"`
+	Role            string    `json:"role,omitempty"` // in the metadata service
+	SeenAt          time.Time `json:"seen_at,omitzero"`
+	MetadataAddress string    `json:"metadata_address"`
+	RaftAddress     string    `json:"raft_address"`
+	ReplicaAddress  string    `json:"replica_address"`
+	NBDAddress      string    `json:"nbd_address"`
+	NBDSocket       string    `json:"nbd_socket,omitempty"`
+	FeatureLevel    uint32    `json:"feature_level"`
+	Version         string    `json:"version"`
+	Outdated        int64     `json:"outdated"` // replicas on its disks that are missing writes
+	Drained         bool      `json:"drained"`  // true if set on any of its disks
+	Lost            bool      `json:"lost"`     // true if set on any of its disks
+	Left            int64     `json:"left"`     // sum over its disks
+	Cordoned        bool      `json:"cordoned"`
+
+	MaintenanceUntil time.Time `json:"maintenance_until,omitzero"` // its own, or the cluster's
+	Departure        string    `json:"departure,omitempty"`        // stopping, leaving or gone
+}
+
+// The names of enumerated values, as tables and JSON show them.
+var (
+	roles           = map[metapb.Node_Role]string{metapb.Node_LEADER: "leader", metapb.Node_VOTER: "voter", metapb.Node_LEARNER: "learner"}
+	departureStages = map[metapb.Departure_Stage]string{
+		metapb.Departure_STOPPING: "stopping", metapb.Departure_LEAVING: "leaving", metapb.Departure_GONE: "gone",
+	}
+)
+
+func viewNode(n *metapb.Node) nodeView {
+	return nodeView{
+		Name: n.GetName(), Rack: n.GetRack(), Up: n.GetUp(), Role: roles[n.GetRole()], SeenAt: view.Time(n.GetSeenAt()),
+		MetadataAddress: n.GetMetadataAddress(), RaftAddress: n.GetRaftAddress(), ReplicaAddress: n.GetReplicaAddress(),
+		NBDAddress: n.GetNbdAddress(), NBDSocket: n.GetNbdSocket(), FeatureLevel: n.GetFeatureLevel(), Version: n.GetVersion(),
+		Outdated: n.GetOutdated(), Cordoned: n.GetCordoned(), MaintenanceUntil: view.Time(n.GetMaintenanceUntil()), Departure: departureStages[n.GetDeparture().GetStage()],
+	}
+}
