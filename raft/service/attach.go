@@ -12,19 +12,13 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // attachmentAPI gives consumers access to volumes, and takes it away.
-type attachmentAPI struct {
-	env
-	selector  *leader.Selector
-	exporters *leader.Exporters
-	mover     *leader.Mover
-}
+type attachmentAPI struct{ *env }
 
 func isNotFound(err error) bool { return errors.Is(err, block.ErrNotFound) }
 
@@ -61,7 +55,7 @@ func (s *attachmentAPI) Attach(ctx context.Context, in *metapb.AttachRequest) (*
 	if vol = v.Volume(id); vol == nil {
 		return nil, fmt.Errorf("%w: volume %s was deleted during the attach", block.ErrNotFound, id)
 	}
-	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.selector.Endpoints(ctx, v, id, ""), ClusterId: v.Cluster().GetClusterId()}, nil
+	return &metapb.AttachResponse{Volume: vol, Attachment: a, Endpoints: s.leader.Selector.Endpoints(ctx, v, id, ""), ClusterId: v.Cluster().GetClusterId()}, nil
 }
 
 // proposeAttach commits the command for a volume's version, and reads that again if it has changed.
@@ -96,9 +90,9 @@ func (s *attachmentAPI) GetAttachment(ctx context.Context, in *metapb.GetAttachm
 		return nil, err
 	}
 	return &metapb.AttachResponse{
-		Volume: vol, Attachment: a, Endpoints: s.selector.Endpoints(ctx, v, id, ""), ClusterId: cluster,
+		Volume: vol, Attachment: a, Endpoints: s.leader.Selector.Endpoints(ctx, v, id, ""), ClusterId: cluster,
 		// Other writes fail after a minute's wait, which a resend would restart.
-		WaitsForSpace: vol.GetPolicy().GetOnFull() == metapb.Policy_WAIT && s.mover.WritesWait(id),
+		WaitsForSpace: vol.GetPolicy().GetOnFull() == metapb.Policy_WAIT && s.leader.Mover.WritesWait(id),
 	}, nil
 }
 
@@ -267,14 +261,14 @@ func (s *attachmentAPI) ReportShares(ctx context.Context, in *metapb.ReportShare
 		}
 		seen[id] = true
 	}
-	s.exporters.Hear(s.store.view(), in) // first, so that a slow read does not make the node silent
+	s.leader.Exporters.Hear(s.store.view(), in) // first, so that a slow read does not make the node silent
 	v, err := s.store.cluster(ctx)
 	if err != nil {
 		return nil, err
 	}
 	out := &metapb.ReportSharesResponse{ClusterId: v.Cluster().GetClusterId()}
 	for _, r := range in.GetShares() {
-		out.Shares = append(out.Shares, s.exporters.State(v, in.GetNode(), r))
+		out.Shares = append(out.Shares, s.leader.Exporters.State(v, in.GetNode(), r))
 	}
 	return out, nil
 }

@@ -13,7 +13,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/faultpoint"
-	"github.com/gabion-storage/gabion/raft/internal/barrier"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
@@ -22,14 +21,7 @@ import (
 )
 
 // snapshotAPI creates snapshots, group snapshots and clones, and compares snapshots.
-type snapshotAPI struct {
-	env
-	clones    *leader.CloneCollector
-	reclaimer *leader.Reclaimer
-	flusher   *leader.Flusher
-	barrier   *barrier.Table
-	logRetry  func(msg string, err error)
-}
+type snapshotAPI struct{ *env }
 
 // CutVolume implements the API. It commits the snapshot or clone as pending, then waits for the
 // source's primary to complete it. A repeated call with the same name waits for the same volume.
@@ -121,7 +113,7 @@ func sourceOf(v *metadata.View, in *metapb.CutVolumeRequest) (like *metapb.Volum
 // gives up at once if the source gains data on a healthy disk that cannot hold the clone, or if the
 // space for its copy is gone.
 func (s *snapshotAPI) awaitClone(ctx context.Context, vol *metapb.Volume) (*metapb.Volume, error) {
-	s.clones.Requested(vol.GetId())
+	s.leader.Clones.Requested(vol.GetId())
 	id, source := query.ID(vol.GetId()), query.ID(vol.GetSource().GetVolumeId())
 	var noRoom error
 	refusal := func(v *metadata.View) error {
@@ -138,7 +130,7 @@ func (s *snapshotAPI) awaitClone(ctx context.Context, vol *metapb.Volume) (*meta
 		attempt = from.GetTakenAt()
 		return !from.GetPending() || noRoom != nil || from.GetTakenAt() == 0 && refusal(v) != nil && !hasFailedReplica(v, source)
 	})
-	s.clones.Requested(vol.GetId())
+	s.leader.Clones.Requested(vol.GetId())
 	if v.Volume(id).GetSource().GetPending() {
 		if why := refusal(v); why != nil { // a refused caller will neither retry nor clean up
 			_, err = s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: &metapb.DeleteVolume{Id: vol.GetId(), Version: v.Volume(id).GetVersion()}}})
@@ -218,8 +210,8 @@ func (s *snapshotAPI) rackForClone(v *metadata.View, c *metapb.CreateVolume, sou
 // reclaimForClone makes room for an accepted clone. Its attempts fail until there is some.
 func (s *snapshotAPI) reclaimForClone(ctx context.Context, clone *metapb.Volume) {
 	if need := space.CloneNeed(s.store.view(), &s.nodes.Usage, clone); !need.None() {
-		_, err := s.reclaimer.ForNeed(ctx, need)
-		s.logRetry("cannot reclaim space for a clone; retrying", err)
+		_, err := s.leader.Reclaimer.ForNeed(ctx, need)
+		s.leader.LogRetry("cannot reclaim space for a clone; retrying", err)
 	}
 }
 
@@ -271,7 +263,7 @@ func (s *snapshotAPI) flushSources(ctx context.Context, c *metapb.Command) {
 	var sources sync.WaitGroup
 	defer sources.Wait()
 	flush := func(source string, outcome **metapb.Flush) {
-		sources.Go(func() { *outcome = s.flusher.Flush(ctx, v, query.ID(source)) })
+		sources.Go(func() { *outcome = s.leader.Flusher.Flush(ctx, v, query.ID(source)) })
 	}
 	switch create, begin := c.GetCreateVolume(), c.GetSchedule().GetBegin(); {
 	case groupIn(c) != nil:
@@ -289,7 +281,7 @@ func (s *snapshotAPI) flushSources(ctx context.Context, c *metapb.Command) {
 func (s *snapshotAPI) ReportFlush(ctx context.Context, in *metapb.ReportFlushRequest) (*metapb.ReportFlushResponse, error) {
 	_, err := s.store.cluster(ctx)
 	if err == nil {
-		s.flusher.Report(in)
+		s.leader.Flusher.Report(in)
 	}
 	return &metapb.ReportFlushResponse{}, err
 }

@@ -6,17 +6,13 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // confirmer waits for a volume's primary to confirm an intent that is committed.
-type confirmer struct {
-	env
-	selector *leader.Selector
-}
+type confirmer struct{ *env }
 
 // confirmTimeout is how long the leader waits for a confirmation before it probes the primary.
 const confirmTimeout = time.Second
@@ -32,7 +28,7 @@ func (s *confirmer) awaitPrimary(ctx context.Context, id block.VolumeID, ok func
 		if err == nil || ctx.Err() != nil || !s.store.leads() { // the caller asks the next leader
 			return v, err
 		}
-		s.selector.ReplaceUnreachable(ctx, v, id)
+		s.leader.Selector.ReplaceUnreachable(ctx, v, id)
 	}
 }
 
@@ -51,7 +47,7 @@ func (s *confirmer) unconfirmed(v *metadata.View, id block.VolumeID, what string
 	if s.nodes.Up(node) {
 		return err
 	}
-	if _, none := s.selector.Successor(v, id, "", s.nodes.Up); none != nil {
+	if _, none := s.leader.Selector.Successor(v, id, "", s.nodes.Up); none != nil {
 		return metapb.WithDetail(err, metapb.DetailStranded, node)
 	}
 	return err

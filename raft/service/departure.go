@@ -18,7 +18,7 @@ func (s *nodeAPI) SetDeparture(ctx context.Context, in *metapb.SetDepartureReque
 	if err := s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetDeparture{SetDeparture: in}}); err != nil {
 		return nil, err
 	}
-	s.mover.Wake()
+	s.leader.Mover.Wake()
 	return &metapb.SetDepartureResponse{}, nil
 }
 
@@ -65,7 +65,7 @@ func (s *nodeAPI) permitStop(ctx context.Context, in *metapb.PermitStopRequest) 
 
 func (s *nodeAPI) checkStop(v *metadata.View, stop diagnosis.Stop) *metapb.CheckStopResponse {
 	observed := s.observer.observe(v)
-	plan, planned := s.mover.CurrentPlan(v)
+	plan, planned := s.leader.Mover.CurrentPlan(v)
 	if !planned && stop.Node.GetDeparture().GetStage() == metapb.Departure_LEAVING {
 		return &metapb.CheckStopResponse{Obstacle: "the new leader has not planned the evacuation yet"}
 	}

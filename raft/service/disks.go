@@ -12,7 +12,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/remedy"
 	"github.com/gabion-storage/gabion/internal/text"
-	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -21,10 +20,7 @@ import (
 
 // diskAPI adds, drains, swaps and removes disks.
 type diskAPI struct {
-	env
-	remover *remover
-	mover   *leader.Mover
-
+	*env
 	swapMu sync.Mutex // keeps two swaps from relying on each other's disks
 }
 
@@ -198,7 +194,7 @@ func (s *diskAPI) Drain(ctx context.Context, in *metapb.DrainRequest) (*metapb.D
 	if err := s.drainDiskless(ctx, v, in); err != nil {
 		return nil, err
 	}
-	s.mover.Wake()
+	s.leader.Mover.Wake()
 	v = s.store.view()
 	marked := slices.DeleteFunc(s.nodes.Disks(v), func(d *metapb.Disk) bool { return !slices.Contains(disks, d.GetId()) })
 	return &metapb.DrainResponse{Disks: s.observer.observe(v).ShownDisks(marked)}, nil
@@ -249,13 +245,6 @@ func (s *diskAPI) drainDiskless(ctx context.Context, v *metadata.View, in *metap
 	return err
 }
 
-// remover takes disks out of the cluster, alone or with their node.
-type remover struct {
-	env
-	mover     *leader.Mover
-	reclaimer *leader.Reclaimer
-}
-
 // reclaimableRefusal is the state machine's refusal of a removal that only reclaimable volumes prevent.
 type reclaimableRefusal interface {
 	error
@@ -264,11 +253,11 @@ type reclaimableRefusal interface {
 
 // proposeRemoval commits a command that takes disks out of the cluster. Reclaimable data may yield
 // to it, so the caller must have made all its own checks.
-func (s *remover) proposeRemoval(ctx context.Context, c *metapb.Command, disks ...string) error {
+func (s *diskAPI) proposeRemoval(ctx context.Context, c *metapb.Command, disks ...string) error {
 	_, err := s.store.propose(ctx, c)
 	if refusal, ok := errors.AsType[reclaimableRefusal](err); ok {
-		plan, _ := s.mover.CurrentPlan(s.store.view())
-		if err = s.reclaimer.ForRemoval(ctx, disks, refusal.Reclaimable(), plan); err == nil {
+		plan, _ := s.leader.Mover.CurrentPlan(s.store.view())
+		if err = s.leader.Reclaimer.ForRemoval(ctx, disks, refusal.Reclaimable(), plan); err == nil {
 			_, err = s.store.propose(ctx, c)
 		}
 	}

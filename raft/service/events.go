@@ -20,8 +20,7 @@ import (
 
 // eventAPI records and lists events.
 type eventAPI struct {
-	env
-
+	*env
 	limiter limiter
 }
 

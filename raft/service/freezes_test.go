@@ -27,7 +27,7 @@ func TestReportedFreezesAreFlapping(t *testing.T) {
 		if got := w.service.leader.Nodes.Flapping("n2"); got != tc.want {
 			t.Errorf("with freezes %v ns ago, flapping is %v", tc.ages, got)
 		}
-		for _, s := range (&raftServers{store: w.service.store, nodes: w.service.leader.Nodes}).Servers() {
+		for _, s := range (&raftServers{w.service.env}).Servers() {
 			if s.Leaving != (tc.want && s.Name == "n2") {
 				t.Errorf("with freezes %v ns ago, %s gives up its vote: %v", tc.ages, s.Name, s.Leaving)
 			}

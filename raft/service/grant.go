@@ -16,11 +16,11 @@ func (s *primaryAPI) Grant(ctx context.Context, in *metapb.GrantRequest) (*metap
 	if err != nil {
 		return nil, err
 	}
-	if err := s.selector.CheckGrant(ctx, v, vol, id, in.GetNode()); err != nil {
+	if err := s.leader.Selector.CheckGrant(ctx, v, vol, id, in.GetNode()); err != nil {
 		return nil, err
 	}
-	if err := s.selector.Grant(ctx, &metapb.GrantPrimary{
-		VolumeId: id.String(), Node: in.GetNode(), Process: in.GetProcess(), Why: s.selector.WhyMoved(v, id, in.GetNode()),
+	if err := s.leader.Selector.Grant(ctx, &metapb.GrantPrimary{
+		VolumeId: id.String(), Node: in.GetNode(), Process: in.GetProcess(), Why: s.leader.Selector.WhyMoved(v, id, in.GetNode()),
 	}); err != nil {
 		return nil, err
 	}
@@ -35,9 +35,9 @@ func (s *primaryAPI) GetPrimary(ctx context.Context, in *metapb.GetPrimaryReques
 		return nil, err
 	}
 	if v.Node(in.GetNode()) != nil {
-		s.serving.SetEntry(id, in.GetNode())
+		s.leader.Serving.SetEntry(id, in.GetNode())
 	}
-	list := s.selector.Endpoints(ctx, v, id, in.GetNode())
+	list := s.leader.Selector.Endpoints(ctx, v, id, in.GetNode())
 	if len(list) == 0 {
 		return nil, fmt.Errorf("%w: no node can serve volume %q now", block.ErrUnavailable, vol.GetName())
 	}
@@ -49,7 +49,7 @@ func (s *primaryAPI) ReportCutPaths(ctx context.Context, in *metapb.ReportCutPat
 	if _, _, err := s.store.readNode(ctx, in.GetNode()); err != nil {
 		return nil, err
 	}
-	s.selector.Paths.Record(in, s.clock())
+	s.leader.Selector.Paths.Record(in, s.clock())
 	return &metapb.ReportCutPathsResponse{}, nil
 }
 
@@ -74,20 +74,20 @@ func (s *primaryAPI) Resign(ctx context.Context, in *metapb.ResignRequest) (*met
 		return nil, err
 	}
 	gaveUp := in.GetTo() == "" && !in.GetOrderly()
-	next, err := s.selector.Successor(v, id, in.GetTo(), func(node string) bool {
-		return !(gaveUp && s.selector.AsImpaired(v, id, node)) && s.prober.Answers(ctx, v, node)
+	next, err := s.leader.Selector.Successor(v, id, in.GetTo(), func(node string) bool {
+		return !(gaveUp && s.leader.Selector.AsImpaired(v, id, node)) && s.prober.Answers(ctx, v, node)
 	})
 	if err != nil {
 		return nil, err
 	}
 	if gaveUp {
-		s.serving.SetGaveUp(v.Node(v.Grant(id).GetNode()), s.clock())
+		s.leader.Serving.SetGaveUp(v.Node(v.Grant(id).GetNode()), s.clock())
 	}
 	c := leader.GrantTo(next, id, cmp.Or(in.GetWhy(), fmt.Sprintf("node %q handed it over", v.Grant(id).GetNode())))
 	if in.GetOrderly() {
 		c.Resigned = in.GetGeneration()
 	}
-	return &metapb.ResignResponse{Node: next.GetName()}, s.selector.Grant(ctx, c)
+	return &metapb.ResignResponse{Node: next.GetName()}, s.leader.Selector.Grant(ctx, c)
 }
 
 // MoveVolume implements the API. It asks the primary to hand the volume over, or replaces a primary
@@ -103,12 +103,12 @@ func (s *primaryAPI) MoveVolume(ctx context.Context, in *metapb.MoveVolumeReques
 	if holder != "" && holder == in.GetNode() && s.prober.Answers(ctx, v, holder) {
 		return s.pin(ctx, id, holder)
 	}
-	next, err := s.selector.ProbedSuccessor(ctx, v, id, in.GetNode())
+	next, err := s.leader.Selector.ProbedSuccessor(ctx, v, id, in.GetNode())
 	if err != nil {
 		return nil, err
 	}
 	if holder == "" || !s.prober.Answers(ctx, v, holder) {
-		err = s.selector.Grant(ctx, leader.GrantTo(next, id, "an operator moved it"))
+		err = s.leader.Selector.Grant(ctx, leader.GrantTo(next, id, "an operator moved it"))
 	} else {
 		err = s.peers.askToHandOver(ctx, v.Node(holder), &metapb.HandOverRequest{VolumeId: id.String(), To: next.GetName()})
 	}

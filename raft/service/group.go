@@ -75,7 +75,7 @@ func (s *snapshotAPI) MeetGroup(ctx context.Context, in *metapb.MeetGroupRequest
 	}
 	ctx, answered := beforeDeadline(ctx, s.lifetime)
 	defer answered()
-	timeout, leave := s.barrier.Meet(v, in, func(response *metapb.MeetGroupResponse, refusal error) {
+	timeout, leave := s.leader.Barrier.Meet(v, in, func(response *metapb.MeetGroupResponse, refusal error) {
 		r, err = response, refusal
 		answered()
 	})

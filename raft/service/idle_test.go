@@ -78,7 +78,7 @@ func newModel(b *testing.B, nodes, volumes int) *model {
 
 func (m *model) addParts(ctx context.Context) {
 	l := m.leader
-	outages, servers := &liveness.OutageRecorder{Nodes: l.Nodes}, &raftServers{store: m.store, nodes: l.Nodes}
+	outages, servers := &liveness.OutageRecorder{Nodes: l.Nodes}, &raftServers{m.env}
 	m.parts = []*modelPart{
 		{name: "heartbeats", period: 2 * time.Second, round: func() {
 			for _, raw := range m.beats {

@@ -23,8 +23,7 @@ import (
 
 // interceptor authorizes each call, and passes it to its handler or to the leader.
 type interceptor struct {
-	env
-	gate    *access.Gate
+	*env
 	created time.Time
 }
 

@@ -21,8 +21,8 @@ import (
 // offline is a service with a copy of a world's state and no log, so that thousands of commands
 // cost no syncs. do checks and applies one.
 func offline(w *world) (s *Service, do func(*metapb.Command) error) {
-	s = &Service{store: &store{machine: NewMachine(), space: w.service.leader.Space}}
-	s.volumeAPI.nodes = w.service.leader.Nodes
+	e := &env{store: &store{machine: NewMachine(), space: w.service.space}, nodes: w.service.nodes}
+	s = &Service{env: e, volumeAPI: volumeAPI{e}}
 	s.store.machine.state.Restore(w.service.store.view())
 	return s, func(c *metapb.Command) error {
 		c.Level = metadata.Level

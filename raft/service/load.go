@@ -3,31 +3,17 @@ package service
 import (
 	"context"
 	"fmt"
-	"log/slog"
-	"time"
 
-	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // restoreAPI replaces a volume's content: by a restore, an import or a revert.
 type restoreAPI struct {
-	store       *store
-	confirmer   *confirmer
+	*env
 	attachments *attachmentAPI
 	snapshots   *snapshotAPI
 	events      *eventAPI
-	nodes       *liveness.Tracker
-	prober      *liveness.Prober
-	space       *leader.Accountant
-	checks      *leader.SnapshotChecks
-	reclaimer   *leader.Reclaimer
-	overwrites  *leader.Overwrites
-	clock       func() time.Time
-	log         *slog.Logger
-	lifetime    context.Context
 }
 
 // UpdateLoad implements the API. The steps that need a primary wait for it.
@@ -38,7 +24,7 @@ func (s *restoreAPI) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadReques
 	}
 	step := in.GetStep()
 	if o := vol.GetOverwrite(); o.GetRunning() {
-		s.overwrites.Loaders.Requested(vol.GetId())
+		s.leader.Overwrites.Loaders.Requested(vol.GetId())
 		if step == metapb.UpdateLoadRequest_BEGIN && !o.GetDiscarded() {
 			if _, err := s.snapshots.AwaitSnapshot(ctx, o.GetSnapshotId()); err != nil {
 				return nil, err
@@ -60,7 +46,7 @@ func (s *restoreAPI) UpdateLoad(ctx context.Context, in *metapb.UpdateLoadReques
 	case step == metapb.UpdateLoadRequest_SNAPSHOT && vol.Loading():
 		_, err = s.snapshots.AwaitSnapshot(ctx, in.GetSnapshotId())
 	case step == metapb.UpdateLoadRequest_PROMOTE && r.GetPending():
-		s.checks.Forget(query.ID(r.GetSnapshotId()))
+		s.leader.Checks.Forget(query.ID(r.GetSnapshotId()))
 		return s.awaitRevert(ctx, id, query.ID(r.GetSnapshotId()), r.GetFromVersion())
 	}
 	return vol, err

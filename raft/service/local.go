@@ -7,15 +7,11 @@ import (
 	"strings"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // localAPI answers for this server itself, whether or not it leads.
-type localAPI struct {
-	env
-	security *access.Manager
-}
+type localAPI struct{ *env }
 
 // ChangeDisk implements the API, for the disks of this server.
 func (s *localAPI) ChangeDisk(ctx context.Context, in *metapb.ChangeDiskRequest) (*metapb.ChangeDiskResponse, error) {

@@ -9,10 +9,7 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/consensus"
-	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
-	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -20,15 +17,8 @@ import (
 
 // nodeAPI registers nodes, takes their heartbeats, and lets them stop or leave.
 type nodeAPI struct {
-	env
-	remover    *remover
-	security   *access.Manager
-	serving    *liveness.Serving
-	traffic    *liveness.Traffic
-	mover      *leader.Mover
-	pacer      *leader.Pacer
-	corruption *leader.CorruptionMonitor
-	logRetry   func(msg string, err error)
+	*env
+	disks *diskAPI
 }
 
 // Locate implements the API.
@@ -94,7 +84,7 @@ func (s *nodeAPI) RemoveNode(ctx context.Context, in *metapb.RemoveNodeRequest) 
 	if err := checkHasSpare(v, in.GetName(), disks); err != nil {
 		return nil, err
 	}
-	err = s.remover.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: in.GetName()}}}, disks...)
+	err = s.disks.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveNode{RemoveNode: &metapb.RemoveNode{Name: in.GetName()}}}, disks...)
 	if err != nil {
 		return nil, err
 	}
@@ -169,11 +159,7 @@ func findNode(v *metadata.View, name string) (*metapb.Node, error) {
 }
 
 // raftServers presents the registered servers as a consensus.Application.
-type raftServers struct {
-	store *store
-	peers *peers
-	nodes *liveness.Tracker
-}
+type raftServers struct{ *env }
 
 // Servers implements consensus.Application.
 func (s *raftServers) Servers() (list []consensus.Server) {

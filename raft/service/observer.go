@@ -8,7 +8,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/raft/consensus"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
-	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -16,12 +15,7 @@ import (
 
 // observer gathers what the leader knows, as the input of a diagnosis.
 type observer struct {
-	env
-	selector  *leader.Selector
-	mover     *leader.Mover
-	exporters *leader.Exporters
-	recovery  *leader.Recovery
-
+	*env
 	meter diagnosis.Meter
 }
 
@@ -29,20 +23,20 @@ type observer struct {
 func (s *observer) observe(v *metadata.View) *diagnosis.Input {
 	c := s.config
 	return &diagnosis.Input{
-		View: v, Nodes: &s.nodes.Observations, Now: s.clock(), Shares: s.exporters.Problems(), Surveys: c.Surveys(),
+		View: v, Nodes: &s.nodes.Observations, Now: s.clock(), Shares: s.leader.Exporters.Problems(), Surveys: c.Surveys(),
 		DownAfter: c.DownAfter, RebuildAfter: c.RebuildAfter, ScrubInterval: c.ScrubInterval, CorruptionLimit: c.CorruptionLimit,
 		Space: sync.OnceValue(func() *space.Account { return s.space.Last(v) }),
 	}
 }
 
 func (s *observer) addPlan(in *diagnosis.Input) {
-	in.Plan, _ = s.mover.CurrentPlan(in.View)
+	in.Plan, _ = s.leader.Mover.CurrentPlan(in.View)
 	in.Estimates = s.meter.Estimates()
 }
 
 func (s *observer) addInventory(in *diagnosis.Input) {
 	if in.View.Epoch() > 0 { // only a recovered cluster has closed volumes
-		inv, pending := s.recovery.Inventory(in.View)
+		inv, pending := s.leader.Recovery.Inventory(in.View)
 		in.Inventory, in.UnlistedDisks = inv, len(pending)
 	}
 }
@@ -56,14 +50,14 @@ func (s *observer) volumeConditions(v *metadata.View, id block.VolumeID) []*meta
 		s.addPlan(in)
 	}
 	return in.VolumeConditions(id, func() *metapb.Node {
-		next, _ := s.selector.Successor(v, id, "", func(node string) bool { return s.nodes.ShownUp(v, node) })
+		next, _ := s.leader.Selector.Successor(v, id, "", func(node string) bool { return s.nodes.ShownUp(v, node) })
 		return next
 	})
 }
 
 func (s *observer) measureProgress() {
 	in := s.observe(s.store.view())
-	in.Plan = s.mover.LastPlan()
+	in.Plan = s.leader.Mover.LastPlan()
 	s.meter.Sample(in)
 }
 

@@ -8,8 +8,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/planner"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -19,15 +17,8 @@ import (
 
 // primaryAPI chooses the primaries of volumes, and serves their calls.
 type primaryAPI struct {
-	env
-	events    *eventAPI
-	serving   *liveness.Serving
-	selector  *leader.Selector
-	mover     *leader.Mover
-	growth    *leader.Growth
-	pacer     *leader.Pacer
-	reclaimer *leader.Reclaimer
-	scrubs    *leader.ScrubScheduler
+	*env
+	events *eventAPI
 }
 
 func mapOf(v *metadata.View, id block.VolumeID) (*metapb.VolumeMap, error) {
@@ -94,7 +85,7 @@ func (s *primaryAPI) ReplaceDisk(ctx context.Context, in *metapb.ReplaceDiskRequ
 	if next == nil {
 		return group, nil
 	}
-	s.mover.Attempted(id, v.Move(id).GetToDisk())
+	s.leader.Mover.Attempted(id, v.Move(id).GetToDisk())
 	return next, nil
 }
 
@@ -110,7 +101,7 @@ func (s *primaryAPI) Propose(ctx context.Context, in *metapb.ProposeRequest) (*m
 	}
 	switch markOut := f.GetMarkOut(); {
 	case markOut.GetFull():
-		if err := s.mover.CheckFullMarkOut(v, f.GetFence(), markOut.GetDiskId()); err != nil {
+		if err := s.leader.Mover.CheckFullMarkOut(v, f.GetFence(), markOut.GetDiskId()); err != nil {
 			return nil, err
 		}
 		markOut.Least = placement.MaxReplicas - 1
@@ -122,7 +113,7 @@ func (s *primaryAPI) Propose(ctx context.Context, in *metapb.ProposeRequest) (*m
 	if err != nil {
 		return nil, err
 	}
-	s.mover.Committed(v, f)
+	s.leader.Mover.Committed(v, f)
 	if markOut := f.GetMarkOut(); markOut != nil && !markOut.GetFull() {
 		s.prober.MarkedOut(v.Node(query.Disk(v, markOut.GetDiskId()).GetNode()))
 	}
@@ -194,9 +185,9 @@ func (s *primaryAPI) placeExtentGroups(v *metadata.View, q placement.Request) ([
 	topology = account(v).ForPlacement(topology, vol, q.ExtentGroups)
 	place := func(q placement.Request) ([]*metapb.ExtentGroup, error) {
 		if len(q.Sets) == 0 {
-			return s.growth.PlaceFirst(v, topology, q)
+			return s.leader.Growth.PlaceFirst(v, topology, q)
 		}
-		q.Growth = s.growth.Current()
+		q.Growth = s.leader.Growth.Current()
 		return topology.Place(q)
 	}
 	return placeOrFewer(q, place, vol.GetPolicy().GetReplicas(), func() bool { return query.LacksDisk(v, q.Volume) })
@@ -232,11 +223,11 @@ func (s *primaryAPI) ReportFull(ctx context.Context, in *metapb.ReportFullReques
 	if disk == nil && in.GetDiskId() != "" {
 		return nil, fmt.Errorf("%w: disk %.80q is not registered", block.ErrInvalid, in.GetDiskId())
 	}
-	if retry, err := s.reclaimer.ForWrite(ctx, v.Volume(id), disk.GetId()); retry || err != nil {
+	if retry, err := s.leader.Reclaimer.ForWrite(ctx, v.Volume(id), disk.GetId()); retry || err != nil {
 		return &metapb.ReportFullResponse{Remedy: metapb.ReportFullResponse_MOVE}, err
 	}
 	w := planner.Waiting{Volume: id, Disk: disk.GetId(), ExtentGroups: in.GetExtentGroups()}
-	return &metapb.ReportFullResponse{Remedy: s.mover.ReportFull(v, w)}, nil
+	return &metapb.ReportFullResponse{Remedy: s.leader.Mover.ReportFull(v, w)}, nil
 }
 
 // ReportStamps implements the API.
@@ -249,11 +240,11 @@ func (s *primaryAPI) ReserveCopy(_ context.Context, in *metapb.ReserveCopyReques
 	if !s.store.leads() {
 		return nil, fmt.Errorf("%w: the metadata service has no leader", block.ErrUnavailable)
 	}
-	out, err := s.pacer.Reserve(s.store.view(), in, s.clock())
+	out, err := s.leader.Pacer.Reserve(s.store.view(), in, s.clock())
 	if err != nil {
 		return nil, err
 	}
-	out.ScrubRate = s.scrubs.Rate(in.GetToDisk())
+	out.ScrubRate = s.leader.Scrubs.Rate(in.GetToDisk())
 	return out, nil
 }
 

@@ -15,10 +15,7 @@ import (
 )
 
 // rebalanceAPI shows and limits the movement of data.
-type rebalanceAPI struct {
-	env
-	mover *leader.Mover
-}
+type rebalanceAPI struct{ *env }
 
 const (
 	maxTransfers = 1000 // listed in one answer
@@ -33,7 +30,7 @@ func (s *rebalanceAPI) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceR
 	if err != nil {
 		return nil, err
 	}
-	p, ok := s.mover.CurrentPlan(v)
+	p, ok := s.leader.Mover.CurrentPlan(v)
 	if !ok {
 		return nil, fmt.Errorf("%w: the new leader is still planning: try again", block.ErrUnavailable)
 	}
@@ -61,7 +58,7 @@ func (s *rebalanceAPI) GetRebalance(ctx context.Context, _ *metapb.GetRebalanceR
 // RebalanceTotals returns GetRebalance's settings and totals as of the last round of planning, for
 // metrics. It returns nil unless this server leads and has a plan.
 func (s *rebalanceAPI) RebalanceTotals() *metapb.GetRebalanceResponse {
-	p := s.mover.LastPlan()
+	p := s.leader.Mover.LastPlan()
 	if !s.store.leads() || p == nil {
 		return nil
 	}
@@ -70,7 +67,7 @@ func (s *rebalanceAPI) RebalanceTotals() *metapb.GetRebalanceResponse {
 
 func (s *rebalanceAPI) summarise(v *metadata.View, p *leader.Plan) *metapb.GetRebalanceResponse {
 	out := &metapb.GetRebalanceResponse{
-		Settings: v.Rebalance(), BytesDone: s.mover.BytesDone(), BytesLeft: p.BytesLeft, Blocked: int64(len(p.Blocked)),
+		Settings: v.Rebalance(), BytesDone: s.leader.Mover.BytesDone(), BytesLeft: p.BytesLeft, Blocked: int64(len(p.Blocked)),
 	}
 	for _, work := range p.Active {
 		if !query.IsPaused(v, work.Reason, work.Urgent) {
@@ -113,6 +110,6 @@ func (s *rebalanceAPI) ConfigureRebalance(ctx context.Context, in *metapb.Config
 	if err := s.store.readAndPropose(ctx, &metapb.Command{Kind: &metapb.Command_SetRebalance{SetRebalance: set}}); err != nil {
 		return nil, err
 	}
-	s.mover.Wake()
+	s.leader.Mover.Wake()
 	return s.store.view().Rebalance(), nil
 }

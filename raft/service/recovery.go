@@ -13,18 +13,13 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/inventory"
-	"github.com/gabion-storage/gabion/raft/internal/leader"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // recoveryAPI exports the metadata, and lets an operator accept a loss.
-type recoveryAPI struct {
-	env
-	gate     *access.Gate
-	recovery *leader.Recovery
-}
+type recoveryAPI struct{ *env }
 
 const (
 	closedPerPage = 100
@@ -38,7 +33,7 @@ func (s *recoveryAPI) GetRecovery(ctx context.Context, in *metapb.GetRecoveryReq
 		return nil, err
 	}
 	out := &metapb.GetRecoveryResponse{Epoch: v.Epoch()}
-	inv, pending := s.recovery.Inventory(v)
+	inv, pending := s.leader.Recovery.Inventory(v)
 	for _, vol := range v.Closed(in.GetAfter(), closedPerPage+1) {
 		if out.More = len(out.Volumes) == closedPerPage; out.More {
 			break
@@ -60,7 +55,7 @@ func (s *recoveryAPI) AcceptLoss(ctx context.Context, in *metapb.AcceptLossReque
 	if err != nil || vol.GetRecovery() == nil {
 		return &metapb.AcceptLossResponse{}, err
 	}
-	inv, pending := s.recovery.Inventory(v)
+	inv, pending := s.leader.Recovery.Inventory(v)
 	if len(pending) > 0 {
 		return nil, fmt.Errorf("%w: the leader is still listing %s: try again", block.ErrUnavailable, text.Count(len(pending), "disk"))
 	}

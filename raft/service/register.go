@@ -238,15 +238,15 @@ func (s *nodeAPI) ReportDisks(ctx context.Context, in *metapb.ReportDisksRequest
 		d.Errors, d.Impairment = in.GetErrors()[d.GetId()], liveness.ReportedImpairment(in, d.GetId())
 	}
 	s.nodes.Heard(v, in.GetNode(), in.GetDisks())
-	s.corruption.Record(ctx, v, node, in.GetDisks())
+	s.leader.Corruption.Record(ctx, v, node, in.GetDisks())
 	suspects := s.nodes.Report(v, in)
-	s.serving.Report(node, in)
-	s.traffic.Record(in.GetNode(), in.GetTraffic(), s.clock())
-	s.pacer.Report(v, in, s.clock())
+	s.leader.Serving.Report(node, in)
+	s.leader.Traffic.Record(in.GetNode(), in.GetTraffic(), s.clock())
+	s.leader.Pacer.Report(v, in, s.clock())
 	if err != nil {
 		return nil, err
 	}
-	s.logRetry("cannot change the default number of replicas; will retry", s.updateDefaultReplicas(ctx, v, in.GetSettings().GetDefaultReplicas()))
+	s.leader.LogRetry("cannot change the default number of replicas; will retry", s.updateDefaultReplicas(ctx, v, in.GetSettings().GetDefaultReplicas()))
 	return &metapb.ReportDisksResponse{UsageVersion: s.nodes.Usage.Apply(v, in), ProbeNodes: suspects}, nil
 }
 

@@ -115,7 +115,7 @@ func TestSwapRulesIgnoreWhatOtherDisksAwait(t *testing.T) {
 	mark := &metapb.MarkDisks{Disks: ids(c.disks[1:]...), Mark: metapb.MarkDisks_DRAINED}
 	testkit.Must(c.service.store.propose(t.Context(), &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}}))
 	v := c.service.store.view()
-	if plan, _ := c.service.nodeAPI.mover.CurrentPlan(v); !slices.ContainsFunc(plan.Blocked, func(p planner.Problem) bool { return p.Awaits }) {
+	if plan, _ := c.service.leader.Mover.CurrentPlan(v); !slices.ContainsFunc(plan.Blocked, func(p planner.Problem) bool { return p.Awaits }) {
 		t.Fatalf("nothing waits: %+v", plan.Blocked)
 	}
 	w := testkit.Must(c.service.newSwap(t.Context(), &metapb.SwapDiskRequest{Disk: c.disks[2].Id}))

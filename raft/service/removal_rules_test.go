@@ -282,7 +282,7 @@ func TestCheckStopRulesBeforeTheFirstPlan(t *testing.T) {
 	}
 	c.service.stop() // ends the rounds of planning
 	c.service.wait.Wait()
-	c.service.nodeAPI.mover = leader.NewMover(c.service.leader.Env)
+	c.service.leader.Mover = leader.NewMover(c.service.leader.Env)
 	for node, waits := range map[string]bool{"n2": false, "n3": true} {
 		if r, err := c.service.CheckStop(t.Context(), &metapb.CheckStopRequest{Node: node}); err != nil || (r.Obstacle != "") != waits {
 			t.Errorf("%s: got %v, %v", node, r, err)

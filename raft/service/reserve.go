@@ -27,7 +27,7 @@ func (s *restoreAPI) ReserveSpace(ctx context.Context, in *metapb.ReserveSpaceRe
 		return out, s.checkRestore(ctx, v, vol, in, writes)
 	}
 	if vol.GetOverwrite().GetRunning() { // a loader that waits for space is not silent
-		s.overwrites.Loaders.Requested(vol.GetId())
+		s.leader.Overwrites.Loaders.Requested(vol.GetId())
 	}
 	need, standing := writes.Need(v, vol), standingOf(in)
 	if out.Freeing, err = s.reserve(ctx, vol, need, standing); errors.Is(err, block.ErrNoSpace) && standing == space.Accepted {
@@ -86,5 +86,5 @@ func (s *restoreAPI) reserve(ctx context.Context, vol *metapb.Volume, need space
 	if err != nil {
 		return false, err
 	}
-	return s.reclaimer.ForNeed(ctx, need)
+	return s.leader.Reclaimer.ForNeed(ctx, need)
 }

@@ -61,7 +61,7 @@ func (s *restoreAPI) RevertVolume(ctx context.Context, in *metapb.RevertVolumeRe
 	if vol, err = s.store.proposeVolume(ctx, c); err != nil {
 		return nil, err
 	}
-	s.checks.Forget(snapshot)
+	s.leader.Checks.Forget(snapshot)
 	if damaged {
 		s.reportInheritedDamage(ctx, vol)
 	}
@@ -81,7 +81,7 @@ func (s *restoreAPI) admitRevert(ctx context.Context, v *metadata.View, id block
 	}
 	wait, cancel := beforeDeadline(ctx, s.lifetime)
 	defer cancel()
-	state, err := s.checks.Await(wait, id)
+	state, err := s.leader.Checks.Await(wait, id)
 	recorded := s.store.view().Volume(id).GetIntegrity().GetDamage() != nil // also during the check
 	switch name := snapshot.GetName(); {
 	case err != nil:

@@ -19,10 +19,8 @@ import (
 
 // backupAPI serves schedules, backup policies and backup jobs.
 type backupAPI struct {
-	env
+	*env
 	snapshots *snapshotAPI
-	gate      *access.Gate
-	keepTime  func(ctx context.Context, expiring bool) error
 }
 
 // CommitSchedule commits a step of a schedule, and returns the volume after it unless the step
@@ -33,7 +31,7 @@ func (s *backupAPI) CommitSchedule(ctx context.Context, c *metapb.ScheduleComman
 	if _, err := s.store.cluster(ctx); err != nil {
 		return nil, err
 	}
-	if err := s.keepTime(ctx, true); err != nil {
+	if err := s.leader.KeepTime(ctx, true); err != nil {
 		return nil, err
 	}
 	command := &metapb.Command{Kind: &metapb.Command_Schedule{Schedule: c}}

@@ -107,7 +107,7 @@ type TokenReviewer interface {
 }
 
 // Service is the metadata API of one server. Each embedded part implements the calls of one
-// subject, and holds what those calls need; parts.go connects them.
+// subject; connect joins them.
 type Service struct {
 	metapb.UnsafeMetadataServer // the compiler checks that every call has a handler
 	volumeAPI
@@ -125,31 +125,15 @@ type Service struct {
 	localAPI
 	securityAPI
 
-	config   Config
-	server   *grpc.Server
-	store    *store
-	peers    *peers
-	observer *observer
-	leader   *leader.Leader
-	security *access.Manager
-
-	lifetime context.Context // for work that outlives its caller; ends with Stop
-	stop     func()
-	wait     sync.WaitGroup
+	*env
+	server *grpc.Server
+	stop   func() // ends lifetime
+	wait   sync.WaitGroup
 }
 
-// securityAPI is the part of the API that access.Manager implements.
-type securityAPI interface {
-	GetTLS(context.Context, *metapb.GetTLSRequest) (*metapb.GetTLSResponse, error)
-	ConfigureTLS(context.Context, *metapb.ConfigureTLSRequest) (*metapb.Trust, error)
-	RotateCA(context.Context, *metapb.RotateCARequest) (*metapb.Trust, error)
-	CreateJoinToken(context.Context, *metapb.CreateJoinTokenRequest) (*metapb.CreateJoinTokenResponse, error)
-	RevokeJoinTokens(context.Context, *metapb.RevokeJoinTokensRequest) (*metapb.RevokeJoinTokensResponse, error)
-	Enroll(context.Context, *metapb.EnrollRequest) (*metapb.EnrollResponse, error)
-	IssueCredential(context.Context, *metapb.IssueCredentialRequest) (*metapb.IssuedCertificate, error)
-	RenewCredential(context.Context, *metapb.RenewCredentialRequest) (*metapb.IssuedCertificate, error)
-	RevokeCredential(context.Context, *metapb.RevokeCredentialRequest) (*metapb.RevokeCredentialResponse, error)
-}
+// securityAPI answers the calls that concern TLS, credentials and enrollment. The manager's other
+// names are one level deeper than those of the other groups, and so yield to them.
+type securityAPI struct{ *access.Manager }
 
 // New returns a Service and starts its background tasks, which Stop ends.
 func New(c Config) *Service {
@@ -162,9 +146,7 @@ func New(c Config) *Service {
 func newService(c Config) *Service {
 	s := assemble(c)
 	s.leader.Start()
-	s.background(func(lifetime context.Context) {
-		c.Consensus.Pilot(lifetime, &raftServers{store: s.store, peers: s.peers, nodes: s.leader.Nodes})
-	})
+	s.background(func(lifetime context.Context) { c.Consensus.Pilot(lifetime, &raftServers{s.env}) })
 	return s
 }
 
@@ -178,7 +160,7 @@ func assemble(c Config) *Service {
 		c.Clock = time.Now
 	}
 	c.Log = c.Log.With("component", "metadata")
-	s := &Service{config: c}
+	s := &Service{env: &env{config: c, consensus: c.Consensus, clock: c.Clock, faults: c.Faults, log: c.Log}}
 	s.lifetime, s.stop = context.WithCancel(context.Background())
 	s.connect()
 	metapb.RegisterMetadataServer(s.server, s)

@@ -14,7 +14,6 @@ import (
 	"github.com/gabion-storage/gabion/raft/internal/access"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -23,14 +22,7 @@ import (
 
 // statusAPI reports the cluster's health and traffic.
 type statusAPI struct {
-	env
-	security   *access.Manager
-	serving    *liveness.Serving
-	traffic    *liveness.Traffic
-	exporters  *leader.Exporters
-	scrubs     *leader.ScrubScheduler
-	corruption *leader.CorruptionMonitor
-
+	*env
 	counts volumeCounts
 }
 
@@ -62,8 +54,8 @@ func (s *statusAPI) GetStatus(ctx context.Context, _ *metapb.GetStatusRequest) (
 		in := s.observer.observe(v)
 		s.observer.addPlan(in)
 		s.observer.addInventory(in)
-		in.DrainObstacles, in.AwaitedClients = s.corruption.Obstacles(v), access.AwaitedClients(v.Security(), in.Now)
-		in.LateScrubs = s.scrubs.Late()
+		in.DrainObstacles, in.AwaitedClients = s.leader.Corruption.Obstacles(v), access.AwaitedClients(v.Security(), in.Now)
+		in.LateScrubs = s.leader.Scrubs.Late()
 		out = in.Status(s.observer.quorum(v))
 		out.Space = s.space.Recent(v).Total().Shown()
 	}
@@ -115,7 +107,7 @@ func (s *statusAPI) GetTraffic(ctx context.Context, in *metapb.GetTrafficRequest
 	if err != nil {
 		return nil, err
 	}
-	return s.traffic.Summary(v, s.nodes, in)
+	return s.leader.Traffic.Summary(v, s.nodes, in)
 }
 
 // SnapshotObstacles returns a function that says why no snapshot of a volume can be taken now, or
@@ -148,7 +140,7 @@ func (s *statusAPI) expectsReport(v *metadata.View) bool {
 		return t.GetSurveyedAt() == 0 && time.Since(time.Unix(0, t.GetWatchedSince())) < reportTimeout
 	}) || slices.ContainsFunc(v.Nodes(), func(n *metapb.Node) bool {
 		reported, recently := s.nodes.Reported(n.GetName(), reportTimeout)
-		restarted := s.serving.Health(n).Process != n.GetProcess()
+		restarted := s.leader.Serving.Health(n).Process != n.GetProcess()
 		return (!reported || restarted) && recently && s.nodes.ShownUp(v, n.GetName())
 	})
 }
@@ -193,7 +185,7 @@ func (s *statusAPI) countVolumes(term uint64) *Census {
 	counts := &s.counts
 	counts.mu.Lock()
 	defer counts.mu.Unlock()
-	revision := s.exporters.Revision() // before the problems that it stands for
+	revision := s.leader.Exporters.Revision() // before the problems that it stands for
 	if in := s.observer.observe(s.store.view()); !counts.lull.Lasts(in.Now, term, in.View.Index(), s.nodes.Revision(), revision) {
 		counts.last = takeCensus(in.Health(), &counts.lull)
 	}

@@ -171,10 +171,10 @@ func (w *swap) evacuate(ctx context.Context, v *metadata.View, risk redundancy.R
 		if _, err := w.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_MarkDisks{MarkDisks: mark}}); err != nil {
 			return nil, err
 		}
-		w.mover.Wake()
+		w.leader.Mover.Wake()
 		return moving, nil
 	}
-	plan, _ := w.mover.CurrentPlan(v)
+	plan, _ := w.leader.Mover.CurrentPlan(v)
 	for _, work := range slices.Concat(plan.Active, plan.Queued) {
 		if work.From == id {
 			moving.Moves, moving.Bytes = moving.Moves+1, moving.Bytes+work.Bytes
@@ -262,7 +262,7 @@ func (w *swap) takeSuccessor(ctx context.Context) (p *metapb.SwapProgress, err e
 
 func (s *diskAPI) commitRemoval(ctx context.Context, disk string, swap bool) error {
 	c := &metapb.RemoveDisk{DiskId: disk, Swap: swap}
-	return s.remover.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: c}}, disk)
+	return s.proposeRemoval(ctx, &metapb.Command{Kind: &metapb.Command_RemoveDisk{RemoveDisk: c}}, disk)
 }
 
 // endSwaps ends the wait of the disk that a new one replaces, which may be nil, and of any other

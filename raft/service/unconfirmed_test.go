@@ -20,7 +20,7 @@ func TestTimeoutNamesCause(t *testing.T) {
 	w.serve(v.Id, "n1", d...).commit(d...)
 	blames := func(words ...string) {
 		t.Helper()
-		err := w.service.volumeAPI.confirmer.unconfirmed(w.service.store.view(), testkit.Must(metapb.ParseVolumeID("id", v.Id)), "it is to grow", context.DeadlineExceeded)
+		err := w.service.confirmer.unconfirmed(w.service.store.view(), testkit.Must(metapb.ParseVolumeID("id", v.Id)), "it is to grow", context.DeadlineExceeded)
 		wantError(t, err, block.ErrUnavailable, words...)
 	}
 	blames(`node "n1" has not confirmed`, "is up and reports no problem")
@@ -51,9 +51,9 @@ func TestWaitEndsWithLeadership(t *testing.T) {
 	}
 	ctx, cancel := contextFor(t, defaultDeadline)
 	defer cancel()
-	v, err := s.volumeAPI.confirmer.awaitPrimary(ctx, block.VolumeID{}, func(*metadata.View) bool { return false })
+	v, err := s.confirmer.awaitPrimary(ctx, block.VolumeID{}, func(*metadata.View) bool { return false })
 	wantError(t, ctx.Err(), nil)
-	wantError(t, s.volumeAPI.confirmer.unconfirmed(v, block.VolumeID{}, "it is to grow", err), block.ErrUnavailable, "lost its leader")
+	wantError(t, s.confirmer.unconfirmed(v, block.VolumeID{}, "it is to grow", err), block.ErrUnavailable, "lost its leader")
 }
 
 func TestMoveTimeoutNamesPrimary(t *testing.T) {

@@ -14,7 +14,6 @@ import (
 	"github.com/gabion-storage/gabion/internal/faultpoint"
 	"github.com/gabion-storage/gabion/raft/internal/diagnosis"
 	"github.com/gabion-storage/gabion/raft/internal/leader"
-	"github.com/gabion-storage/gabion/raft/internal/liveness"
 	"github.com/gabion-storage/gabion/raft/internal/query"
 	"github.com/gabion-storage/gabion/raft/internal/space"
 	"github.com/gabion-storage/gabion/raft/metadata"
@@ -23,11 +22,7 @@ import (
 )
 
 // volumeAPI creates, shows, changes and deletes volumes.
-type volumeAPI struct {
-	env
-	traffic  *liveness.Traffic
-	keepTime func(ctx context.Context, expiring bool) error
-}
+type volumeAPI struct{ *env }
 
 // CreateVolume implements the API. If a volume exists with the same name, size, policy and source,
 // it returns that volume.
@@ -97,7 +92,7 @@ func (s *volumeAPI) GetVolume(ctx context.Context, in *metapb.GetVolumeRequest) 
 	out := &metapb.GetVolumeResponse{Volume: vol, Grant: v.Grant(id), AllocatedExtents: v.AllocatedExtents(id), Replicas: v.Replicas(id), Move: v.Move(id)}
 	out.Attachments, out.Checksums = shown(v.Users(id)), vol.GetPolicy().WantsChecksums()
 	out.Conditions, out.Preallocation = s.observer.volumeConditions(v, id), s.preallocationOf(v, vol)
-	out.Restorability, out.AtLimit = s.observer.observe(v).Restorability(vol), s.traffic.AtLimit(v, s.nodes, vol)
+	out.Restorability, out.AtLimit = s.observer.observe(v).Restorability(vol), s.leader.Traffic.AtLimit(v, s.nodes, vol)
 	groups := map[string]int64{}
 	for group := range v.ExtentGroups(id) {
 		for _, disk := range group.GetDisks() {
@@ -251,7 +246,7 @@ func (s *volumeAPI) DeleteVolume(ctx context.Context, in *metapb.DeleteVolumeReq
 	}
 	c := &metapb.DeleteVolume{Id: id.String(), WithGroup: in.GetWithGroup(), DissolveGroup: in.GetDissolveGroup()}
 	c.PurgeAt = s.purgeTime(v, v.Volume(id))
-	if err := s.keepTime(ctx, c.PurgeAt != 0); err != nil { // the record must know the time of the deletion
+	if err := s.leader.KeepTime(ctx, c.PurgeAt != 0); err != nil { // the record must know the time of the deletion
 		return nil, err
 	}
 	_, err = s.store.propose(ctx, &metapb.Command{Kind: &metapb.Command_DeleteVolume{DeleteVolume: c}})
