@@ -32,7 +32,7 @@ var (
 	needsNoTest   = regexp.MustCompile(`^(.*(list|deleted|status|show|map|verify)|events|rebalance|server|attachd|csi|ui)$`)
 	placeholder   = regexp.MustCompile(`[A-Z]{2,}(:[A-Z]+)?`)
 	optionalUsage = regexp.MustCompile(`\[.*?\]|\{.*?\}`)
-	causeName     = regexp.MustCompile(`(?m)^\t\t\w+: +\{"(\w+)"`)
+	causeName     = regexp.MustCompile(`newKind\("(\w+)"`)
 )
 
 func readSource(name string) []byte { return testkit.Must(fs.ReadFile(os.DirFS(repository), name)) }
