@@ -6,6 +6,8 @@ import (
 	"cmp"
 	"math"
 	"slices"
+
+	"github.com/gabion-storage/gabion/raft/internal/query"
 )
 
 // Fitness says whether a node should serve a volume at all. It outweighs load and distance.
@@ -67,17 +69,10 @@ func (w Weight) cost(c Candidate) int { return c.Load + int(w)*int(c.Distance) }
 func (w Weight) compare(a, b Candidate) int {
 	return cmp.Or(
 		cmp.Compare(a.Fitness, b.Fitness),
-		cmp.Compare(a.remote(), b.remote()),
+		query.TrueFirst(a.Local, b.Local),
 		cmp.Compare(w.cost(a), w.cost(b)),
 		cmp.Compare(a.Distance, b.Distance),
 		cmp.Compare(a.hops(), b.hops()))
-}
-
-func (c Candidate) remote() int {
-	if c.Local {
-		return 0
-	}
-	return 1
 }
 
 // hops counts the relays between the volume's client and the candidate.
