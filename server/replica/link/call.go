@@ -65,7 +65,7 @@ func (c *Client) closeIfLate(ctx context.Context, err error) error {
 // Seal seals the replica, and may be called once per Client. If ctx ends first the connection is
 // closed, because the replica's generation is then unknown.
 func (c *Client) Seal(ctx context.Context, by block.Seal) (block.Sealed, error) {
-	payload := le.AppendUint64(putGroups(by.Allocated), uint64(by.Stamp))
+	payload := le.AppendUint64(encode(by.Allocated), uint64(by.Stamp))
 	flags := bit(by.Renew, flagRenew) | bit(by.Heir, flagHeir) | bit(by.Checksums, flagChecksums) | bit(by.Layouts, flagLayouts)
 	answer, err := c.do(ctx, request{
 		op: opSeal, flags: uint8(flags), generation: by.Generation, number: uint64(by.Admitted),
@@ -95,12 +95,12 @@ func (c *Client) EndLease(g block.Generation) {
 
 // Allocate durably allocates the extent groups, zero-filled.
 func (c *Client) Allocate(ctx context.Context, g block.Generation, groups []block.GroupIndex) error {
-	return c.run(ctx, request{op: opAllocate, generation: g, payload: 4 * len(groups)}, putGroups(groups))
+	return c.run(ctx, request{op: opAllocate, generation: g, payload: 4 * len(groups)}, encode(groups))
 }
 
 // Restore durably allocates the groups' missing extents, zero-filled and marked behind.
 func (c *Client) Restore(ctx context.Context, g block.Generation, groups []block.GroupIndex) error {
-	return c.run(ctx, request{op: opRestore, generation: g, payload: 4 * len(groups)}, putGroups(groups))
+	return c.run(ctx, request{op: opRestore, generation: g, payload: 4 * len(groups)}, encode(groups))
 }
 
 // Arrive durably allocates zero-filled extent groups as migration targets, which the disk does not
@@ -118,7 +118,7 @@ func (c *Client) Settle(ctx context.Context, g block.Generation, here, gone []bl
 
 func (c *Client) move(ctx context.Context, r request, groups []block.GroupIndex) error {
 	r.payload = 4 * len(groups)
-	return c.closeIfLate(ctx, c.run(ctx, r, putGroups(groups)))
+	return c.closeIfLate(ctx, c.run(ctx, r, encode(groups)))
 }
 
 // StartClone starts a snapshot or clone of the current contents of clone.ExtentGroups. If ctx ends
@@ -201,7 +201,7 @@ func (c *Client) Digest(ctx context.Context, g block.Generation, seed uint64, of
 	if err != nil {
 		return err
 	}
-	return decodeSums(answer, sums)
+	return decode(answer, sums)
 }
 
 // statusTime is the timeout of Status. Its result is advisory: after an error, the caller can treat

@@ -40,7 +40,7 @@ func (c *Client) Resolve(ctx context.Context, g block.Generation, verdicts []blo
 	if err := block.ValidateVerdicts(verdicts); err != nil {
 		return err
 	}
-	payload := putVerdicts(verdicts)
+	payload := encode(verdicts)
 	return c.closeIfLate(ctx, c.run(ctx, request{op: opResolve, generation: g, payload: len(payload)}, payload))
 }
 
@@ -54,7 +54,7 @@ func (c *Client) Stale(ctx context.Context, g block.Generation) ([]block.DirtyEx
 }
 
 func (c *conn) resolve(j *job) error {
-	verdicts := decodeVerdicts(j.io.Data)
+	verdicts := listOf[block.Verdict](j.io.Data)
 	if err := block.ValidateVerdicts(verdicts); err != nil {
 		return err
 	}
@@ -101,22 +101,6 @@ func decodeInspected(p []byte, found []block.Inspected) error {
 	return nil
 }
 
-func putVerdicts(verdicts []block.Verdict) []byte {
-	p := make([]byte, 0, verdictSize*len(verdicts))
-	for _, v := range verdicts {
-		p = le.AppendUint32(le.AppendUint64(append(p, byte(v.Kind)), uint64(v.Offset)), v.Sum)
-	}
-	return p
-}
-
-// decodeVerdicts reads a payload that request.check has accepted.
-func decodeVerdicts(p []byte) (verdicts []block.Verdict) {
-	for v := range slices.Chunk(p, verdictSize) {
-		verdicts = append(verdicts, block.Verdict{Kind: block.VerdictKind(v[0]), Offset: int64(le.Uint64(v[1:])), Sum: le.Uint32(v[9:])})
-	}
-	return verdicts
-}
-
 // Fetch is Inspect, and also copies the described blocks to their places in data, unless that is
 // nil.
 func (c *Client) Fetch(ctx context.Context, q block.Inspection, found []block.Inspected, data []byte) error {
@@ -127,7 +111,7 @@ func (c *Client) Fetch(ctx context.Context, q block.Inspection, found []block.In
 	answer, err := c.do(ctx, request{
 		op: opFetch, flags: uint8(bit(q.Uncached, flagUncached) | bit(data != nil, flagData)), generation: q.Generation, number: q.Seed,
 		offset: q.Offset, length: q.Length, payload: blockSetSize,
-	}, putSums(blocks[:]))
+	}, encode(blocks[:]))
 	if err != nil {
 		return err
 	}

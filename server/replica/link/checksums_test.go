@@ -85,7 +85,7 @@ func TestChecksumCalls(t *testing.T) {
 func FuzzChecksumPayloads(f *testing.F) {
 	f.Add(putInspected(someBlocks), uint8(3))
 	f.Add(putInspected(someBlocks), uint8(0))
-	f.Add(putVerdicts([]block.Verdict{{Kind: block.Condemn, Offset: 4096, Sum: 7}, {Kind: block.Save, Offset: 8192}}), uint8(0))
+	f.Add(encode([]block.Verdict{{Kind: block.Condemn, Offset: 4096, Sum: 7}, {Kind: block.Save, Offset: 8192}}), uint8(0))
 	f.Fuzz(func(t *testing.T, p []byte, lastBlock uint8) {
 		first, second := make([]block.Inspected, int(lastBlock)+1), make([]block.Inspected, int(lastBlock)+1)
 		if decodeInspected(p, first) == nil {
@@ -94,7 +94,7 @@ func FuzzChecksumPayloads(f *testing.F) {
 				t.Error("the blocks changed in a round trip")
 			}
 		}
-		if r := (request{op: opResolve, payload: len(p)}); r.check() == nil && !bytes.Equal(putVerdicts(decodeVerdicts(p)), p) {
+		if r := (request{op: opResolve, payload: len(p)}); r.check() == nil && !bytes.Equal(encode(listOf[block.Verdict](p)), p) {
 			t.Error("the verdicts changed in a round trip")
 		}
 	})

@@ -1,6 +1,7 @@
 package link
 
 import (
+	"encoding/binary"
 	"fmt"
 	"slices"
 
@@ -11,30 +12,37 @@ import (
 
 var errPayload = fmt.Errorf("link: %w: malformed payload", block.ErrCorrupt)
 
-// putGroups encodes the indexes of extent groups, or of extents.
-func putGroups[T ~uint32](groups []T) []byte {
-	p := make([]byte, 0, 4*len(groups))
-	for _, r := range groups {
-		p = le.AppendUint32(p, uint32(r))
+// encode encodes a record of fixed size, or a slice of them. The fields follow each other in their
+// order, without padding, so the types that pass through here are part of the protocol.
+func encode(records any) []byte {
+	p, err := binary.Append(nil, le, records)
+	if err != nil {
+		panic(err) // the type has no fixed size
 	}
 	return p
 }
 
-func decodeGroups(p []byte) []block.GroupIndex {
-	groups := make([]block.GroupIndex, len(p)/4)
-	for i := range groups {
-		groups[i] = block.GroupIndex(le.Uint32(p[4*i:]))
+// decode undoes encode, for a pointer or a slice that p must fill exactly.
+func decode(p []byte, records any) error {
+	if n, err := binary.Decode(p, le, records); err != nil || n != len(p) {
+		return errPayload
 	}
-	return groups
+	return nil
 }
+
+// listOf decodes a payload that is known to consist of whole records.
+func listOf[T any](p []byte) []T {
+	list := make([]T, len(p)/binary.Size(new(T)))
+	_ = decode(p, list)
+	return list
+}
+
+func decodeGroups(p []byte) []block.GroupIndex { return listOf[block.GroupIndex](p) }
 
 // putClone encodes the fields of a clone request that are not in the header. The description comes
 // last, as whole words: its text, padding, and the text's length.
 func putClone(c block.Clone) []byte {
-	p := slices.Concat(c.Volume.UUID[:], []byte(c.Name), putGroups(c.ExtentGroups))
-	for _, id := range c.Baselines {
-		p = append(p, id.UUID[:]...)
-	}
+	p := slices.Concat(c.Volume.UUID[:], []byte(c.Name), encode(c.ExtentGroups), encode(c.Baselines))
 	if len(c.Baselines) > 0 {
 		p = le.AppendUint32(p, uint32(len(c.Baselines)))
 	}
@@ -57,9 +65,7 @@ func decodeClone(r *request, p []byte) (block.Clone, error) {
 			return block.Clone{}, errPayload
 		}
 		groups = words[:end-int64(le.Uint32(words[end:]))*volumeSize]
-		for id := range slices.Chunk(words[len(groups):end], volumeSize) {
-			baselines = append(baselines, decodeVolume(id))
-		}
+		baselines = listOf[block.VolumeID](words[len(groups):end])
 	}
 	return block.Clone{
 		Volume: decodeVolume(p), Name: string(p[volumeSize:][:r.offset]), Size: r.length, Generation: block.Generation(r.number),
@@ -77,19 +83,16 @@ const (
 
 // putSealed encodes a seal reply. The count of unsettled extent groups shares a word with the flags.
 func putSealed(s block.Sealed) []byte {
-	p := slices.Concat(s.Incarnation.Boot[:], s.Incarnation.Process[:], s.Incarnation.Instance[:])
-	p = le.AppendUint64(p, uint64(s.Generation))
+	p := le.AppendUint64(encode(s.Incarnation), uint64(s.Generation))
 	p = le.AppendUint32(p, uint32(bit(s.Unflushed, 1)|bit(s.Suspect, 2)|bit(s.Layouts, 4))|uint32(len(s.Unsettled))<<8)
-	return le.AppendUint64(slices.Concat(p, putGroups(s.Lost), putGroups(s.Unsettled)), uint64(s.Stamp))
+	return le.AppendUint64(slices.Concat(p, encode(s.Lost), encode(s.Unsettled)), uint64(s.Stamp))
 }
 
 func decodeSealed(p []byte) (s block.Sealed, err error) {
 	if len(p) < sealedSize+stampSize || len(p)%4 != 0 {
 		return s, errPayload
 	}
-	copy(s.Incarnation.Boot[:], p[0:])
-	copy(s.Incarnation.Process[:], p[16:])
-	copy(s.Incarnation.Instance[:], p[32:])
+	s.Incarnation = block.Incarnation{Boot: block.UUID(p), Process: block.UUID(p[16:]), Instance: block.UUID(p[32:])}
 	s.Generation = block.Generation(le.Uint64(p[48:]))
 	flags := le.Uint32(p[56:])
 	s.Unflushed, s.Suspect, s.Layouts = flags&1 != 0, flags&2 != 0, flags&4 != 0
@@ -101,8 +104,8 @@ func decodeSealed(p []byte) (s block.Sealed, err error) {
 	if lost < len(p) {
 		s.Unsettled = decodeGroups(p[lost:])
 	}
-	for p = p[:lost]; len(p) > 0; p = p[4:] {
-		s.Lost = append(s.Lost, block.ExtentIndex(le.Uint32(p)))
+	if lost > 0 {
+		s.Lost = listOf[block.ExtentIndex](p[:lost])
 	}
 	return s, nil
 }
@@ -113,42 +116,11 @@ func splitStamp(p []byte) (rest []byte, s block.Stamp) {
 	return p[:n], block.Stamp(le.Uint64(p[n:]))
 }
 
-func putDirtyExtents(dirty []block.DirtyExtent) []byte {
-	p := make([]byte, 0, dirtyExtentSize*len(dirty))
-	for _, m := range dirty {
-		p = le.AppendUint32(p, uint32(m.Extent))
-		p = le.AppendUint64(p, m.Regions)
-	}
-	return p
-}
-
 func decodeDirtyExtents(p []byte) ([]block.DirtyExtent, error) {
 	if len(p)%dirtyExtentSize != 0 {
 		return nil, errPayload
 	}
-	dirty := make([]block.DirtyExtent, len(p)/dirtyExtentSize)
-	for i := range dirty {
-		dirty[i] = block.DirtyExtent{Extent: block.ExtentIndex(le.Uint32(p[dirtyExtentSize*i:])), Regions: le.Uint64(p[dirtyExtentSize*i+4:])}
-	}
-	return dirty, nil
-}
-
-func putSums(sums []uint64) []byte {
-	p := make([]byte, 0, 8*len(sums))
-	for _, s := range sums {
-		p = le.AppendUint64(p, s)
-	}
-	return p
-}
-
-func decodeSums(p []byte, sums []uint64) error {
-	if len(p) != 8*len(sums) {
-		return errPayload
-	}
-	for i := range sums {
-		sums[i] = le.Uint64(p[8*i:])
-	}
-	return nil
+	return listOf[block.DirtyExtent](p), nil
 }
 
 const (

@@ -36,3 +36,17 @@ func TestPayloadsOfVersion9(t *testing.T) {
 		}
 	}
 }
+
+// The fields of these types define the protocol, so a change to one must not go unnoticed.
+func TestRecordsKeepTheirEncoding(t *testing.T) {
+	for want, records := range map[string]any{
+		"\x01\x00\x00\x00": []block.GroupIndex{1},
+		"\x02\x00\x00\x00": []block.ExtentIndex{2},
+		"\x01\x00\x00\x00\x02\x00\x00\x00\x00\x00\x00\x00":     []block.DirtyExtent{{Extent: 1, Regions: 2}},
+		"\x01\x02\x00\x00\x00\x00\x00\x00\x00\x03\x00\x00\x00": []block.Verdict{{Kind: 1, Offset: 2, Sum: 3}},
+	} {
+		if got := string(encode(records)); got != want {
+			t.Errorf("%T is encoded as %x, not %x", records, got, want)
+		}
+	}
+}

@@ -44,14 +44,14 @@ func (c *conn) control(j *job) (answer []byte, err error) {
 		return nil, c.clearDirtyBits(j)
 	case opDirtyExtents:
 		dirty, err := c.replica.DirtyExtents(c.ctx, g)
-		return putDirtyExtents(dirty), err
+		return encode(dirty), err
 	case opStale:
 		stale, err := c.replica.Stale(c.ctx, g)
-		return putDirtyExtents(stale), err
+		return encode(stale), err
 	case opDigest:
 		sums := make([]uint64, digests(j.length))
 		err := c.replica.Digest(c.ctx, g, j.number, j.offset, j.length, sums)
-		return putSums(sums), err
+		return encode(sums), err
 	case opFill, opOffer, opIsHole:
 		return c.fill(j)
 	case opInspect:

@@ -56,10 +56,8 @@ func (c *conn) fill(j *job) (answer []byte, err error) {
 		hole, err := c.replica.IsHole(j.generation, j.offset, j.length)
 		return []byte{byte(bit(hole, 1))}, err
 	case opOffer:
-		words := make([]uint64, len(payload)/8)
-		if err = decodeSums(payload, words); err == nil {
-			blocks, err = c.replica.Offer(f, words[0], words[1:])
-		}
+		words := listOf[uint64](payload) // the seed, and the checksums
+		blocks, err = c.replica.Offer(f, words[0], words[1:])
 	case opFill:
 		scratch := c.srv.pools.Get(int(f.Length))
 		defer c.srv.pools.Put(scratch)
@@ -67,7 +65,7 @@ func (c *conn) fill(j *job) (answer []byte, err error) {
 			blocks, err = c.replica.Fill(f)
 		}
 	}
-	return putSums(blocks[:]), err
+	return encode(blocks[:]), err
 }
 
 // fill returns the fields of a fill or offer that are in the header.
@@ -97,7 +95,7 @@ func putFill(f *block.Fill) []byte {
 	if blocks.Bytes() == f.Length {
 		return f.Data
 	}
-	p := append(make([]byte, 0, blockSetSize+blocks.Bytes()), putSums(blocks[:])...)
+	p := append(make([]byte, 0, blockSetSize+blocks.Bytes()), encode(blocks[:])...)
 	if f.Data != nil {
 		for start, end := range blocks.Ranges() {
 			p = append(p, f.Data[start:end]...)
@@ -136,7 +134,7 @@ func decodeFill(f *block.Fill, p, scratch []byte) error {
 
 // decodeBlockSet reads a set of blocks within a range of length bytes.
 func decodeBlockSet(p []byte, length int64) (s block.BlockSet, err error) {
-	if decodeSums(p, s[:]) != nil || !s.Without(block.BlocksBetween(0, length)).Empty() {
+	if decode(p, s[:]) != nil || !s.Without(block.BlocksBetween(0, length)).Empty() {
 		return block.BlockSet{}, errPayload
 	}
 	return s, nil

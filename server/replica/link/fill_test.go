@@ -87,8 +87,8 @@ func TestFillSendsOnlyMissingBlocks(t *testing.T) {
 func FuzzFill(f *testing.F) {
 	f.Add([]byte{}, uint8(0), uint8(0))
 	f.Add([]byte{}, uint8(3), uint8(2))
-	f.Add(putSums([]uint64{5, 0, 0, 0}), uint8(2), uint8(2))
-	f.Add(putSums([]uint64{0, 0, 0, 1 << 63}), uint8(1), uint8(255))
+	f.Add(encode([]uint64{5, 0, 0, 0}), uint8(2), uint8(2))
+	f.Add(encode([]uint64{0, 0, 0, 1 << 63}), uint8(1), uint8(255))
 	f.Fuzz(func(t *testing.T, head []byte, blocks, lastBlock uint8) {
 		p := slices.Clone(head)
 		for n := range blocks {

@@ -212,9 +212,9 @@ func FuzzServer(f *testing.F) {
 	clone.Baselines = []block.VolumeID{clone.Volume}
 	f.Add(frame(request{op: opStartClone, flags: flagDescribed | flagBaselines, cookie: 1, generation: 1, offset: 4, length: 4096}, putClone(clone)))
 	f.Add(frame(request{op: opFinishClone, cookie: 1, generation: 1}, make([]byte, volumeSize)))
-	f.Add(frame(request{op: opResolve, cookie: 1, generation: 1}, putVerdicts([]block.Verdict{{Kind: block.Save, Offset: 4096}})))
+	f.Add(frame(request{op: opResolve, cookie: 1, generation: 1}, encode([]block.Verdict{{Kind: block.Save, Offset: 4096}})))
 	f.Add(frame(request{op: opOffer, cookie: 1, generation: 1, length: 4096}, putOffer(make([]byte, 4096), 7)))
-	f.Add(frame(request{op: opFill, cookie: 1, generation: 1, length: 8192}, putSums([]uint64{2, 0, 0, 0})))
+	f.Add(frame(request{op: opFill, cookie: 1, generation: 1, length: 8192}, encode([]uint64{2, 0, 0, 0})))
 	f.Fuzz(func(t *testing.T, p []byte) {
 		for at := 0; at+requestSize <= len(p); { // so that the fuzzer need not guess checksums
 			q := p[at:]
@@ -255,7 +255,7 @@ func FuzzReply(f *testing.F) {
 				t.Error("not the same stamp")
 			}
 		case opDirtyExtents:
-			if dirty, err := decodeDirtyExtents(p); err == nil && !bytes.Equal(putDirtyExtents(dirty), p) {
+			if dirty, err := decodeDirtyExtents(p); err == nil && !bytes.Equal(encode(dirty), p) {
 				t.Error("not the same")
 			}
 		case opStatus:
@@ -263,7 +263,7 @@ func FuzzReply(f *testing.F) {
 		case opFill, opOffer:
 			_, _ = decodeBlockSet(p, block.MaxFill/2)
 		case opDigest:
-			_ = decodeSums(p, make([]uint64, len(p)/8))
+			_ = decode(p, make([]uint64, len(p)/8))
 		}
 	})
 }

@@ -2,7 +2,6 @@ package link
 
 import (
 	"context"
-	"encoding/binary"
 
 	"github.com/gabion-storage/gabion/internal/block"
 )
@@ -24,11 +23,7 @@ func (c *Client) Compare(ctx context.Context, q block.Comparison, blocks []block
 	if err := q.Validate(len(blocks)); err != nil {
 		return err
 	}
-	payload, err := binary.Append(nil, le, comparisonHeader{q.Kind, q.Sibling, q.Admitted, q.Stamp, q.Verified})
-	if err != nil {
-		return err
-	}
-	payload = appendBlockSets(payload, blocks)
+	payload := append(encode(comparisonHeader{q.Kind, q.Sibling, q.Admitted, q.Stamp, q.Verified}), encode(blocks)...)
 	answer, err := c.do(ctx, request{
 		op: opCompare, generation: q.Generation, number: uint64(q.Sequence), offset: q.Offset, length: q.Length, payload: len(payload),
 	}, payload)
@@ -41,25 +36,18 @@ func (c *Client) Compare(ctx context.Context, q block.Comparison, blocks []block
 func (c *conn) compare(j *job) ([]byte, error) {
 	var h comparisonHeader
 	blocks := make([]block.BlockSet, blockSets(j.length))
-	if _, err := binary.Decode(j.io.Data, le, &h); err != nil || addBlockSets(blocks, j.io.Data[comparisonSize:], j.length) != nil {
+	if decode(j.io.Data[:comparisonSize], &h) != nil || addBlockSets(blocks, j.io.Data[comparisonSize:], j.length) != nil {
 		return nil, errPayload
 	}
 	err := c.replica.Compare(c.ctx, block.Comparison{
 		Kind: h.Kind, Generation: j.generation, Sequence: block.Sequence(j.number), Offset: j.offset, Length: j.length,
 		Sibling: h.Sibling, Admitted: h.Admitted, Stamp: h.Stamp, Verified: h.Verified,
 	}, blocks)
-	return appendBlockSets(nil, blocks), err
+	return encode(blocks), err
 }
 
 // blockSets returns the number of bitmaps that cover length bytes.
 func blockSets(length int64) int { return int((length + block.MaxFill - 1) / block.MaxFill) }
-
-func appendBlockSets(p []byte, sets []block.BlockSet) []byte {
-	for _, s := range sets {
-		p = append(p, putSums(s[:])...)
-	}
-	return p
-}
 
 // addBlockSets adds the bitmaps of a range of length bytes to sets.
 func addBlockSets(sets []block.BlockSet, p []byte, length int64) error {
