@@ -45,8 +45,7 @@ func (n *negotiation) exportName(length uint32) (bool, error) {
 	if err := n.open(string(name)); err != nil {
 		return false, err
 	}
-	p := binary.BigEndian.AppendUint64(nil, uint64(n.info.Size))
-	p = binary.BigEndian.AppendUint16(p, n.transmissionFlags(n.info))
+	p := wire.Append(nil, n.info.Size, n.transmissionFlags(n.info))
 	if !n.noZeroes {
 		p = append(p, make([]byte, 124)...)
 	}
@@ -121,26 +120,18 @@ func (n *negotiation) lateGoData() (name []byte, ok bool, err error) {
 // appendInfo appends an export's information replies. Block sizes are sent even if not requested,
 // because they are enforced.
 func (n *negotiation) appendInfo(id uint32, info block.Info) {
-	p := binary.BigEndian.AppendUint16(nil, protocol.NEGOTIATION_TYPE_INFO_EXPORT)
-	p = binary.BigEndian.AppendUint64(p, uint64(info.Size))
-	p = binary.BigEndian.AppendUint16(p, n.transmissionFlags(info))
-	n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, p)
-
-	p = binary.BigEndian.AppendUint16(p[:0], protocol.NEGOTIATION_TYPE_INFO_BLOCKSIZE)
-	p = binary.BigEndian.AppendUint32(p, minBlock)
-	p = binary.BigEndian.AppendUint32(p, uint32(max(info.PreferredBlock, minBlock)))
-	p = binary.BigEndian.AppendUint32(p, block.MaxPayload)
-	n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, p)
-
+	add := func(fields ...any) {
+		n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, wire.Append(nil, fields...))
+	}
+	add(protocol.NEGOTIATION_TYPE_INFO_EXPORT, info.Size, n.transmissionFlags(info))
+	preferred := uint32(max(info.PreferredBlock, minBlock))
+	add(protocol.NEGOTIATION_TYPE_INFO_BLOCKSIZE, uint32(minBlock), preferred, uint32(block.MaxPayload))
 	if n.relayed && !info.Served.IsZero() {
-		p = binary.BigEndian.AppendUint16(p[:0], relaywire.InfoServed)
-		n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, relaywire.AppendServed(p, info.Served))
-		p = binary.BigEndian.AppendUint16(p[:0], relaywire.InfoCensus)
-		n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, relaywire.AppendCensus(p, info.Census))
+		add(relaywire.InfoServed, info.Served.CacheEpoch, info.Served.Generation)
+		add(relaywire.InfoCensus, info.Census.Streams, info.Census.WriterAge)
 	}
 	if n.relayed && info.Term.Generation > 0 {
-		p = binary.BigEndian.AppendUint16(p[:0], relaywire.InfoTerm)
-		n.appendReply(id, protocol.NEGOTIATION_TYPE_REPLY_INFO, relaywire.AppendTerm(p, info.Term))
+		add(relaywire.InfoTerm, info.Term.Generation, info.Term.Follows)
 	}
 }
 

@@ -66,10 +66,8 @@ func (n *negotiation) deadline(d time.Duration) {
 
 func (n *negotiation) greet() error {
 	n.deadline(n.srv.cfg.HandshakeTimeout)
-	var p []byte
-	p = binary.BigEndian.AppendUint64(p, protocol.NEGOTIATION_MAGIC_OLDSTYLE)
-	p = binary.BigEndian.AppendUint64(p, protocol.NEGOTIATION_MAGIC_OPTION)
-	p = binary.BigEndian.AppendUint16(p, protocol.NEGOTIATION_HANDSHAKE_FLAG_FIXED_NEWSTYLE|wire.FlagNoZeroes)
+	const offered = protocol.NEGOTIATION_HANDSHAKE_FLAG_FIXED_NEWSTYLE | wire.FlagNoZeroes
+	p := wire.Append(nil, protocol.NEGOTIATION_MAGIC_OLDSTYLE, protocol.NEGOTIATION_MAGIC_OPTION, offered)
 	if err := n.send(p); err != nil {
 		return err
 	}

@@ -56,13 +56,9 @@ func (n *negotiation) broken(err error) error {
 	return fmt.Errorf("nbd: handshake: %w", err)
 }
 
-// appendReply appends one option reply, truncating its payload to the maximum string length.
+// appendReply appends one option reply.
 func (n *negotiation) appendReply(id, kind uint32, data []byte) {
-	n.reply = binary.BigEndian.AppendUint64(n.reply, protocol.NEGOTIATION_MAGIC_REPLY)
-	n.reply = binary.BigEndian.AppendUint32(n.reply, id)
-	n.reply = binary.BigEndian.AppendUint32(n.reply, kind)
-	n.reply = binary.BigEndian.AppendUint32(n.reply, uint32(len(data)))
-	n.reply = append(n.reply, data...)
+	n.reply = wire.Append(n.reply, protocol.NEGOTIATION_MAGIC_REPLY, id, kind, string(data))
 }
 
 // ack ends an option's replies with success.

@@ -105,10 +105,7 @@ func (h *handshake) run(ctx context.Context, structured bool) (Export, error) {
 		}
 	}
 	h.export.MinBlock, h.export.PreferredBlock, h.export.MaxPayload = 1, 4096, block.MaxPayload
-	p := binary.BigEndian.AppendUint32(nil, uint32(len(h.target.Export)))
-	p = append(p, h.target.Export...)
-	p = binary.BigEndian.AppendUint16(p, 1)
-	p = binary.BigEndian.AppendUint16(p, protocol.NEGOTIATION_TYPE_INFO_BLOCKSIZE)
+	p := wire.Append(nil, h.target.Export, uint16(1), protocol.NEGOTIATION_TYPE_INFO_BLOCKSIZE)
 	told := false
 	err := h.option(protocol.NEGOTIATION_ID_OPTION_GO, p, func(kind uint32, data []byte) error {
 		isExport, err := h.info(kind, data)
@@ -171,11 +168,7 @@ func (h *handshake) askStructured() error {
 		return err
 	}
 	h.export.Structured = true
-	p := binary.BigEndian.AppendUint32(nil, uint32(len(h.target.Export)))
-	p = append(p, h.target.Export...)
-	p = binary.BigEndian.AppendUint32(p, 1)
-	p = binary.BigEndian.AppendUint32(p, uint32(len(wire.Allocation)))
-	p = append(p, wire.Allocation...)
+	p := wire.Append(nil, h.target.Export, uint32(1), wire.Allocation)
 	err = h.option(wire.OptSetMetaContext, p, func(kind uint32, data []byte) error {
 		if kind != wire.RepMetaContext || len(data) < 4 {
 			return fmt.Errorf("%w: reply %#x of %d bytes to a metadata context", ErrProtocol, kind, len(data))
@@ -253,10 +246,7 @@ func (h *handshake) check() error {
 
 // option sends an option and hands its replies to each, until ACK or a refusal.
 func (h *handshake) option(id uint32, data []byte, each func(kind uint32, data []byte) error) error {
-	p := binary.BigEndian.AppendUint64(nil, protocol.NEGOTIATION_MAGIC_OPTION)
-	p = binary.BigEndian.AppendUint32(p, id)
-	p = binary.BigEndian.AppendUint32(p, uint32(len(data)))
-	if err := h.send(append(p, data...)); err != nil {
+	if err := h.send(wire.Append(nil, protocol.NEGOTIATION_MAGIC_OPTION, id, string(data))); err != nil {
 		return err
 	}
 	for range maxReplies {

@@ -98,6 +98,20 @@ const (
 // Allocation is the metadata context that says what is allocated.
 const Allocation = "base:allocation"
 
+// Append appends the fields of a handshake message. A string is preceded by its 32-bit length, and
+// any other field must have a fixed size.
+func Append(p []byte, fields ...any) []byte {
+	for _, field := range fields {
+		var err error
+		if text, ok := field.(string); ok {
+			p = append(binary.BigEndian.AppendUint32(p, uint32(len(text))), text...)
+		} else if p, err = binary.Append(p, binary.BigEndian, field); err != nil {
+			panic(err)
+		}
+	}
+	return p
+}
+
 // Request is a request's header, unchecked.
 type Request struct {
 	Flags, Command uint16

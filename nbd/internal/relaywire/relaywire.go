@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
 const (
@@ -35,10 +36,7 @@ const (
 // AppendOption appends the data of the RELAY option. client is an IP address, or empty.
 func AppendOption(p []byte, a block.Attempt, client string) []byte {
 	if a.Number > 0 {
-		p = append(p, 0, version)
-		p = append(p, a.Stream[:]...)
-		p = binary.BigEndian.AppendUint64(p, a.Number)
-		p = AppendServed(p, a.Last)
+		p = wire.Append(append(p, 0, version), a.Stream, a.Number, a.Last.CacheEpoch, a.Last.Generation)
 	}
 	return append(p, client...)
 }
@@ -74,13 +72,7 @@ func parseAttempt(p []byte) (a block.Attempt, err error) {
 	return a, err
 }
 
-// AppendServed appends a cache epoch and a generation.
-func AppendServed(p []byte, s block.Served) []byte {
-	p = binary.BigEndian.AppendUint64(p, uint64(s.CacheEpoch))
-	return binary.BigEndian.AppendUint64(p, uint64(s.Generation))
-}
-
-// ParseServed decodes exactly what AppendServed appends.
+// ParseServed decodes a cache epoch and a generation.
 func ParseServed(p []byte) (block.Served, error) {
 	if len(p) != servedSize {
 		return block.Served{}, fmt.Errorf("%w: cache epoch and generation take %d bytes, not %d", block.ErrInvalid, servedSize, len(p))
@@ -95,13 +87,7 @@ func ParseServed(p []byte) (block.Served, error) {
 	return s, nil
 }
 
-// AppendTerm appends a generation and the one that it follows.
-func AppendTerm(p []byte, t block.Term) []byte {
-	p = binary.BigEndian.AppendUint64(p, uint64(t.Generation))
-	return binary.BigEndian.AppendUint64(p, uint64(t.Follows))
-}
-
-// ParseTerm decodes exactly what AppendTerm appends.
+// ParseTerm decodes a generation and the one that it follows.
 func ParseTerm(p []byte) (block.Term, error) {
 	if len(p) != termSize {
 		return block.Term{}, fmt.Errorf("%w: a term takes %d bytes, not %d", block.ErrInvalid, termSize, len(p))
@@ -113,13 +99,7 @@ func ParseTerm(p []byte) (block.Term, error) {
 	return t, nil
 }
 
-// AppendCensus appends a count of streams, and the age of a writer in nanoseconds.
-func AppendCensus(p []byte, c block.Census) []byte {
-	p = binary.BigEndian.AppendUint64(p, c.Streams)
-	return binary.BigEndian.AppendUint64(p, uint64(c.WriterAge))
-}
-
-// ParseCensus decodes exactly what AppendCensus appends.
+// ParseCensus decodes a count of streams, and the age of a writer in nanoseconds.
 func ParseCensus(p []byte) (block.Census, error) {
 	if len(p) != censusSize {
 		return block.Census{}, fmt.Errorf("%w: a census takes %d bytes, not %d", block.ErrInvalid, censusSize, len(p))

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
 const (
@@ -46,10 +47,10 @@ func FuzzParseOption(f *testing.F) {
 		f.Add([]byte(seed))
 	}
 	f.Fuzz(func(t *testing.T, p []byte) {
-		if s, err := ParseServed(p); err == nil && !bytes.Equal(AppendServed(nil, s), p) {
+		if s, err := ParseServed(p); err == nil && !bytes.Equal(wire.Append(nil, s.CacheEpoch, s.Generation), p) {
 			t.Fatalf("%+v does not encode as it came", s)
 		}
-		if c, err := ParseCensus(p); err == nil && (c.WriterAge < 0 || !bytes.Equal(AppendCensus(nil, c), p)) {
+		if c, err := ParseCensus(p); err == nil && (c.WriterAge < 0 || !bytes.Equal(wire.Append(nil, c.Streams, c.WriterAge), p)) {
 			t.Fatalf("%+v does not encode as it came", c)
 		}
 		a, client, err := ParseOption(p)
