@@ -31,7 +31,7 @@ type link struct {
 	changed  sync.Cond // of mu
 	slots    []slot    // by the low half of a cookie
 	free     []uint32  // slots not in use
-	queue    []uint32  // slots to send
+	queue    []slot    // copies of the slots to send
 	round    uint32    // high half of the next cookie; detects late or duplicate replies
 	closing  bool      // no new calls
 	byeReady bool      // nothing is in flight, so the writer sends DISC
@@ -43,12 +43,6 @@ type slot struct {
 	cookie uint64
 	got    int64 // bytes of a structured read that have come
 	failed error // from an error chunk of an unfinished reply
-}
-
-// outgoing is the part of a slot that the writer needs.
-type outgoing struct {
-	call   *Call
-	cookie uint64
 }
 
 func newLink(nc net.Conn, export Export, cfg Config) *link {
@@ -114,7 +108,7 @@ func (l *link) start(call *Call) {
 	l.free = l.free[:len(l.free)-1]
 	l.round++
 	l.slots[i] = slot{call: call, cookie: uint64(l.round)<<32 | uint64(i)}
-	l.queue = append(l.queue, i)
+	l.queue = append(l.queue, l.slots[i])
 	if len(l.free) == len(l.slots)-1 {
 		l.due(true)
 	}
@@ -170,25 +164,20 @@ func (l *link) finish(i uint32, err error) {
 // write is the writer goroutine.
 func (l *link) write() {
 	var buf []byte
-	var batch []uint32
-	var calls []outgoing
+	var batch []slot
 	for {
 		l.mu.Lock()
 		for len(l.queue) == 0 && l.err == nil && !l.byeReady {
 			l.changed.Wait()
 		}
 		batch, l.queue = l.queue, batch[:0]
-		calls = calls[:0]
-		for _, i := range batch {
-			calls = append(calls, outgoing{l.slots[i].call, l.slots[i].cookie})
-		}
 		over, bye := l.err != nil, l.byeReady
 		l.mu.Unlock()
 		if over {
 			return
 		}
 		var err error
-		if buf, err = l.send(buf[:0], calls); err != nil {
+		if buf, err = l.send(buf[:0], batch); err != nil {
 			l.fail(err)
 			return
 		}
@@ -211,7 +200,7 @@ func (l *link) limit() {
 }
 
 // send writes calls in as few pieces as their payloads allow.
-func (l *link) send(buf []byte, calls []outgoing) ([]byte, error) {
+func (l *link) send(buf []byte, calls []slot) ([]byte, error) {
 	for _, s := range calls {
 		buf = request(s).Append(buf)
 		if s.call.Op != block.OpWrite || s.call.isQuery {
@@ -235,7 +224,7 @@ func (l *link) send(buf []byte, calls []outgoing) ([]byte, error) {
 	return buf, err
 }
 
-func request(s outgoing) wire.Request {
+func request(s slot) wire.Request {
 	c := s.call
 	r := Encode(&block.Request{Op: c.Op, FUA: c.FUA, NoHole: c.NoHole, Offset: c.Offset, Length: c.Length}, s.cookie)
 	if c.isQuery {
