@@ -1,7 +1,6 @@
 package daemon
 
 import (
-	"bufio"
 	"context"
 	"crypto/tls"
 	"fmt"
@@ -13,10 +12,8 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
-
-// handshakeRecord is the first byte that a TLS client sends. No HTTP request starts with it.
-const handshakeRecord = 22
 
 type httpAccess struct {
 	config func() *tls.Config
@@ -112,13 +109,12 @@ type dualConn struct {
 
 func (c *dualConn) Read(p []byte) (int, error) {
 	if !c.chosen {
-		r := bufio.NewReader(c.Conn)
-		first, err := r.Peek(1)
+		asked, err := socket.StartsTLS(c.Conn) // no HTTP request starts like a handshake
 		if err != nil {
 			return 0, err
 		}
-		c.chosen, c.stream = true, peekedConn{c.Conn, r}
-		if access := c.http.access.Load(); access != nil && first[0] == handshakeRecord {
+		c.chosen = true
+		if access := c.http.access.Load(); access != nil && asked {
 			if config := access.config(); config != nil {
 				c.stream = tls.Server(c.stream, config)
 			}
@@ -128,10 +124,3 @@ func (c *dualConn) Read(p []byte) (int, error) {
 }
 
 func (c *dualConn) Write(p []byte) (int, error) { return c.stream.Write(p) }
-
-type peekedConn struct {
-	net.Conn
-	r *bufio.Reader
-}
-
-func (c peekedConn) Read(p []byte) (int, error) { return c.r.Read(p) }

@@ -41,11 +41,11 @@ func (e *Entry) Negotiate() (net.Conn, error) {
 	if e.guard == nil {
 		return e.conn, nil
 	}
-	first, err := peek(e.conn)
+	asked, err := StartsTLS(e.conn)
 	if err != nil {
 		return nil, err
 	}
-	if first != handshakeRecord {
+	if !asked {
 		return e.conn, nil
 	}
 	secured, err := e.StartTLS()
@@ -147,11 +147,12 @@ func (e *Entry) expel(reason error) {
 	_ = e.conn.Close()
 }
 
-// peek waits for the next byte and leaves it in the socket.
-func peek(conn net.Conn) (byte, error) {
+// StartsTLS waits for a socket's next byte, and reports whether it starts a TLS handshake. It consumes
+// nothing.
+func StartsTLS(conn net.Conn) (bool, error) {
 	raw, err := rawOf(conn)
 	if err != nil {
-		return 0, err
+		return false, err
 	}
 	var first [1]byte
 	var n int
@@ -161,7 +162,7 @@ func peek(conn net.Conn) (byte, error) {
 		return !errors.Is(failure, unix.EAGAIN)
 	})
 	if n < 1 {
-		return 0, cmp.Or(err, failure, io.EOF)
+		return false, cmp.Or(err, failure, io.EOF)
 	}
-	return first[0], nil
+	return first[0] == handshakeRecord, nil
 }
