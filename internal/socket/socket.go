@@ -2,6 +2,7 @@
 package socket
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -125,4 +126,39 @@ func dialFirst(ctx context.Context, attempt func(context.Context) (net.Conn, err
 		case <-time.After(connectAgain):
 		}
 	}
+}
+
+// smallSegment keeps a connection working on a path that silently drops large packets. With all
+// headers, it fits into the 1,280 bytes that every IPv6 link and every usual tunnel carries.
+const smallSegment = 1200
+
+// SmallPackets is a net.Dialer.Control that makes both ends of the connection send only small packets.
+func SmallPackets(_, _ string, raw syscall.RawConn) error {
+	var set error
+	err := raw.Control(func(fd uintptr) { set = limitSegments(int(fd)) })
+	return cmp.Or(err, set)
+}
+
+// LimitPackets does the same for the connections that a listener of Listen accepts from now on. If
+// the kernel refuses, it logs that, and the listener works as before.
+func LimitPackets(l net.Listener, log *slog.Logger) {
+	if err := Control(l.(*net.TCPListener), limitSegments); err != nil {
+		log.Warn("cannot limit the segment size; an MTU mismatch would block this port", "address", l.Addr().String(), "err", err)
+	}
+}
+
+func limitSegments(fd int) error {
+	return unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_MAXSEG, smallSegment)
+}
+
+// PathMTU returns the MTU that the kernel assumes for a TCP connection's path, or 0 if it is unknown.
+func PathMTU(conn net.Conn) (mtu int) {
+	_ = Control(conn.(*net.TCPConn), func(fd int) error {
+		info, err := unix.GetsockoptTCPInfo(fd, unix.IPPROTO_TCP, unix.TCP_INFO)
+		if err == nil {
+			mtu = int(info.Pmtu)
+		}
+		return err
+	})
+	return mtu
 }

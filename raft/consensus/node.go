@@ -14,7 +14,6 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/mtu"
 	"github.com/gabion-storage/gabion/internal/socket"
 )
 
@@ -130,7 +129,7 @@ func (n *Node) listen() error {
 	if err != nil {
 		return fmt.Errorf("%w: raft port: %w", block.ErrInUse, err)
 	}
-	mtu.Limit(listener, n.log) // an MTU mismatch must not stop the service that reports it
+	socket.LimitPackets(listener, n.log) // an MTU mismatch must not stop the service that reports it
 	address, err := advertised(listener, n.config.Advertise)
 	if err != nil {
 		return errors.Join(err, listener.Close())

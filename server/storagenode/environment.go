@@ -16,8 +16,8 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/daemon"
 	"github.com/gabion-storage/gabion/internal/fault"
-	"github.com/gabion-storage/gabion/internal/mtu"
 	"github.com/gabion-storage/gabion/internal/process"
+	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/raft/security/trust"
@@ -92,7 +92,7 @@ func (e *environment) listen(context.Context) (err error) {
 			return err
 		}
 	}
-	mtu.Limit(e.listeners.metadata, e.log) // an MTU mismatch must not stop the service that reports it
+	socket.LimitPackets(e.listeners.metadata, e.log) // an MTU mismatch must not stop the service that reports it
 	if e.listeners.local, err = trust.ListenLocal(e.listeners.metadata); err != nil {
 		e.log.Warn("the CLI on this machine cannot find this server's credentials, and needs --credentials", "err", err)
 	}

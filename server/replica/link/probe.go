@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/mtu"
+	"github.com/gabion-storage/gabion/internal/socket"
 )
 
 // See "Probes" in DESIGN.md.
@@ -85,10 +85,10 @@ func (d *Dialer) compareSizes(ctx context.Context, addr string, p *peer) error {
 		}
 	case <-time.After(headStart):
 	}
-	small := d.exchangeGreetings(ctx, addr, p, nil, mtu.Small)
+	small := d.exchangeGreetings(ctx, addr, p, nil, socket.SmallPackets)
 	split := small
 	if small.err == nil {
-		split = d.exchangeGreetings(ctx, addr, p, padding, mtu.Small)
+		split = d.exchangeGreetings(ctx, addr, p, padding, socket.SmallPackets)
 	}
 	<-ended
 	switch {
@@ -115,7 +115,7 @@ func (d *Dialer) exchangeGreetings(ctx context.Context, addr string, p *peer, pa
 		return trial{err: err}
 	}
 	began := time.Now()
-	x.mtu = mtu.Of(dialed)
+	x.mtu = socket.PathMTU(dialed)
 	x.err = d.greetOnce(ctx, dialed, payload)
 	x.took = time.Since(began)
 	return x

@@ -1,4 +1,4 @@
-package mtu
+package socket
 
 import (
 	"bytes"
@@ -12,13 +12,12 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/gabion-storage/gabion/internal/namespace"
-	"github.com/gabion-storage/gabion/internal/socket"
 	"github.com/gabion-storage/gabion/internal/testkit"
 )
 
 func option(t *testing.T, conn any, level, name int) (value int) {
 	t.Helper()
-	testkit.Check(t, socket.Control(conn.(syscall.Conn), func(fd int) (err error) {
+	testkit.Check(t, Control(conn.(syscall.Conn), func(fd int) (err error) {
 		value, err = unix.GetsockoptInt(fd, level, name)
 		return err
 	}))
@@ -26,9 +25,9 @@ func option(t *testing.T, conn any, level, name int) (value int) {
 }
 
 func TestBothEndsSendSmallSegments(t *testing.T) {
-	l := testkit.Must(socket.Listen("127.0.0.1:0"))
+	l := testkit.Must(Listen("127.0.0.1:0"))
 	defer l.Close()
-	Limit(l, slog.New(slog.NewTextHandler(t.Output(), nil)))
+	LimitPackets(l, slog.New(slog.NewTextHandler(t.Output(), nil)))
 	dialed := testkit.Must(net.Dial("tcp", l.Addr().String()))
 	defer dialed.Close()
 	accepted := testkit.Must(l.Accept())
@@ -44,7 +43,7 @@ func TestBothEndsSendSmallSegments(t *testing.T) {
 // enabled, whatever the host has.
 func TestListenerIsPlainTCP(t *testing.T) {
 	check := func() error {
-		l, err := socket.Listen("127.0.0.1:0")
+		l, err := Listen("127.0.0.1:0")
 		if err != nil {
 			return err
 		}
@@ -60,10 +59,10 @@ func TestListenerIsPlainTCP(t *testing.T) {
 }
 
 func TestRefusalIsLogged(t *testing.T) {
-	l := testkit.Must(socket.Listen("127.0.0.1:0"))
+	l := testkit.Must(Listen("127.0.0.1:0"))
 	testkit.Check(t, l.Close())
 	var log bytes.Buffer
-	if Limit(l, slog.New(slog.NewTextHandler(&log, nil))); !strings.Contains(log.String(), "MTU mismatch") {
+	if LimitPackets(l, slog.New(slog.NewTextHandler(&log, nil))); !strings.Contains(log.String(), "MTU mismatch") {
 		t.Errorf("the log has %q", log.String())
 	}
 }
