@@ -2,6 +2,7 @@ package block
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"fmt"
 	"strings"
 	"uuid"
@@ -55,3 +56,31 @@ type (
 	DiskID       struct{ UUID } // one directory on one local file system
 	AttachmentID struct{ UUID } // one consumer node's right to connect
 )
+
+// MetadataEpoch names one history of a cluster's metadata. A cluster starts in the zero epoch, and
+// each quorum recovery starts another. See raft/consensus/RECOVERY.md.
+type MetadataEpoch struct {
+	Number uint64 `json:"number"` // orders epochs
+	ID     UUID   `json:"id"`     // random; tells apart two recoveries that chose the same number
+}
+
+// IsZero reports whether the cluster was never recovered.
+func (e MetadataEpoch) IsZero() bool { return e == MetadataEpoch{} }
+
+// String returns the number and the start of the id, for messages.
+func (e MetadataEpoch) String() string {
+	if e.IsZero() {
+		return "0"
+	}
+	return fmt.Sprintf("%d (%.8s)", e.Number, e.ID)
+}
+
+// InEpoch returns the id that servers present to each other on the Raft and replica ports. It
+// differs between epochs, and is the cluster's own id in the zero epoch.
+func (c ClusterID) InEpoch(e MetadataEpoch) ClusterID {
+	if !e.IsZero() {
+		sum := sha256.Sum256(append(c.UUID[:], e.ID[:]...))
+		copy(c.UUID[:], sum[:])
+	}
+	return c
+}

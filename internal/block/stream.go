@@ -3,6 +3,7 @@ package block
 import (
 	"crypto/tls"
 	"net"
+	"time"
 )
 
 // Stream is one client connection as a Device sees it: the owner of requests.
@@ -64,3 +65,49 @@ type Client interface {
 	// session, never because the reply is late.
 	Patient() bool
 }
+
+// Attempt identifies one opening of a volume for a plain client's connection. The server that holds
+// the connection opens the volume again when the primary fails, and resends unanswered requests.
+// See "Failover" in nbd/RELAY.md. The zero Attempt stands for a connection that never resends.
+type Attempt struct {
+	Stream UUID   // random; the same in all attempts of one client connection
+	Number uint64 // rises with every attempt of the stream, from 1
+	Last   Served // of the latest attempt that was answered; zero if there is none
+}
+
+// Served is the state of a volume in which its primary answered an Attempt.
+type Served struct {
+	CacheEpoch CacheEpoch
+	Generation Generation
+}
+
+// IsZero reports whether no primary has answered.
+func (s Served) IsZero() bool { return s == Served{} }
+
+// Census tells an answered Attempt about the other streams of its attachment. See "Abandoned
+// connections" in nbd/RELAY.md.
+type Census struct {
+	// Streams counts the streams that the primary has served in its generation.
+	Streams uint64
+	// WriterAge is the time since the newest client connection that has written was opened. It is
+	// 0 if the primary knows of none, or if that connection is the attempt's own.
+	WriterAge time.Duration
+}
+
+// Term places a primary in the sequence of a volume's primaries. It tells a patient client's
+// connection whether it may continue there; see "Patient clients" in nbd/RELAY.md.
+type Term struct {
+	Generation Generation
+	Follows    Generation // the newest earlier generation that may have served a session
+}
+
+// Limits are a volume's rate limits, for all its connections together. Zero means no limit.
+type Limits struct {
+	IOPS       int64 // reads, writes, trims and write-zeroes requests per second
+	Throughput int64 // bytes read and written per second
+}
+
+// MaxThrottleDelay is how long a primary holds back a request of a client that resends. After that
+// it exceeds the limits. Waiting writes hold memory, so they can stop their connection's reader for
+// this long, and a relay gives up on a primary that reads nothing for 500 ms.
+const MaxThrottleDelay = 400 * time.Millisecond
