@@ -31,7 +31,7 @@ type request struct {
 	observed      bool   // passed validation and was reported to the Observer
 	submitted     bool   // passed to a Device, which completes it
 	turn          uint64 // sequence number in submission order
-	probe         bool   // it stands for one byte of the next reply; see probe.go
+	probe         bool   // it stands for one byte of the next reply; see failover.go
 	early         int    // bytes of the reply that probes have sent before
 
 	buf   *buffer.Buffer            // pooled payload, read data or status descriptors, or nil

@@ -13,7 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/nbd/wire"
 )
 
-// This file applies the port's policy to a handshake; see DESIGN.md, TLS.
+// This file first applies the port's policy to a handshake; see DESIGN.md, TLS.
 
 // clientGuard returns the Guard of a direct client. File permissions protect the UNIX socket.
 func (c *conn) clientGuard() *socket.Guard {
