@@ -1,7 +1,6 @@
 package upkeep
 
 import (
-	"maps"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -33,15 +32,16 @@ type Backlog struct {
 	current    bool   // otherwise, all extents must be examined
 	reflinks   uint64 // the part of the entry's count that the lists reflect
 	unexamined grid.Ranges
-	unwritten  grid.Ranges
-	postponed  grid.Ranges // for lack of space
-	shared     grid.Ranges // extents whose unsharing is postponed
-	extents    map[block.ExtentIndex]Progress
-	total      Progress // of extents
+	total      Progress // of extents; only the steps change it, so they read it without mu
 }
 
-// stepState is the part of a backlog that only the steps use.
+// stepState is the part of a backlog that only the steps use. One runs at a time, so it needs no lock.
 type stepState struct {
+	unwritten grid.Ranges
+	postponed grid.Ranges // for lack of space
+	shared    grid.Ranges // extents whose unsharing is postponed
+	extents   map[block.ExtentIndex]Progress
+
 	placed    grid.Ranges // the volume's extent groups on this disk, as of version
 	version   block.Version
 	takeSpace bool    // the current step may do so
@@ -79,10 +79,7 @@ func (b *Backlog) due(reflinks *atomic.Uint64) bool {
 
 // resume queues a list of postponed work again, if there is room for it.
 func (b *Backlog) resume(list *grid.Ranges, hasRoom func() bool) {
-	b.mu.Lock()
-	waiting := len(*list) > 0
-	b.mu.Unlock()
-	if waiting && hasRoom() {
+	if len(*list) > 0 && hasRoom() {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		b.unexamined, *list = b.unexamined.Union(*list), nil
@@ -95,8 +92,6 @@ const remeasurePause = 20 * time.Millisecond
 // mayBeWritten reports whether it is time to examine the postponed extents again, because clients
 // may have filled them. It takes Disk.ImageWritten.
 func (b *Backlog) mayBeWritten(written int64) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
 	if written == b.remeasured || time.Since(b.postponedAt) < time.Second+time.Duration(b.postponed.Size()/block.DefaultExtentSize)*remeasurePause {
 		return false
 	}
@@ -147,26 +142,8 @@ func (b *Backlog) Examine(r grid.Range) {
 	}
 }
 
-// schedule queues a range for writing.
-func (b *Backlog) schedule(r grid.Range) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.unwritten = b.unwritten.Union(grid.Ranges{r})
-}
-
-// finish undoes schedule.
-func (b *Backlog) finish(r grid.Range) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.unwritten = b.unwritten.Without(grid.Ranges{r})
-}
-
-// postpone sets a range aside until the disk has room.
-func (b *Backlog) postpone(r grid.Range) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.unwritten, b.postponed = b.unwritten.Without(grid.Ranges{r}), b.postponed.Union(grid.Ranges{r})
-}
+// finish takes a range off the list of those to write.
+func (b *Backlog) finish(r grid.Range) { b.unwritten = b.unwritten.Without(grid.Ranges{r}) }
 
 // record replaces an extent's progress.
 func (b *Backlog) record(e block.ExtentIndex, now Progress) {
@@ -193,8 +170,6 @@ const (
 
 // recountDue reports whether writes may have outdated the blank bytes, given Disk.ImageWritten.
 func (b *Backlog) recountDue(written int64) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
 	return b.total.Blank > 0 && written != b.counted &&
 		time.Since(b.countedAt) >= time.Duration(len(b.extents)/recountBatch)*recountPause
 }
@@ -203,10 +178,7 @@ func (b *Backlog) recountDue(written int64) bool {
 func (pa *Preallocator) recountBlank() {
 	b := pa.backlog
 	b.counted, b.countedAt = pa.Entry.Written.Load(), time.Now()
-	b.mu.Lock()
-	extents := maps.Clone(b.extents)
-	b.mu.Unlock()
-	for e, p := range extents {
+	for e, p := range b.extents {
 		if p.Blank > 0 {
 			p.Blank = min(p.Blank, pa.BlankIn(pa.Index.RangeOf(e).Clip(grid.Range{End: pa.Size()})).Size())
 			b.record(e, p)

@@ -56,7 +56,7 @@ func (b *Backlog) Plan(d *device.Device, e *volume.Entry, r PreallocationRequest
 	})
 	b.resume(&b.shared, func() bool { return b.mayUnshare(d, e.ID, room, r.UnshareBelow) })
 	step = Preallocator{backlog: b, unshareBelow: r.UnshareBelow, due: b.due(&e.Reflinks), recount: b.recountDue(e.Written.Load())}
-	return step, step.due || step.recount || b.hasShared()
+	return step, step.due || step.recount || len(b.shared) > 0
 }
 
 // Run takes the step on the open image, and reports whether it found work.
@@ -93,8 +93,8 @@ func (pa *Preallocator) preallocateNext() (err error) {
 		err = pa.writeNextPiece(e, extent, off)
 	}
 	if errors.Is(err, block.ErrNoSpace) && pa.Disk.Err() == nil {
-		b.postpone(extent)
-		b.postponedAt = time.Now()
+		b.finish(extent)
+		b.postponed, b.postponedAt = b.postponed.Union(grid.Ranges{extent}), time.Now()
 		if _, refused := errors.AsType[*vfs.OpError](err); refused {
 			return err // statfs may still show room, as under a quota, so the next step would resume it
 		}
@@ -115,7 +115,7 @@ func (pa *Preallocator) reserveExtent(e block.ExtentIndex, extent grid.Range) er
 	if err != nil || progressOf(pa.withoutPostponed(m, extent)).Ready == extent.Len() {
 		return err
 	}
-	pa.backlog.schedule(extent)
+	pa.backlog.unwritten = pa.backlog.unwritten.Union(grid.Ranges{extent})
 	if len(m.Holes) == 0 {
 		return nil
 	}
@@ -305,7 +305,7 @@ func (b *Backlog) mayUnshare(d *device.Device, id block.VolumeID, n int64, unsha
 // wait.
 func (pa *Preallocator) withoutPostponed(m datafile.SpaceMap, extent grid.Range) datafile.SpaceMap {
 	if len(m.Shared) > 0 && !pa.backlog.mayUnshare(pa.Disk, pa.ID, min(m.Shared.Size(), pieceSize), pa.unshareBelow) {
-		pa.backlog.postponeUnsharing(extent)
+		pa.backlog.shared = pa.backlog.shared.Union(grid.Ranges{extent})
 		m.Shared = nil
 	}
 	return m
@@ -337,23 +337,8 @@ func (pa *Preallocator) reviewShared() (released bool, err error) {
 	return released, nil
 }
 
-// postponeUnsharing sets the shared blocks of an extent aside.
-func (b *Backlog) postponeUnsharing(extent grid.Range) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.shared = b.shared.Union(grid.Ranges{extent})
-}
-
-func (b *Backlog) hasShared() bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return len(b.shared) > 0
-}
-
 // nextShared returns where the review continues. After the end of the list, it starts over.
 func (b *Backlog) nextShared() (off int64, found bool) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
 	for _, r := range b.shared {
 		if r.End > b.reviewed {
 			return max(r.Off, b.reviewed), true
