@@ -97,7 +97,7 @@ func (i *Image) Description() (d Description, ok bool) { return i.handle.Descrip
 
 // SetDescription replaces volume.json atomically and durably, using the image's own size.
 func (i *Image) SetDescription(d Description) error {
-	return i.handle.Do(func() error { return i.handle.Describe(d, i.adoptPolicy) })
+	return i.handle.Do(func() error { return i.handle.Describe(d) })
 }
 
 // Content returns the generation of the data and dirty bits. It is the sealed generation, or an
@@ -137,7 +137,7 @@ func (i *Image) Grow(size int64) error {
 		return fmt.Errorf("grow volume %s: %w", i.handle.Name, err)
 	}
 	if d, ok := i.Description(); ok && d.Size != size {
-		return i.handle.Describe(d, i.adoptPolicy)
+		return i.handle.Describe(d)
 	}
 	return nil
 }

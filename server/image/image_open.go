@@ -103,9 +103,6 @@ func (i *Image) openPlain(dir vfs.Dir) error {
 		return err
 	}
 	i.handle.LoadDescription(dir)
-	if desc, ok := i.handle.Description(); ok {
-		p.AdoptPolicy(desc)
-	}
 	source, err := d.histories.OpenSource(p, upkeep.NewPieces(p))
 	if err != nil {
 		p.Close()

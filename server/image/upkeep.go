@@ -6,7 +6,6 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/grid"
 	"github.com/gabion-storage/gabion/server/image/internal/plain"
 	"github.com/gabion-storage/gabion/server/image/internal/upkeep"
-	"github.com/gabion-storage/gabion/server/image/internal/volume"
 	"github.com/gabion-storage/gabion/server/internal/usage"
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -36,8 +35,8 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 		return false, err
 	}
 	err = i.handle.Operation("preallocate volume "+i.handle.Name, func() error {
-		if old, _ := i.Description(); !i.preallocated() && desc.Version > old.Version {
-			if err := i.handle.Describe(desc, i.adoptPolicy); err != nil {
+		if old, _ := i.Description(); !i.handle.Preallocated.Load() && desc.Version > old.Version {
+			if err := i.handle.Describe(desc); err != nil {
 				return err
 			}
 		}
@@ -47,23 +46,6 @@ func (d *Disk) Preallocate(desc Description, takeSpace bool, placed func() []blo
 		})
 	})
 	return worked && err == nil, err
-}
-
-// preallocated reports whether the image has adopted that policy.
-func (i *Image) preallocated() (on bool) {
-	_ = i.content.Maintain(func(p *plain.Image) error {
-		on = p.Preallocated.Load()
-		return nil
-	})
-	return on
-}
-
-// adoptPolicy switches preallocation on or off.
-func (i *Image) adoptPolicy(d volume.Description) {
-	_ = i.content.Maintain(func(p *plain.Image) error {
-		p.AdoptPolicy(d)
-		return nil
-	})
 }
 
 // Defragment runs one round: it makes the fragmented and unshared parts of the images contiguous.

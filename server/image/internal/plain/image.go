@@ -22,8 +22,7 @@ type Image struct {
 	Data *datafile.File
 	Sums *sums.Sums
 
-	Preallocated atomic.Bool   // the policy in its description
-	Syncs        atomic.Uint64 // of its data, including those that writes have carried
+	Syncs atomic.Uint64 // of its data, including those that writes have carried
 
 	snapshots SnapshotHooks // set by Register, like upkeep
 	upkeep    WriteUpkeep
@@ -193,14 +192,6 @@ func (i *Image) Rest(all bool) error { return i.upkeep.Rest(all) }
 func (i *Image) OverwritesInPlace(w *block.IO) bool {
 	mapped, err := i.Data.Raw.Mapped(w.Offset, w.Length)
 	return err == nil && mapped && !i.Captures.Owing(w.Offset, w.Length) && !i.snapshots.MustSave(w.Offset, w.Length)
-}
-
-// AdoptPolicy switches preallocation on or off.
-func (i *Image) AdoptPolicy(d volume.Description) {
-	on := d.Preallocated()
-	if i.Preallocated.Swap(on) != on && !i.Retired() {
-		i.Entry.ExamineAll()
-	}
 }
 
 // Preload makes the file system read the extent maps of the data and the checksums.

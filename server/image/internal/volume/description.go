@@ -74,16 +74,24 @@ func (v *Handle) Description() (d Description, ok bool) {
 	return v.desc.value, v.desc.valid
 }
 
-// Describe replaces volume.json. It calls adopt first, which must not block.
-func (v *Handle) Describe(d Description, adopt func(Description)) error {
+// Describe replaces volume.json, and adopts its policy.
+func (v *Handle) Describe(d Description) error {
 	if d.ID != v.ID {
 		return fmt.Errorf("describe volume %s: %w: the description belongs to volume %s", v.Name, block.ErrInvalid, d.ID)
 	}
 	v.desc.mu.Lock()
 	defer v.desc.mu.Unlock()
 	d.Whole = v.desc.valid && v.desc.value.Whole
-	adopt(d) // even if the disk is too full for the file
+	v.adoptPolicy(d) // even if the disk is too full for the file
 	return v.writeDescription(d)
+}
+
+// adoptPolicy switches preallocation on or off.
+func (v *Handle) adoptPolicy(d Description) {
+	on := d.Preallocated()
+	if v.Preallocated.Swap(on) != on && !v.Retired() {
+		v.Entry.ExamineAll()
+	}
 }
 
 // writeDescription replaces volume.json. Called with desc.mu held.
@@ -131,7 +139,9 @@ func (v *Handle) LoadDescription(dir vfs.Dir) {
 	var err error
 	v.desc.value, err = ReadDescription(dir)
 	v.desc.valid = err == nil && v.desc.value.ID == v.ID
-	if !v.desc.valid {
+	if v.desc.valid {
+		v.adoptPolicy(v.desc.value)
+	} else {
 		v.Disk.Log.Warn("volume.json is missing or damaged; it will be rewritten", "disk_id", v.Disk.Name, "volume_id", v.Name, "err", err)
 	}
 }

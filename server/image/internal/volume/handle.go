@@ -24,7 +24,8 @@ type Handle struct {
 	Index        *index.Index
 	*index.Parts // of Index
 
-	Borrowed atomic.Bool // a snapshot has used it since the disk last looked for idle images
+	Borrowed     atomic.Bool // a snapshot has used it since the disk last looked for idle images
+	Preallocated atomic.Bool // the policy in its description; only a plain image acts on it
 
 	user   SpaceUser
 	syncs  device.Rounds
