@@ -120,7 +120,7 @@ func TestPostedWriteFallsBackAfterItsSave(t *testing.T) {
 	l := newPostLab(t)
 	takeLogged(t, l.Image, volB)
 	done := l.post(0, "b")
-	testkit.Check(t, l.ClearDirtyBits(1, Behind|Unflushed)) // setting them again needs a sync
+	testkit.Check(t, l.ClearDirtyBits(1, true)) // setting them again needs a sync
 	testkit.Check(t, l.await(done))
 	hasBlocks(t, l.Image, "baaa")
 }

@@ -28,7 +28,7 @@ func newDatabase(t *testing.T, size int64, checksums bool) *database {
 	d := &database{Image: imageOfSize(t, size, checksums), t: t, rng: rand.New(rand.NewPCG(seed, 0))}
 	d.write(0, size)
 	testkit.Check(t, d.Sync())
-	testkit.Check(t, d.ClearDirtyBits(d.seq, Behind|Unflushed))
+	testkit.Check(t, d.ClearDirtyBits(d.seq, true))
 	testkit.Check(t, d.Checkpoint())
 	return d
 }

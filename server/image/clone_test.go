@@ -43,7 +43,7 @@ func TestCut(t *testing.T) {
 	testkit.Check(t, do(i, put(1, 0, fill(1, 3*extent))))
 	testkit.Check(t, do(i, put(2, 20*extent, fill(2, extent))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(2, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(2, true))
 	testkit.Check(t, do(i, put(3, 20*extent, fill(3, 4096))))
 	c := into(i, volB, 7)
 	c.Size += 8192

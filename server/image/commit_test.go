@@ -115,7 +115,7 @@ func TestCommitLeavesOtherWritesToASync(t *testing.T) {
 			if testkit.Check(t, <-done); i.TrySync() || before && l.durableWrites > 0 {
 				t.Errorf("TrySync is %t after %d durable writes", i.TrySync(), l.durableWrites)
 			}
-			testkit.Check(t, i.handle.DirtyBits.ClearDirtyBits(2, true, true))
+			testkit.Check(t, i.handle.DirtyBits.ClearDirtyBits(2, true))
 			if !i.Unflushed(allGroups(i)) {
 				t.Error("the dirty bits of an unsynced write were cleared")
 			}

@@ -94,7 +94,7 @@ func TestBehindOutlivesUnflushed(t *testing.T) {
 		testkit.Check(t, do(i, put(n+1, off, fill(1, 512))))
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(3, Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(3, false))
 	want := []block.DirtyExtent{{Extent: 0, Regions: 1}, {Extent: 5, Regions: 1 << 3}, {Extent: 33, Regions: 1}}
 	check := func(i *Image, when string) {
 		t.Helper()
@@ -116,7 +116,7 @@ func TestBehindOutlivesUnflushed(t *testing.T) {
 		t.Fatalf("marked %x and %x", b, u)
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(4, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(4, true))
 	want = nil
 	check(i, "equal")
 	for seed := range uint64(10) {
@@ -134,7 +134,7 @@ func damagedImage(t *testing.T, m *vfstest.Mem) (lost []block.ExtentIndex) {
 		testkit.Check(t, do(i, put(1, e*extent, fill(byte(e+1), 8192))))
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(1, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(1, true))
 	testkit.Check(t, d.Close())
 	for e := range block.ExtentIndex(2) {
 		for counter := range uint64(2) {

@@ -229,7 +229,7 @@ func imageTasks() []backgroundTask {
 	}, {
 		name: "clearing of dirty bits", prepare: (*faultLab).withData,
 		run: withImage(volA, func(_ *faultLab, i *Image) error {
-			return errors.Join(i.Sync(), i.ClearDirtyBits(1, Behind|Unflushed))
+			return errors.Join(i.Sync(), i.ClearDirtyBits(1, true))
 		}),
 		done: func(l *faultLab) bool { return len(l.image(volA).Behind()) == 0 },
 	}, {

@@ -32,7 +32,7 @@ func imageOf(t *testing.T, d *Disk, id block.VolumeID, letters string) *Image {
 	_, err := i.Fill(fillOf(0, blocksOf(letters)), nil)
 	testkit.Check(t, err)
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(2, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(2, true))
 	return i
 }
 

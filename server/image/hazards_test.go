@@ -291,7 +291,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 		testkit.Check(t, do(i, put(1, e*extent, fill(byte(e+1), 4096))))
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(1, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(1, true))
 	newest := func(e block.ExtentIndex) int64 {
 		return i.storedRecord(t, e).Offset()
 	}
@@ -331,7 +331,7 @@ func TestH26TornRecordEverywhere(t *testing.T) {
 	}
 	// The record heals with its next write.
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(9, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(9, true))
 	testkit.Check(t, d.Close())
 	i = getImage(t, openDisk(t, m), volA)
 	if i.Unflushed(allGroups(i)) {
@@ -366,7 +366,7 @@ func TestH26UnreadableSector(t *testing.T) {
 		i := newImage(t, d, volA, extent)
 		testkit.Check(t, do(i, put(1, 0, fill(1, 4096))))
 		testkit.Check(t, i.Sync())
-		testkit.Check(t, i.ClearDirtyBits(1, Behind|Unflushed)) // now no record is in memory
+		testkit.Check(t, i.ClearDirtyBits(1, true)) // now no record is in memory
 		for range 2 {
 			*bad = true
 			testkit.Check(t, i.Seal(i.Generation()+1, 0))
@@ -475,7 +475,7 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 	for e := range int64(3) {
 		testkit.Check(t, do(i, put(90, e*extent, fill(1, 512))))
 	}
-	testkit.Check(t, i.ClearDirtyBits(90, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(90, true))
 	if !marked(0) {
 		t.Fatal("cleared what no sync has covered")
 	}
@@ -485,14 +485,14 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 	write := make(chan error)
 	go func() { write <- i.Write(put(89, extent, fill(2, 512))) }() // in flight in extent 1, an old number
 	<-held
-	testkit.Check(t, i.ClearDirtyBits(90, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(90, true))
 	if !marked(0) || !marked(1) || marked(2) {
 		t.Fatalf("marked: %v %v %v; want the overtaken and the running one", marked(0), marked(1), marked(2))
 	}
 	hold = false
 	close(release)
 	testkit.Check(t, <-write)
-	testkit.Check(t, i.ClearDirtyBits(91, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(91, true))
 	if !marked(0) || !marked(1) {
 		t.Fatal("cleared after a sync that did not cover the write")
 	}
@@ -502,22 +502,22 @@ func TestH28ClearRacesWithAWrite(t *testing.T) {
 		t.Fatal("an unsynced write is not marked on the disk")
 	}
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(91, Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(91, false))
 	if b, u := dirtyExtentsOf(i, 0); b == 0 || u != 0 {
 		t.Fatalf("cleared only unflushed: behind %x, unflushed %x", b, u)
 	}
 	// Synced here, but the flush that the clear stands for did not cover it everywhere.
 	testkit.Check(t, do(i, put(92, 0, fill(3, 512))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(91, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(91, true))
 	if !marked(0) {
 		t.Fatal("cleared beyond upto")
 	}
 	// A new generation counts its own sequences.
 	testkit.Check(t, i.Seal(2, 0))
-	testkit.Check(t, i.ClearDirtyBits(0, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(0, true))
 	if b, u := dirtyExtentsOf(i, 0); b|u != 0 || i.Unflushed(allGroups(i)) {
 		t.Fatal("older generations' writes stay marked")
 	}
-	testkit.Check(t, i.ClearDirtyBits(0, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(0, true))
 }

@@ -156,28 +156,21 @@ func (i *Image) Unflushed(groups []block.GroupIndex) bool {
 // Concurrent writes may mark more.
 func (i *Image) Behind() []block.DirtyExtent { return i.handle.DirtyBits.Behind() }
 
-// DirtyBits selects kinds of dirty bits.
-type DirtyBits uint8
-
-const (
-	Behind    DirtyBits = 1 << iota // written since all replicas of the extent group were equal
-	Unflushed                       // written since the last recorded flush
-)
-
 // ExpireDirtyBits is ClearDirtyBits for a volume that is being written, and whose replicas have all synced
 // the writes up to a sequence number. Behind no longer reports their regions. It does no I/O, so a
 // crash brings the bits back until a checkpoint has withdrawn them.
 func (i *Image) ExpireDirtyBits(upto block.Sequence) { i.handle.DirtyBits.Expire(upto) }
 
-// ClearDirtyBits durably clears the given kinds of dirty bits in extents whose newest write is covered
-// by a completed Sync and has a sequence ≤ upto. Sequences refer to the sealed generation; those of
-// older generations count as lower. Other extents stay dirty.
-func (i *Image) ClearDirtyBits(upto block.Sequence, kinds DirtyBits) error {
+// ClearDirtyBits durably clears the unflushed bits in extents whose newest write is covered by a
+// completed Sync and has a sequence ≤ upto, and their behind bits too if all replicas are equal.
+// Sequences refer to the sealed generation; those of older generations count as lower. Other extents
+// stay dirty.
+func (i *Image) ClearDirtyBits(upto block.Sequence, equal bool) error {
 	return i.handle.Operation("clear dirty bits of volume "+i.handle.Name, func() error {
 		if err := i.content.Checkpoint(index.IdleExtents); err != nil {
 			return err
 		}
-		return i.handle.DirtyBits.ClearDirtyBits(upto, kinds&Behind != 0, kinds&Unflushed != 0)
+		return i.handle.DirtyBits.ClearDirtyBits(upto, equal)
 	})
 }
 

@@ -296,7 +296,7 @@ func TestIdleVolumesAreSmall(t *testing.T) {
 		testkit.Check(t, i.Allocate(1, groups))
 		testkit.Check(t, do(i, put(1, block.MaxVolumeSize-4096, fill(1, 4096))))
 		testkit.Check(t, i.Sync())
-		testkit.Check(t, i.ClearDirtyBits(1, Behind|Unflushed))
+		testkit.Check(t, i.ClearDirtyBits(1, true))
 		if used, err := i.allAllocated(); err != nil || used > 64<<10 {
 			t.Fatalf("%d bytes on the disk, %v", used, err)
 		}
@@ -379,7 +379,7 @@ func TestConcurrentUse(t *testing.T) {
 	}
 	all.Go(func() {
 		for n := range 30 {
-			if err := i.ClearDirtyBits(block.Sequence(n), Behind|Unflushed); err != nil {
+			if err := i.ClearDirtyBits(block.Sequence(n), true); err != nil {
 				t.Error(err)
 			}
 			_ = i.Unflushed(allGroups(i))

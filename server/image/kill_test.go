@@ -101,7 +101,7 @@ func lifetime(t *testing.T, writer *driver, fs vfs.FS, hook vfstest.Hook, first,
 	look()
 	testkit.Check(t, writer.write(i, put(3, 36*extent-4096, fill(3, 4096))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(3, Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(3, false))
 	testkit.Check(t, writer.write(i, put(4, 0, fill(4, 4096)), put(4, 8*region, fill(3, 12*grain))))
 	var writes []*block.IO
 	for n := range int64(12) {

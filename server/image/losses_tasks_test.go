@@ -95,7 +95,7 @@ func TestLossesLastUntilAPrimaryKnowsThem(t *testing.T) {
 			for _, id := range []block.VolumeID{volA, volB} {
 				d := threeVersions(t).disk
 				i := getImage(t, d, id)
-				testkit.Check(t, errors.Join(i.Sync(), i.ClearDirtyBits(1, Behind)))
+				testkit.Check(t, errors.Join(i.Sync(), i.ClearDirtyBits(1, true)))
 				diskCatalog{d}.NoteLosses(id, chain.Damage{Ranges: grid.Ranges{grid.WholeBlocks(at, grain)}, Mismatch: true})
 				c.then(t, i)
 				remain := len(d.DamagedChains())+len(d.DamagedImages()) > 0

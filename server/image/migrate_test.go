@@ -41,7 +41,7 @@ func TestH50ArrivingUntilSettled(t *testing.T) {
 	unsettled(t, i, groups(0), 0, 1, 3)
 	testkit.Check(t, do(i, put(2, 16*extent, fill(2, 4096))))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(2, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(2, true))
 	unsettled(t, i, groups(0), 0, 1, 3)
 	reopen()
 	unsettled(t, i, groups(0), 0, 1, 3)

@@ -64,7 +64,7 @@ func (w *world) clear(id block.VolumeID, equal bool) {
 // flush syncs, and returns the call that clears the dirty bits of the writes so far.
 func (w *world) flush(id block.VolumeID, equal bool) func() error {
 	w.sync(id)
-	m, kinds := w.vols[id], Unflushed
+	m := w.vols[id]
 	for _, s := range m.sectors {
 		s.flushed = s.durable
 		if equal {
@@ -72,11 +72,10 @@ func (w *world) flush(id block.VolumeID, equal bool) func() error {
 		}
 	}
 	if equal {
-		kinds |= Behind
 		clear(m.whole)
 	}
 	last := block.Sequence(m.next)
-	return func() error { return w.image(id).ClearDirtyBits(last, kinds) }
+	return func() error { return w.image(id).ClearDirtyBits(last, equal) }
 }
 
 // writeConcurrently runs several writes within a range of whole blocks, together with syncs,

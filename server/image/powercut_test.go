@@ -479,12 +479,12 @@ func (m *model) checkExtent(i *Image, e block.ExtentIndex, killed, adopt bool) e
 			n += region - sectorSize
 			continue
 		}
-		var dirty DirtyBits
+		var dirty regionBits
 		if behind>>(n/region)&1 != 0 {
-			dirty |= Behind
+			dirty.behind = true
 		}
 		if unflushed>>(n/region)&1 != 0 {
-			dirty |= Unflushed
+			dirty.unflushed = true
 		}
 		if err := m.checkSector((start+n)/sectorSize, p[n:n+sectorSize], dirty, killed, adopt); err != nil {
 			return err
@@ -560,7 +560,10 @@ func (m *model) unsettled(i *Image, known []block.GroupIndex, adopt bool) (here,
 // allZero compares in assembly, which the race detector does not slow down.
 func allZero(p []byte) bool { return bytes.Count(p, []byte{0}) == len(p) }
 
-func (m *model) checkSector(n int64, p []byte, dirty DirtyBits, killed, adopt bool) error {
+// regionBits is the dirty bits of one region.
+type regionBits struct{ behind, unflushed bool }
+
+func (m *model) checkSector(n int64, p []byte, dirty regionBits, killed, adopt bool) error {
 	s := m.sectors[n]
 	if s == nil {
 		if !allZero(p) {
@@ -576,8 +579,8 @@ func (m *model) checkSector(n int64, p []byte, dirty DirtyBits, killed, adopt bo
 	if number != s.current() && number != s.acked && !punched && (killed || number != s.durable && !slices.Contains(s.since, number)) {
 		return fmt.Errorf("sector %d holds %d; durable %d, since %v, acknowledged %d", n, number, s.durable, s.since, s.acked)
 	}
-	if number != s.equal && dirty&Behind == 0 || number != s.flushed && dirty&Unflushed == 0 {
-		return fmt.Errorf("sector %d was %d when copies were equal, %d when flushed, is %d and marked %b only (H27)",
+	if number != s.equal && !dirty.behind || number != s.flushed && !dirty.unflushed {
+		return fmt.Errorf("sector %d was %d when copies were equal, %d when flushed, is %d and marked %+v only (H27)",
 			n, s.equal, s.flushed, number, dirty)
 	}
 	switch {

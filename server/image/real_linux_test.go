@@ -111,7 +111,7 @@ func realData(t *testing.T, d *Disk) {
 	write(erase(block.OpZero, true, 50*extent+512, 4*extent))
 	write(erase(block.OpZero, false, 41*extent, 512))
 	testkit.Check(t, i.Sync())
-	testkit.Check(t, i.ClearDirtyBits(9, Behind|Unflushed))
+	testkit.Check(t, i.ClearDirtyBits(9, true))
 	if !bytes.Equal(get(t, i, 0, size), model) {
 		t.Fatal("differs from the model")
 	}

@@ -61,7 +61,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 			for off := int64(0); off < i.Size(); off += g.ExtentSize { // no extent is blank
 				testkit.Check(t, do(i, put(1, off, data)))
 			}
-			testkit.Check(t, errors.Join(i.Sync(), i.ClearDirtyBits(1, Behind|Unflushed), i.Checkpoint()))
+			testkit.Check(t, errors.Join(i.Sync(), i.ClearDirtyBits(1, true), i.Checkpoint()))
 			commits := commitsDuring(i, func() { load(10_000) })
 			regions := 0
 			for _, m := range i.Behind() {
@@ -88,7 +88,7 @@ func TestScatteredWritesShareCommits(t *testing.T) {
 func scatter(t *testing.T, i *Image, off int64) {
 	t.Helper()
 	for range scatterCommits {
-		testkit.Check(t, errors.Join(do(i, put(1, off, blocksOf("a"))), i.Sync(), i.ClearDirtyBits(1, Behind|Unflushed)))
+		testkit.Check(t, errors.Join(do(i, put(1, off, blocksOf("a"))), i.Sync(), i.ClearDirtyBits(1, true)))
 	}
 }
 
@@ -132,7 +132,7 @@ func TestSpareBitsAfterACrash(t *testing.T) {
 			return errors.Join(l.Checkpoint(), do(l.Image, put(2, 0, blocksOf("b"))), l.Checkpoint())
 		}, []uint64{1, 1, 0}},
 		"idle while a replica is out": {func(l *sumsLab) error {
-			return errors.Join(l.Sync(), l.ClearDirtyBits(1, Unflushed))
+			return errors.Join(l.Sync(), l.ClearDirtyBits(1, false))
 		}, []uint64{1, 1, 0}},
 		"closed": {func(l *sumsLab) error { return l.disk.Close() }, []uint64{1, 1, 0}},
 	} {

@@ -96,7 +96,7 @@ func TestCacheStaysWithinItsBudget(t *testing.T) {
 			last := []block.GroupIndex{5}
 			for n := 0; n < 40 && err == nil; n++ {
 				d.TrimChecksums()
-				err = errors.Join(i.Checkpoint(), do(i, put(1, 5*pages*extent, blocksOf("m"))), i.ClearDirtyBits(1, Behind|Unflushed),
+				err = errors.Join(i.Checkpoint(), do(i, put(1, 5*pages*extent, blocksOf("m"))), i.ClearDirtyBits(1, true),
 					i.Settle(1, nil, last), i.Arrive(1, last))
 			}
 			return err

@@ -195,7 +195,7 @@ func TestSlowWriteKeepsItsStaleBit(t *testing.T) {
 	testkit.Check(t, l.handle.Index.Admit(&running))
 	for range 3 {
 		testkit.Check(t, l.Checkpoint())
-		testkit.Check(t, l.ClearDirtyBits(1, Behind|Unflushed))
+		testkit.Check(t, l.ClearDirtyBits(1, true))
 	}
 	if len(l.stale()) != 1 {
 		t.Error("the bit was cleared under a running write")
@@ -218,7 +218,7 @@ func TestChecksumsOnAFullDisk(t *testing.T) {
 	want(t, l.Checkpoint(), block.ErrNoSpace)
 	want(t, l.Checkpoint(), block.ErrNoSpace)
 	testkit.Check(t, l.Sync())
-	testkit.Check(t, l.ClearDirtyBits(3, Behind|Unflushed))
+	testkit.Check(t, l.ClearDirtyBits(3, true))
 	if stale := l.stale(); len(stale) != 15 {
 		t.Errorf("stale: %x", stale)
 	}
@@ -259,7 +259,7 @@ func TestSaveKeepsTheMinority(t *testing.T) {
 
 func TestRecordDamagedWhileOpenLeavesDataUnchecked(t *testing.T) {
 	i := newImage(t, openDisk(t, labFS(t)), volA, extent)
-	testkit.Check(t, i.ClearDirtyBits(0, Behind|Unflushed)) // drops the records from memory
+	testkit.Check(t, i.ClearDirtyBits(0, true)) // drops the records from memory
 	_, err := i.indexFile(t).WriteAt([]byte{0xff}, headerSize)
 	testkit.Check(t, err)
 	testkit.Check(t, do(i, put(1, 0, blocksOf("a"))))

@@ -14,12 +14,10 @@ import (
 // equal is set, which means that no replica is out and all were idle and synced.
 func (rep *Replica) ClearDirtyBits(_ context.Context, g block.Generation, upto block.Sequence, equal bool) error {
 	return rep.use(g, func(img *image.Image) error {
-		kinds := image.Unflushed
 		if equal {
-			kinds |= image.Behind
 			rep.seat.equal.Store(true)
 		}
-		return img.ClearDirtyBits(upto, kinds)
+		return img.ClearDirtyBits(upto, equal)
 	})
 }
 

@@ -120,7 +120,7 @@ func (l *lab) flushed(names string, off int64, blocks int, fill byte) {
 // markClean stores the checksums and clears the dirty bits, as an idle primary does.
 func (l *lab) markClean(names string) {
 	for _, name := range names {
-		testkit.Check(l.t, l.image(name).ClearDirtyBits(1, image.Behind|image.Unflushed))
+		testkit.Check(l.t, l.image(name).ClearDirtyBits(1, true))
 	}
 }
 

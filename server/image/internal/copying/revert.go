@@ -137,7 +137,7 @@ func (r *revert) changeGroup(group block.GroupIndex, change func(block.GroupInde
 		if err := r.base.Checkpoint(index.IdleExtents); err != nil {
 			return err
 		}
-		return r.base.DirtyBits.ClearDirtyBits(0, true, true)
+		return r.base.DirtyBits.ClearDirtyBits(0, true)
 	})
 }
 

@@ -6,15 +6,13 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// ClearDirtyBits clears the given kinds of dirty bits in every extent whose last write is synced and
-// has a sequence number of at most upto. It keeps the behind bit of a region with a stale bit.
-func (d *DirtyBits) ClearDirtyBits(upto block.Sequence, clearBehind, clearUnflushed bool) error {
-	var behind, unflushed uint64
-	if clearBehind {
+// ClearDirtyBits clears the unflushed bits in every extent whose last write is synced and has a
+// sequence number of at most upto, and the behind bits too if equal is set. It keeps the behind bit of a
+// region with a stale bit.
+func (d *DirtyBits) ClearDirtyBits(upto block.Sequence, equal bool) error {
+	var behind uint64
+	if equal {
 		behind = Everywhere
-	}
-	if clearUnflushed {
-		unflushed = Everywhere
 	}
 	defer d.evict()
 	return d.unmark(func(r *record) bool {
@@ -26,7 +24,7 @@ func (d *DirtyBits) ClearDirtyBits(upto block.Sequence, clearBehind, clearUnflus
 		if r.Behind &^= behind &^ r.Stale; r.Behind == 0 {
 			r.Flags &^= Suspect
 		}
-		r.Unflushed &^= unflushed
+		r.Unflushed = 0
 		return r.Slot != before
 	})
 }
