@@ -166,12 +166,10 @@ func (s *Store) evict(ctx context.Context, d *image.Disk, id block.VolumeID) err
 	}
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
-	select {
-	case st.sealing <- struct{}{}:
-	case <-ctx.Done():
-		return ctx.Err()
+	if err := st.sealing.Acquire(ctx, 1); err != nil {
+		return err
 	}
-	defer func() { <-st.sealing }()
+	defer st.sealing.Release(1)
 	return st.end(ctx)
 }
 

@@ -109,11 +109,11 @@ func TestCollectionWaitsForASeal(t *testing.T) {
 		n.fates.set(v.ID, Tombstone)
 		d := s.online()[0]
 		sealing := s.seats[key{d.ID(), v.ID}].sealing
-		sealing <- struct{}{}
+		n.must(sealing.Acquire(t.Context(), 1))
 		if err := s.remove(t.Context(), d, v.ID); err == nil || len(d.Images()) != 1 {
 			t.Errorf("got %v and the images %v", err, d.Images())
 		}
-		<-sealing
+		sealing.Release(1)
 		n.must(s.Close())
 	})
 }

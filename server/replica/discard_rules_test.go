@@ -37,7 +37,7 @@ func (c *discardCase) replace() {
 	testkit.Must(c.replica.disk.CreateImage(c.replica.desc))
 }
 
-func (c *discardCase) beginSeal() { c.replica.seat.sealing <- struct{}{} }
+func (c *discardCase) beginSeal() { c.replica.seat.sealing.TryAcquire(1) }
 
 func (c *discardCase) beforeSeal(ctx context.Context) error {
 	return c.replica.discardBeforeSeal(ctx, c.seal)
@@ -123,7 +123,7 @@ func TestDiscardRulesOfAClone(t *testing.T) {
 	meanwhile := func(change func(*discardCase)) func(*discardCase) {
 		return func(c *discardCase) {
 			c.beginSeal()
-			go func() { synctest.Wait(); change(c); <-c.replica.seat.sealing }()
+			go func() { synctest.Wait(); change(c); c.replica.seat.sealing.Release(1) }()
 		}
 	}
 	discardRows{

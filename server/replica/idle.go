@@ -61,12 +61,10 @@ func (st *seat) vacant() bool {
 // closeImage closes the fence and then the image, unless the replica is in use. The seat stays,
 // with the fence's generation and the read lease.
 func (st *seat) closeImage(img *image.Image) error {
-	select {
-	case st.sealing <- struct{}{}:
-		defer func() { <-st.sealing }()
-	default:
+	if !st.sealing.TryAcquire(1) {
 		return nil
 	}
+	defer st.sealing.Release(1)
 	if !st.vacant() {
 		return nil
 	}

@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/iosched"
@@ -18,9 +20,9 @@ import (
 type seat struct {
 	fence
 	lease   lease
-	sealing chan struct{} // capacity 1: serializes seals, held across their I/O
-	equal   atomic.Bool   // all replicas were in sync since the last seal: quarantined data can go
-	handles uint64        // number of Replica values created; guarded by the store's mu
+	sealing *semaphore.Weighted // of size 1: serializes seals, held across their I/O
+	equal   atomic.Bool         // all replicas were in sync since the last seal: quarantined data can go
+	handles uint64              // number of Replica values created; guarded by the store's mu
 }
 
 // Replica is a handle to a replica: one volume on one open instance of one disk. After that instance
@@ -80,12 +82,10 @@ func (rep *Replica) Seal(ctx context.Context, by block.Seal) (_ block.Sealed, er
 		}
 	}()
 	g := by.Generation
-	select {
-	case rep.seat.sealing <- struct{}{}:
-	case <-ctx.Done():
-		return block.Sealed{}, fmt.Errorf("%w: an earlier seal has not finished: %w", block.ErrUnavailable, ctx.Err())
+	if err := rep.seat.sealing.Acquire(ctx, 1); err != nil {
+		return block.Sealed{}, fmt.Errorf("%w: an earlier seal has not finished: %w", block.ErrUnavailable, err)
 	}
-	defer func() { <-rep.seat.sealing }()
+	defer rep.seat.sealing.Release(1)
 	if err := rep.seat.shut(ctx, g, rep.number); err != nil {
 		return block.Sealed{}, err
 	}

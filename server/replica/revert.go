@@ -58,12 +58,10 @@ func (rep *Replica) discardBeforeClone(ctx context.Context, volume block.VolumeI
 	rep.store.mu.Lock()
 	st := rep.store.seat(key{rep.disk.ID(), volume})
 	rep.store.mu.Unlock()
-	select {
-	case st.sealing <- struct{}{}:
-	case <-ctx.Done():
-		return fmt.Errorf("%w: a seal of volume %s has not finished: %w", block.ErrUnavailable, volume, ctx.Err())
+	if err := st.sealing.Acquire(ctx, 1); err != nil {
+		return fmt.Errorf("%w: a seal of volume %s has not finished: %w", block.ErrUnavailable, volume, err)
 	}
-	defer func() { <-st.sealing }()
+	defer st.sealing.Release(1)
 	img, err := rep.disk.Image(volume) // another attempt may have replaced it meanwhile
 	if err != nil || !img.Sealed() {
 		return nil //nolint:nilerr // as above

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/fault"
 	"github.com/gabion-storage/gabion/internal/latency"
@@ -253,7 +255,7 @@ func (s *Store) Replica(desc image.Description, id block.DiskID) (*Replica, erro
 // seat finds or makes the seat of a volume on a disk; mu is held.
 func (s *Store) seat(k key) *seat {
 	if s.seats[k] == nil {
-		s.seats[k] = &seat{sealing: make(chan struct{}, 1), fence: fence{idle: make(chan struct{}, 1)}, lease: lease{over: make(chan struct{}, 1)}}
+		s.seats[k] = &seat{sealing: semaphore.NewWeighted(1), fence: fence{idle: make(chan struct{}, 1)}, lease: lease{over: make(chan struct{}, 1)}}
 	}
 	return s.seats[k]
 }
