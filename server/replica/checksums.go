@@ -8,7 +8,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/gabion-storage/gabion/internal/block"
-	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/image"
 )
 
@@ -61,11 +60,7 @@ func (s *Store) checkpoint(d *image.Disk, img *image.Image) {
 }
 
 func (s *Store) checkpointLoop(ctx context.Context, sl *slot) {
-	for wait.Sleep(ctx, image.CheckpointEvery) {
-		d := s.current(sl)
-		if d == nil {
-			continue
-		}
+	for d := range s.every(ctx, image.CheckpointEvery, sl) {
 		var running errgroup.Group
 		running.SetLimit(maxCheckpoints)
 		for _, img := range d.OpenImages() {

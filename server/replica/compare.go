@@ -31,13 +31,12 @@ func (rep *Replica) ExpireDirtyBits(_ context.Context, g block.Generation, upto 
 }
 
 // DirtyExtents lists, in order, the extents whose dirty bits say that they may differ from other replicas.
-func (rep *Replica) DirtyExtents(_ context.Context, g block.Generation) ([]block.DirtyExtent, error) {
-	img, err := rep.enter(g)
-	if err != nil {
-		return nil, err
-	}
-	defer rep.seat.exit()
-	return img.Behind(), nil
+func (rep *Replica) DirtyExtents(_ context.Context, g block.Generation) (list []block.DirtyExtent, err error) {
+	err = rep.use(g, func(img *image.Image) error {
+		list = img.Behind()
+		return nil
+	})
+	return list, err
 }
 
 // Digest fills sums with one checksum per block.DigestBlock bytes of a range in committed extent

@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/image"
 )
 
@@ -20,11 +19,9 @@ func (rep *Replica) Close() {
 }
 
 func (s *Store) closeIdleLoop(ctx context.Context, sl *slot) {
-	for wait.Sleep(ctx, closeIdleEvery) {
-		if d := s.current(sl); d != nil {
-			s.redescribe(d)
-			s.closeIdle(d)
-		}
+	for d := range s.every(ctx, closeIdleEvery, sl) {
+		s.redescribe(d)
+		s.closeIdle(d)
 	}
 }
 

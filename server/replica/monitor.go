@@ -3,6 +3,7 @@ package replica
 import (
 	"context"
 	"errors"
+	"iter"
 	"sync"
 	"time"
 
@@ -108,12 +109,21 @@ func (s *Store) retire(sl *slot, d *image.Disk) {
 	}
 }
 
+// every yields a slot's disk after each pause, unless it has failed, until ctx ends.
+func (s *Store) every(ctx context.Context, pause time.Duration, sl *slot) iter.Seq[*image.Disk] {
+	return func(yield func(*image.Disk) bool) {
+		for wait.Sleep(ctx, pause) {
+			if d := s.current(sl); d != nil && !yield(d) {
+				return
+			}
+		}
+	}
+}
+
 // spaceLoop keeps a disk's free space up to date.
 func (s *Store) spaceLoop(ctx context.Context, sl *slot) {
-	for wait.Sleep(ctx, starvedEvery) {
-		if d := s.current(sl); d != nil {
-			s.refresh(sl, d)
-		}
+	for d := range s.every(ctx, starvedEvery, sl) {
+		s.refresh(sl, d)
 	}
 }
 

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/latency"
-	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica/internal/progress"
 	"github.com/gabion-storage/gabion/server/vfs"
@@ -35,11 +34,9 @@ func (hungError) Refused()        {}
 
 // probeLoop finds out when a disk is hung, slow or congested. See "Hung and slow disks" in DESIGN.md.
 func (s *Store) probeLoop(ctx context.Context, sl *slot) {
-	for wait.Sleep(ctx, probeEvery) {
-		if d := s.current(sl); d != nil {
-			p := &prober{store: s, slot: sl, disk: d}
-			p.run(ctx)
-		}
+	for d := range s.every(ctx, probeEvery, sl) {
+		p := &prober{store: s, slot: sl, disk: d}
+		p.run(ctx)
 	}
 }
 

@@ -89,10 +89,8 @@ const (
 
 // defragmentLoop keeps a disk's images contiguous; see "Defragmenting" in image/FRAGMENTS.md.
 func (s *Store) defragmentLoop(ctx context.Context, sl *slot) {
-	for wait.Sleep(ctx, defragmentEvery) {
-		if d := s.current(sl); d != nil {
-			d.Defragment(yieldTo(ctx, &sl.neighbours))
-		}
+	for d := range s.every(ctx, defragmentEvery, sl) {
+		d.Defragment(yieldTo(ctx, &sl.neighbours))
 	}
 }
 

@@ -6,7 +6,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/fill"
-	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/replica/internal/meter"
 )
@@ -32,11 +31,8 @@ type measured struct {
 // measureLoop tracks the space that each volume uses on the disk.
 func (s *Store) measureLoop(ctx context.Context, sl *slot) {
 	m := meter.New(s.cfg.Geometry, s.cfg.Relatives)
-	for pace := new(pacing); wait.Sleep(ctx, measureEvery); {
-		d := s.current(sl)
-		if d == nil {
-			continue
-		}
+	var pace pacing
+	for d := range s.every(ctx, measureEvery, sl) {
 		s.mu.Lock()
 		usage := sl.usage
 		s.mu.Unlock()
