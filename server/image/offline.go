@@ -1,7 +1,6 @@
 package image
 
 import (
-	"errors"
 	"fmt"
 	"strings"
 
@@ -59,10 +58,7 @@ func (d *OfflineDisk) Quarantined() ([]block.VolumeID, error) {
 		id, _, _ := strings.Cut(name, ".")
 		return id
 	})
-	if errors.Is(err, block.ErrNotFound) {
-		return nil, nil
-	}
-	return ids, err
+	return ids, device.Unless(err, block.ErrNotFound)
 }
 
 func (d *OfflineDisk) volumesIn(name string, idOf func(entry string) string) (ids []block.VolumeID, err error) {

@@ -98,9 +98,9 @@ func MissingIsCorrupt(err error) error {
 	return err
 }
 
-// UnlessMissing drops ErrNotFound.
-func UnlessMissing(err error) error {
-	if errors.Is(err, block.ErrNotFound) {
+// Unless drops an error that matches a tolerated one.
+func Unless(err, tolerated error) error {
+	if errors.Is(err, tolerated) {
 		return nil
 	}
 	return err

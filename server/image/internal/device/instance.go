@@ -146,7 +146,7 @@ func (i *instance) remove() (err error) {
 		}
 		defer dir.Close()
 	}
-	return errors.Join(UnlessMissing(dir.Unlink(filepath.Base(i.path))), dir.Sync())
+	return errors.Join(Unless(dir.Unlink(filepath.Base(i.path)), block.ErrNotFound), dir.Sync())
 }
 
 // close releases the directory, after a removal that still uses it.

@@ -73,7 +73,7 @@ func (d *Device) OpenShadow(process block.UUID, where vfs.Identity) error {
 			return nil
 		}
 	}
-	if err := UnlessMissing(d.Dir.Unlink(TokenFile)); err != nil {
+	if err := Unless(d.Dir.Unlink(TokenFile), block.ErrNotFound); err != nil {
 		return err
 	}
 	if s.memory != nil {

@@ -41,7 +41,7 @@ func (h *History) obsoleteWith(purged block.VolumeID) (bool, error) {
 	}
 	for _, id := range h.Images.ListImages() {
 		if uses, err := h.mayServe(h.Disk.Volumes, id.String()); err != nil || uses {
-			return false, device.UnlessMissing(err)
+			return false, device.Unless(err, block.ErrNotFound)
 		}
 	}
 	return true, nil
@@ -75,7 +75,7 @@ func (h *History) wasGivenUp(purged block.VolumeID) (bool, error) {
 func (h *History) hasManifestFile() (bool, error) {
 	dir, err := h.openDir()
 	if err != nil {
-		return false, device.UnlessMissing(err)
+		return false, device.Unless(err, block.ErrNotFound)
 	}
 	defer dir.Close()
 	return chain.HasManifestFile(dir)

@@ -139,7 +139,7 @@ func DeleteLayers(list []PlacedLayer) error {
 		h := l.History
 		err := l.Delete()
 		if h.MayReclaim.Store(true); err == nil {
-			commit := func() error { return unlessGone(h.Borrow(h.Chain.Commit)) }
+			commit := func() error { return device.Unless(h.Borrow(h.Chain.Commit), ErrChainGone) }
 			err = errors.Join(h.RemoveIfUnused(), h.Disk.Freeing(commit))
 		}
 		if err != nil {
@@ -149,13 +149,6 @@ func DeleteLayers(list []PlacedLayer) error {
 	return nil
 }
 
-func unlessGone(err error) error {
-	if errors.Is(err, ErrChainGone) {
-		return nil
-	}
-	return err
-}
-
 // RemoveIfUnused removes a chain that has no layer, unless the source's image is its base.
 func (h *History) RemoveIfUnused() error {
 	unused := func() bool { return !h.Linked.Load() && len(h.Chain.Layers()) == 0 }
@@ -163,7 +156,7 @@ func (h *History) RemoveIfUnused() error {
 		return nil
 	}
 	if err := h.openBase(); err != nil {
-		return unlessGone(err)
+		return device.Unless(err, ErrChainGone)
 	}
 	admit := h.excludeBorrowers()
 	removing := !h.gone && unused() && (h.base == nil || h.base.Retired())
@@ -209,7 +202,7 @@ func (h *History) removeClosed() error {
 		defer all.Close()
 		err = device.RemoveDir(all, h.ID.String())
 	}
-	return device.UnlessMissing(err)
+	return device.Unless(err, block.ErrNotFound)
 }
 
 // Swept reports whether no sweep is due or running. It must not be called during Tidy.

@@ -391,18 +391,11 @@ func (s *Sums) DiscardAll() { s.discard(s.cached(func(*Page) bool { return true 
 // was writing uncertain. No page may be cached. A page that a full disk refuses stays uncertain.
 func (s *Sums) Resume(r *device.Remains) error {
 	for _, number := range s.coverage.AdoptRemains(r) {
-		if err := s.resumePage(r, number); unlessFull(err) != nil {
+		if err := s.resumePage(r, number); device.Unless(err, block.ErrNoSpace) != nil {
 			return err
 		}
 	}
-	return unlessFull(s.Sync()) // a power cut must not bring back a verdict that the process had ended
-}
-
-func unlessFull(err error) error {
-	if errors.Is(err, block.ErrNoSpace) {
-		return nil
-	}
-	return err
+	return device.Unless(s.Sync(), block.ErrNoSpace) // a power cut must not bring back a verdict that the process had ended
 }
 
 func (s *Sums) resumePage(r *device.Remains, number int64) error {

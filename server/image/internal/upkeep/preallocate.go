@@ -139,10 +139,7 @@ func (pa *Preallocator) reserveSums(extent grid.Range) error {
 		return err
 	}
 	err = pa.usingSpace(pages.Len(), func() error { return f.Allocate(pages.Off, pages.Len()) })
-	if errors.Is(err, block.ErrUnsupported) {
-		return nil
-	}
-	return pa.Disk.FailOnIOError(err)
+	return pa.Disk.FailOnIOError(device.Unless(err, block.ErrUnsupported))
 }
 
 // releaseExtent frees an extent that was never written, and belongs to other disks. A seal finds
