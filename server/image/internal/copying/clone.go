@@ -124,17 +124,11 @@ func (cp *Copier) checkClone(c block.Clone) error {
 }
 
 // create makes the directory and head.img, without a sync.
-func (c *clone) create() error {
-	volumes, g := c.disk.Volumes, c.disk.Geometry
-	if err := volumes.Mkdir(c.dir); err != nil || c.Snapshot {
+func (c *clone) create() (err error) {
+	if err := c.disk.Volumes.Mkdir(c.dir); err != nil || c.Snapshot {
 		return err
 	}
-	dir, err := volumes.OpenDir(c.dir)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	if c.img, err = dir.Open(datafile.FileName, vfs.Create|vfs.Exclusive); err != nil {
+	if c.img, err = c.disk.OpenFile(c.dir, datafile.FileName, vfs.Create|vfs.Exclusive); err != nil {
 		return err
 	}
 	if err := c.img.Truncate(c.Size); !errors.Is(err, block.ErrTooLarge) {
@@ -142,7 +136,7 @@ func (c *clone) create() error {
 	}
 	var end int64 // beyond the file system's limit, the file has to hold only its extent groups
 	for _, r := range c.ExtentGroups {
-		end = max(end, int64(r.First()+block.ExtentsPerGroup)*g.ExtentSize)
+		end = max(end, int64(r.First()+block.ExtentsPerGroup)*c.disk.Geometry.ExtentSize)
 	}
 	return c.img.Truncate(min(end, c.Size))
 }

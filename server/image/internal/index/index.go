@@ -68,14 +68,9 @@ func newIndex(d *device.Device, name string) *Index {
 // presentOutside visits, in order, the records of present extents outside the given extent groups.
 // Called with turn held.
 func (x *Index) presentOutside(extentGroups extentGroupSet, visit func(*record)) error {
-	groups := x.nodesFor(x.Headers.header.Size) * groupsPerNode
-	for k := range groups {
-		g := x.group(block.ExtentIndex(k * slotsPerPage))
-		if g == nil {
-			continue
-		}
+	for first, g := range x.groups {
 		here := g.present.Load()
-		for extentGroup := block.ExtentIndex(k * slotsPerPage).GroupOf(); here != 0; extentGroup, here = extentGroup+1, here>>block.ExtentsPerGroup {
+		for extentGroup := first.GroupOf(); here != 0; extentGroup, here = extentGroup+1, here>>block.ExtentsPerGroup {
 			if here&(1<<block.ExtentsPerGroup-1) == 0 || extentGroups[extentGroup] {
 				continue
 			}
@@ -193,14 +188,13 @@ func (x *Index) ExtentsWhere(extents []block.ExtentIndex, match func(Slot) bool)
 	x.file.turn.Lock()
 	defer x.file.turn.Unlock()
 	for _, e := range extents {
-		if err := x.loadInTurn(e); err != nil {
-			return nil, x.disk.FailUnlessFull(err)
+		r, err := x.loaded(e)
+		if err != nil {
+			return nil, err
 		}
-		x.mu.Lock()
-		if match(x.record(e).Slot) {
+		if match(r.Slot) {
 			found = append(found, e)
 		}
-		x.mu.Unlock()
 	}
 	return found, nil
 }

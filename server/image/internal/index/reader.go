@@ -178,19 +178,14 @@ func (r *Reader) hasExtentGroup(extentGroup block.GroupIndex) bool {
 
 // Peek calls read with the index of a volume, whether its image is open or not.
 func Peek(d *device.Device, id block.VolumeID, read func(*Reader)) error {
-	return d.InDir(id.String(), func(dir vfs.Dir) error {
-		if _, err := dir.Stat(FileName); err != nil {
-			return device.MissingIsCorrupt(err)
-		}
-		f, err := dir.Open(FileName, vfs.ReadOnly)
-		if err != nil {
-			return device.MissingIsCorrupt(err)
-		}
-		r := NewReader(d.Geometry)
-		defer r.Close()
-		if err = r.Open(f, id); err == nil {
-			read(r)
-		}
-		return err
-	})
+	f, err := d.OpenFile(id.String(), FileName, vfs.ReadOnly)
+	if err != nil {
+		return device.MissingIsCorrupt(err)
+	}
+	r := NewReader(d.Geometry)
+	defer r.Close()
+	if err = r.Open(f, id); err == nil {
+		read(r)
+	}
+	return err
 }
