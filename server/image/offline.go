@@ -3,8 +3,10 @@ package image
 import (
 	"fmt"
 	"strings"
+	"sync"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/server/image/internal/chain"
 	"github.com/gabion-storage/gabion/server/image/internal/device"
 	"github.com/gabion-storage/gabion/server/image/internal/index"
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
@@ -15,8 +17,11 @@ import (
 // it works on a read-only mount.
 type OfflineDisk struct {
 	Identity
-	dir    vfs.Dir // holds the lock
-	chains *offlineChains
+	dir   vfs.Dir // holds the lock
+	cache *chain.Cache
+
+	mu     sync.Mutex
+	chains map[index.ChainID]offlineChain // those opened so far; each serves all its snapshots
 }
 
 // OpenOffline takes a disk's lock, which keeps servers out until Close. ErrInUse: another process
@@ -36,12 +41,12 @@ func OpenOffline(fs vfs.FS, path string) (*OfflineDisk, error) {
 		_ = dir.Close()
 		return nil, err
 	}
-	return &OfflineDisk{Identity: id, dir: dir, chains: &offlineChains{open: map[index.ChainID]offlineChain{}}}, nil
+	return &OfflineDisk{Identity: id, dir: dir, cache: chain.NewCache(), chains: map[index.ChainID]offlineChain{}}, nil
 }
 
 // Close releases the lock. The disk's images must be closed first.
 func (d *OfflineDisk) Close() error {
-	for _, c := range d.chains.open {
+	for _, c := range d.chains {
 		c.Close()
 	}
 	return d.dir.Close()

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -18,13 +17,6 @@ import (
 	"github.com/gabion-storage/gabion/server/vfs"
 )
 
-// offlineChains is the chains that an OfflineDisk has opened. Each serves all its snapshots.
-type offlineChains struct {
-	cache chain.Cache
-	mu    sync.Mutex
-	open  map[index.ChainID]offlineChain
-}
-
 type offlineChain struct {
 	*chain.Chain
 	changed int64 // as OfflineImage.Changed
@@ -34,21 +26,21 @@ func (d *OfflineDisk) chainConfig(id index.ChainID) chain.Config {
 	return chain.Config{
 		OpenDir: func() (vfs.Dir, error) { return d.openDir(snapshot.SnapshotsDir, id.String()) },
 		Device:  offlineDevice{}, LogFlags: vfs.ReadOnly, ExtentSize: d.Geometry.ExtentSize,
-		Cache: &d.chains.cache, Log: slog.New(slog.DiscardHandler),
+		Cache: d.cache, Log: slog.New(slog.DiscardHandler),
 	}
 }
 
 func (d *OfflineDisk) openChain(id index.ChainID) (c offlineChain, err error) {
-	d.chains.mu.Lock()
-	defer d.chains.mu.Unlock()
-	if c, ok := d.chains.open[id]; ok {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if c, ok := d.chains[id]; ok {
 		return c, nil
 	}
 	if c.changed, err = d.lastChange(id); err != nil {
 		return c, err
 	}
 	if c.Chain, err = chain.Open(d.chainConfig(id)); err == nil {
-		d.chains.open[id] = c
+		d.chains[id] = c
 	}
 	return c, err
 }

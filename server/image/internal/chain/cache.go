@@ -1,8 +1,10 @@
 package chain
 
 import (
-	"container/list"
 	"sync"
+
+	lru "github.com/hashicorp/golang-lru/v2"
+	"github.com/hashicorp/golang-lru/v2/simplelru"
 
 	"github.com/gabion-storage/gabion/server/vfs"
 )
@@ -12,11 +14,19 @@ const (
 	cachedFiles = 256
 )
 
-// Cache holds the index pages and open files of a disk's chains. The zero value is ready for use.
+// Cache holds the index pages and open files of a disk's chains.
 type Cache struct {
+	pages *lru.Cache[pageKey, entries]
+
 	mu    sync.Mutex
-	pages lru[pageKey, entries]
-	files lru[fileKey, *handle]
+	files *simplelru.LRU[fileKey, *handle]
+}
+
+// NewCache returns an empty cache.
+func NewCache() *Cache {
+	pages, _ := lru.New[pageKey, entries](cachedPages) // both fail only without a positive size
+	files, _ := simplelru.NewLRU[fileKey, *handle](cachedFiles, nil)
+	return &Cache{pages: pages, files: files}
 }
 
 type pageKey struct {
@@ -50,7 +60,7 @@ func (h *handle) release() {
 func (c *Cache) file(key fileKey) *handle {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	h, ok := c.files.get(key)
+	h, ok := c.files.Get(key)
 	if ok {
 		h.users++
 	}
@@ -60,7 +70,11 @@ func (c *Cache) file(key fileKey) *handle {
 func (c *Cache) addFile(key fileKey, f vfs.File) *handle {
 	h := &handle{File: f, cache: c, users: 2}
 	c.mu.Lock()
-	evicted, ok := c.files.put(key, h, cachedFiles)
+	evicted, ok := c.files.Peek(key) // of a concurrent open
+	if !ok && c.files.Len() == cachedFiles {
+		_, evicted, ok = c.files.RemoveOldest()
+	}
+	c.files.Add(key, h)
 	c.mu.Unlock()
 	if ok {
 		evicted.release()
@@ -72,9 +86,10 @@ func (c *Cache) addFile(key fileKey, f vfs.File) *handle {
 func (c *Cache) dropFiles(match func(fileKey) bool) {
 	var dropped []*handle
 	c.mu.Lock()
-	for key := range c.files.items {
+	for _, key := range c.files.Keys() {
 		if match(key) {
-			h, _ := c.files.remove(key)
+			h, _ := c.files.Peek(key)
+			c.files.Remove(key)
 			dropped = append(dropped, h)
 		}
 	}
@@ -82,56 +97,4 @@ func (c *Cache) dropFiles(match func(fileKey) bool) {
 	for _, h := range dropped {
 		h.release()
 	}
-}
-
-func (c *Cache) page(key pageKey) (entries, bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.pages.get(key)
-}
-
-func (c *Cache) addPage(key pageKey, content entries) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.pages.put(key, content, cachedPages)
-}
-
-// lru is a map that evicts the least recently used item.
-type lru[K comparable, V entries | *handle] struct {
-	items map[K]lruItem[V]
-	order list.List // of keys, the most recently used first
-}
-
-type lruItem[V entries | *handle] struct {
-	value V
-	place *list.Element
-}
-
-func (m *lru[K, V]) get(key K) (V, bool) {
-	item, ok := m.items[key]
-	if ok {
-		m.order.MoveToFront(item.place)
-	}
-	return item.value, ok
-}
-
-// put returns the value that it has replaced or evicted, if any.
-func (m *lru[K, V]) put(key K, value V, limit int) (evicted V, ok bool) {
-	if m.items == nil {
-		m.items = map[K]lruItem[V]{}
-	}
-	if evicted, ok = m.remove(key); len(m.items) == limit {
-		evicted, ok = m.remove(m.order.Back().Value.(K))
-	}
-	m.items[key] = lruItem[V]{value, m.order.PushFront(key)}
-	return evicted, ok
-}
-
-func (m *lru[K, V]) remove(key K) (V, bool) {
-	item, ok := m.items[key]
-	if ok {
-		m.order.Remove(item.place)
-		delete(m.items, key)
-	}
-	return item.value, ok
 }

@@ -33,7 +33,7 @@ func configIn(t *testing.T, hook vfstest.Hook) Config {
 	path := t.TempDir()
 	return Config{
 		OpenDir:    func() (vfs.Dir, error) { return vfstest.Inject(vfs.OS{}, hook).OpenDir(path) },
-		ExtentSize: block.DefaultExtentSize, Device: healthyDevice{}, Cache: new(Cache), Log: slog.New(slog.DiscardHandler),
+		ExtentSize: block.DefaultExtentSize, Device: healthyDevice{}, Cache: NewCache(), Log: slog.New(slog.DiscardHandler),
 	}
 }
 
@@ -145,7 +145,7 @@ func TestMemoryOfAThousandSnapshotsOfTwoTiB(t *testing.T) {
 	for r := range (Range{Off: 0, End: size}).Split(size / 8) {
 		testkit.Must(c.Layers()[0].Holes(NoBase{}, Ranges{c.extentAt(r.Off)}))
 	}
-	used, files := heap()-before, len(c.dir.Cache.files.items)
+	used, files := heap()-before, c.dir.Cache.files.Len()
 	if t.Logf("%d MiB and %d open files", used>>20, files); used > limit || files > cachedFiles {
 		t.Errorf("the limits are %d MiB and %d files", limit>>20, cachedFiles)
 	}

@@ -49,7 +49,7 @@ func (l *saveLab) observe(op vfstest.Op) error {
 func (l *saveLab) config(fs vfs.FS) Config {
 	return Config{
 		OpenDir: func() (vfs.Dir, error) { return fs.OpenDir("/") }, LogFlags: vfs.Direct, ExtentSize: labExtent,
-		Device: labDevice{advances: &l.advances}, Cache: new(Cache), Log: slog.New(slog.DiscardHandler),
+		Device: labDevice{advances: &l.advances}, Cache: NewCache(), Log: slog.New(slog.DiscardHandler),
 	}
 }
 

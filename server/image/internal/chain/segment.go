@@ -66,7 +66,7 @@ func afterFailing(segments []*segment) int {
 // page returns the entries of a page, or none if both copies are damaged.
 func (s *segment) page(position int) (list entries, err error) {
 	key := pageKey{s, position}
-	if list, ok := s.dir.Cache.page(key); ok {
+	if list, ok := s.dir.Cache.pages.Get(key); ok {
 		return list, nil
 	}
 	for _, name := range s.files() {
@@ -77,7 +77,7 @@ func (s *segment) page(position int) (list entries, err error) {
 			break
 		}
 	}
-	s.dir.Cache.addPage(key, list)
+	s.dir.Cache.pages.Add(key, list)
 	return list, nil
 }
 

@@ -20,7 +20,7 @@ type Histories struct {
 	disk      *device.Device
 	images    volume.Catalog
 	checksums *sums.Cache // counts corrupt blocks
-	cache     chain.Cache
+	cache     *chain.Cache
 
 	mu   sync.Mutex
 	list []*History // replaced on every change
@@ -33,7 +33,7 @@ type Histories struct {
 
 // NewHistories returns an empty list; Load must follow.
 func NewHistories(d *device.Device, images volume.Catalog, checksums *sums.Cache) *Histories {
-	return &Histories{disk: d, images: images, checksums: checksums, turns: map[block.VolumeID]device.Turn{}}
+	return &Histories{disk: d, images: images, checksums: checksums, cache: chain.NewCache(), turns: map[block.VolumeID]device.Turn{}}
 }
 
 // joining returns the turn that is held to choose a source's chain.

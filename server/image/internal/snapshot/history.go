@@ -71,7 +71,7 @@ func (h *History) config() chain.Config {
 	d := h.Disk
 	return chain.Config{
 		OpenDir: h.openDir, LogFlags: d.Uncached, ExtentSize: d.Geometry.ExtentSize,
-		Device: chainDevice{d}, Cache: &h.histories.cache, Log: d.Log.With("disk_id", d.Name),
+		Device: chainDevice{d}, Cache: h.histories.cache, Log: d.Log.With("disk_id", d.Name),
 		LargeBlocks: d.LargeBlocks, Damaged: h.Images.NoteLosses,
 	}
 }
