@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
@@ -11,6 +12,98 @@ import (
 	"github.com/gabion-storage/gabion/internal/wait"
 	"github.com/gabion-storage/gabion/server/image"
 )
+
+// ticket is the right of a sealed handle (a Replica) to use the replica until the next seal. Tickets
+// are compared by pointer.
+type ticket struct {
+	generation block.Generation
+	img        *image.Image
+	abandoned  atomic.Bool // its primary will not use it again
+}
+
+// fence admits the operations of one ticket and can be closed and drained.
+// enter and exit are the hot path; shut and open are called by one seal at a time.
+type fence struct {
+	admits   atomic.Pointer[ticket] // nil: closed
+	inFlight atomic.Int64           // admitted, or about to be rejected
+	idle     chan struct{}          // capacity 1: a hint that inFlight reached 0
+
+	// asked is the highest generation that a seal requested. It selects the error for a rejected
+	// operation.
+	asked atomic.Uint64
+	by    uint64 // the number of the handle that last requested that generation
+}
+
+// enter increments inFlight before it checks the ticket. shut closes the fence before it reads
+// inFlight, so it cannot miss an admitted operation. t may be nil.
+func (f *fence) enter(t *ticket, g block.Generation) error {
+	f.inFlight.Add(1)
+	if t == nil || t != f.admits.Load() || t.generation != g {
+		f.exit()
+		return f.refusal(g)
+	}
+	return nil
+}
+
+// refusal distinguishes a superseded primary, which must stop, from a primary whose operation
+// belongs to its own earlier seal, which retries.
+func (f *fence) refusal(g block.Generation) error {
+	if asked := block.Generation(f.asked.Load()); g != asked {
+		return fmt.Errorf("%w: an operation of generation %d reached a replica at generation %d", block.ErrStale, g, asked)
+	}
+	return fmt.Errorf("%w: the replica was sealed again at generation %d", block.ErrUnavailable, g)
+}
+
+func (f *fence) exit() {
+	if f.inFlight.Add(-1) == 0 {
+		wake(f.idle)
+	}
+}
+
+// shut closes the fence for a seal at generation g by the handle with the given number, and waits for
+// operations in flight.
+//
+// A late seal leaves the fence unchanged. It gets ErrStale if the fence is open at a higher
+// generation, so that a superseded primary cannot fence its successor, and ErrUnavailable if a
+// newer handle was sealed at the same generation, because the primary has abandoned this attempt.
+// After any other error the fence stays closed and operations may still be running.
+func (f *fence) shut(ctx context.Context, g block.Generation, number uint64) error {
+	if t := f.admits.Load(); t != nil && g < t.generation {
+		return fmt.Errorf("%w: the replica is open at generation %d, not %d", block.ErrStale, t.generation, g)
+	}
+	switch asked := block.Generation(f.asked.Load()); {
+	case g == asked && number < f.by:
+		return fmt.Errorf("%w: a newer attempt has sealed the replica at generation %d", block.ErrUnavailable, g)
+	case g >= asked:
+		f.asked.Store(uint64(g))
+		f.by = number
+	}
+	return f.drain(ctx)
+}
+
+// end drains the fence and closes it permanently. Later operations are rejected as superseded.
+func (f *fence) end(ctx context.Context) error {
+	f.asked.Store(0)
+	return f.drain(ctx)
+}
+
+// drain closes the fence and returns when nothing is in flight.
+func (f *fence) drain(ctx context.Context) error {
+	f.admits.Store(nil)
+	for f.inFlight.Load() != 0 {
+		select {
+		case <-f.idle:
+		case <-ctx.Done():
+			return fmt.Errorf("%w: %d operations did not finish: %w", block.ErrUnavailable, f.inFlight.Load(), ctx.Err())
+		}
+	}
+	return nil
+}
+
+func (f *fence) open(t *ticket) {
+	f.asked.Store(uint64(t.generation))
+	f.admits.Store(t)
+}
 
 // lease is a read lease that a replica grants to its primary. Until it expires the replica
 // answers no seal of a higher generation, so the primary can read without checking whether it was
