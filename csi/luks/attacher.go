@@ -13,6 +13,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/node"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/fault"
+	"github.com/gabion-storage/gabion/nbd/kernel"
 )
 
 // Volumes is the metadata of this node's volumes.
@@ -24,7 +25,7 @@ type Volumes interface {
 
 // Config configures an Attacher.
 type Config struct {
-	Devices node.Attacher // the NBD devices
+	Devices *kernel.Manager
 	Volumes Volumes
 	State   string // an existing directory that all processes of this machine share
 	// SecretDir holds the default Secret, one file per key. It may be empty or missing.
@@ -33,8 +34,8 @@ type Config struct {
 	Faults    *fault.Set // may be nil
 }
 
-// Attacher is a node.Attacher that can unlock encrypted volumes. It passes other volumes through.
-// Calls that run a tool return when the tool exits, even if their context ends first.
+// Attacher is the node.Attacher over the kernel's NBD devices, and can unlock those of encrypted
+// volumes. Calls that run a tool return when the tool exits, even if their context ends first.
 type Attacher struct {
 	cfg    Config
 	host   *mount.Linux
@@ -53,23 +54,53 @@ func (a *Attacher) Attach(ctx context.Context, id block.VolumeID, readOnly bool)
 }
 
 // Find implements node.Attacher.
-func (a *Attacher) Find(ctx context.Context, id block.VolumeID) (node.Device, error) {
-	return decrypted(a.cfg.Devices.Find(ctx, id))
+func (a *Attacher) Find(_ context.Context, id block.VolumeID) (node.Device, error) {
+	return decrypted(a.cfg.Devices.Find(id))
 }
 
-func decrypted(d node.Device, err error) (node.Device, error) {
+// FindAll is Find for every volume. With an error it still returns the devices that it could read.
+func (a *Attacher) FindAll() ([]node.Device, error) {
+	all, err := a.cfg.Devices.FindAll()
+	list := make([]node.Device, len(all))
+	for i, d := range all {
+		list[i], _ = decrypted(d, nil)
+	}
+	return list, err
+}
+
+// Raw converts a result of the kernel.Manager. It returns the NBD device, even if that has a mapping.
+func Raw(d kernel.Device, err error) (node.Device, error) {
+	if err != nil {
+		return node.Device{}, err
+	}
+	return node.Device{
+		Volume: d.Volume, Attachment: d.Attachment, Path: d.Path, Number: mount.Number{Major: d.Major, Minor: d.Minor},
+		Size: d.Size, ReadOnly: d.ReadOnly, Condition: condition(d.Condition),
+	}, nil
+}
+
+func condition(c kernel.Condition) node.Condition {
+	switch c.Health {
+	case kernel.Connected:
+		return node.Condition{}
+	case kernel.Waiting:
+		return node.Condition{State: node.Waiting, Reason: "Disconnected", Message: c.Reason}
+	case kernel.Zombie:
+		return node.Condition{State: node.Failed, Reason: "StillOpen", Message: c.Reason}
+	}
+	return node.Condition{State: node.Failed, Reason: "Refused", Message: c.Reason, Lost: c.Lost()}
+}
+
+// decrypted is like Raw, but substitutes the device's mapping if it has one.
+func decrypted(nbd kernel.Device, err error) (node.Device, error) {
+	d, err := Raw(nbd, err)
 	if err != nil {
 		return d, err
 	}
-	return Decrypted(d), nil
-}
-
-// Decrypted substitutes an NBD device's mapping, if it has one.
-func Decrypted(d node.Device) node.Device {
 	if m, ok := mappingOver(d); ok {
-		return m.inPlaceOf(d)
+		return m.inPlaceOf(d), nil
 	}
-	return d
+	return d, nil
 }
 
 func (m mapping) inPlaceOf(d node.Device) node.Device {
@@ -79,7 +110,7 @@ func (m mapping) inPlaceOf(d node.Device) node.Device {
 
 // Resize implements node.Attacher.
 func (a *Attacher) Resize(ctx context.Context, id block.VolumeID, size int64) (node.Device, error) {
-	d, err := a.cfg.Devices.Find(ctx, id)
+	d, err := Raw(a.cfg.Devices.Find(id))
 	if err != nil {
 		return d, err
 	}
@@ -87,11 +118,11 @@ func (a *Attacher) Resize(ctx context.Context, id block.VolumeID, size int64) (n
 	if unlocked && size > 0 {
 		size = min(size, block.MaxVolumeSize) + headerSize // the sum cannot overflow
 	}
-	d, err = a.cfg.Devices.Resize(ctx, id, size)
-	if err == nil && unlocked && m.size < d.Size-headerSize {
+	grown, err := a.cfg.Devices.Resize(ctx, id, size)
+	if err == nil && unlocked && m.size < grown.Size-headerSize {
 		err = m.grow()
 	}
-	return decrypted(d, err)
+	return decrypted(grown, err)
 }
 
 // Detach implements node.Attacher.
@@ -99,7 +130,10 @@ func (a *Attacher) Detach(ctx context.Context, id block.VolumeID) error {
 	if err := a.removeMappings(ctx, id); err != nil {
 		return err
 	}
-	return a.cfg.Devices.Detach(ctx, id)
+	if err := a.cfg.Devices.Detach(ctx, id); !errors.Is(err, block.ErrNotFound) {
+		return err
+	}
+	return nil
 }
 
 // removeMappings removes a volume's mappings. ErrInUse: one is mounted, or that of a working device
@@ -114,7 +148,7 @@ func (a *Attacher) removeMappings(ctx context.Context, id block.VolumeID) error 
 			return fmt.Errorf("%w: %s of volume %s is mounted at %s: unmount it first", block.ErrInUse, m.path(), id, users[0].Point)
 		}
 		remove := m.remove
-		if d, err := a.cfg.Devices.Find(ctx, id); err == nil && (d.Condition.State == node.Failed || m.name != nameOver(d)) {
+		if d, err := Raw(a.cfg.Devices.Find(id)); err == nil && (d.Condition.State == node.Failed || m.name != nameOver(d)) {
 			remove = m.removeAtLastClose // it reaches no server, so its users can do no harm
 		}
 		if err := remove(); err != nil {

@@ -27,7 +27,7 @@ func (a *Attacher) Unlock(ctx context.Context, attached node.Device, secret map[
 		return node.Device{}, err
 	}
 	defer release()
-	d, unpin, err := a.pin(ctx, attached)
+	d, unpin, err := a.pin(attached)
 	if err != nil {
 		return node.Device{}, err
 	}
@@ -48,15 +48,15 @@ func (a *Attacher) Unlock(ctx context.Context, attached node.Device, secret map[
 
 // pin returns an attachment's NBD device and keeps it open until release. Otherwise another volume
 // could get its number, and be formatted in its place.
-func (a *Attacher) pin(ctx context.Context, attached node.Device) (d node.Device, release func(), err error) {
-	if d, err = a.cfg.Devices.Find(ctx, attached.Volume); err != nil {
+func (a *Attacher) pin(attached node.Device) (d node.Device, release func(), err error) {
+	if d, err = Raw(a.cfg.Devices.Find(attached.Volume)); err != nil {
 		return d, nil, err
 	}
 	if release, err = a.host.Hold(d.Path); err != nil {
 		return d, nil, err
 	}
 	held, holdErr := a.host.Inspect(d.Path)
-	d, err = a.cfg.Devices.Find(ctx, attached.Volume)
+	d, err = Raw(a.cfg.Devices.Find(attached.Volume))
 	if holdErr != nil || err != nil || d.Number != held.Number || d.Attachment != attached.Attachment || d.Condition.State == node.Failed {
 		release()
 		return d, nil, fmt.Errorf("%w: the device was disconnected during the call", block.ErrUnavailable)

@@ -93,7 +93,7 @@ func (d *Devices) Open(api metapb.MetadataClient) (err error) {
 		DeadTimeout: d.OutageLimit, TLS: d.TLS,
 	})
 	d.Attacher = luks.New(luks.Config{
-		Devices: adapt.Devices{Manager: d.Manager}, Volumes: d.metadata, State: d.State, SecretDir: d.secretDir, Log: d.Log, Faults: d.faults,
+		Devices: d.Manager, Volumes: d.metadata, State: d.State, SecretDir: d.secretDir, Log: d.Log, Faults: d.faults,
 	})
 	return err
 }
@@ -176,7 +176,7 @@ func ConsumerName(state, typed string) (string, error) {
 // and otherwise the NBD device.
 func (d *Devices) Attach(ctx context.Context, id block.VolumeID, readOnly bool, secret map[string]string) (node.Device, error) {
 	_, absent := d.Manager.Find(id)
-	device, err := adapt.Devices{Manager: d.Manager}.Attach(ctx, id, readOnly)
+	device, err := luks.Raw(d.Manager.Attach(ctx, id, readOnly))
 	if err != nil || secret == nil {
 		return device, err
 	}

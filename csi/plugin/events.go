@@ -15,9 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/csi/kube"
 	"github.com/gabion-storage/gabion/csi/kube/bindings"
 	"github.com/gabion-storage/gabion/csi/kube/claimevents"
-	"github.com/gabion-storage/gabion/csi/luks"
 	"github.com/gabion-storage/gabion/csi/node"
-	"github.com/gabion-storage/gabion/csi/plugin/adapt"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/wait"
 )
@@ -71,15 +69,12 @@ func (p *Plugin) reportVolumes(ctx context.Context) {
 }
 
 func (p *Plugin) survey(ctx context.Context) ([]node.Status, error) {
-	devices, err := adapt.Devices{Manager: p.Devices.Manager}.FindAll()
+	devices, err := p.Devices.Attacher.FindAll()
 	if err != nil {
 		if len(devices) == 0 {
 			return nil, err
 		}
 		p.log.Warn("cannot check the health of some volumes", "err", err)
-	}
-	for i, d := range devices {
-		devices[i] = luks.Decrypted(d)
 	}
 	list, err := p.stager.Survey(ctx, devices)
 	if shares := p.Devices.shares.Load(); shares != nil {

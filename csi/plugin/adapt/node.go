@@ -1,5 +1,5 @@
 // Package adapt implements the interfaces of the Node service and the kernel device manager, on
-// top of the metadata API and the kernel's devices.
+// top of the metadata API.
 package adapt
 
 import (
