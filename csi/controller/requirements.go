@@ -7,9 +7,12 @@ import (
 
 	csispec "github.com/container-storage-interface/spec/lib/go/csi"
 
+	"github.com/gabion-storage/gabion/csi/driver"
 	"github.com/gabion-storage/gabion/csi/mount"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/nfsoption"
+	"github.com/gabion-storage/gabion/internal/text"
+	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
 // mode is how a volume may be used: one node or several, writing or reading.
@@ -119,4 +122,99 @@ func checkMountOptions(list []*csispec.VolumeCapability, fsType string) error {
 		}
 	}
 	return nil
+}
+
+// Sizes in bytes, multiples of block.SizeQuantum.
+const (
+	// defaultSize applies when a request names no size.
+	defaultSize = 10 << 30
+	// Minimum volume sizes. For file systems, they are sizes that mkfs accepts.
+	minRaw  = 1 << 20
+	minExt4 = 16 << 20
+	minXFS  = 300 << 20
+)
+
+// outOfRange reports an unsatisfiable size.
+func outOfRange(format string, args ...any) error {
+	return text.Error(block.ErrTooLarge, fmt.Sprintf(format, args...))
+}
+
+// span is a validated capacity range; a limit of 0 means none.
+type span struct{ required, limit int64 }
+
+func spanOf(r *csispec.CapacityRange) (span, error) {
+	s := span{r.GetRequiredBytes(), r.GetLimitBytes()}
+	switch {
+	case s.required < 0 || s.limit < 0:
+		return s, outOfRange("the capacity range has a negative size: required %d, limit %d", s.required, s.limit)
+	case s.limit > 0 && s.limit < s.required:
+		return s, outOfRange("the capacity range is empty: required %d bytes, limit %d", s.required, s.limit)
+	case s.required > block.MaxVolumeSize:
+		return s, outOfRange("%s is required; the largest volume is %s", block.FormatSize(s.required), block.FormatSize(block.MaxVolumeSize))
+	}
+	return s, nil
+}
+
+// has reports whether size is within the range.
+func (s span) has(size int64) bool { return size >= s.required && (s.limit == 0 || size <= s.limit) }
+
+// pick chooses the size of a new volume: within the range, and at least minimum.
+func (s span) pick(minimum int64) (int64, error) {
+	size := max(s.required, minimum)
+	if s.required == 0 {
+		size = defaultSize
+		if s.limit > 0 {
+			size = min(size, s.limit-s.limit%block.SizeQuantum)
+		}
+		size = max(size, minimum)
+	}
+	size = roundUp(size)
+	if !s.has(size) {
+		return 0, outOfRange("the requested limit is %d bytes, but the next valid size is %d (at least %d, in steps of %d): raise the limit",
+			s.limit, size, minimum, block.SizeQuantum)
+	}
+	return size, nil
+}
+
+// roundUp rounds n, at most block.MaxVolumeSize, up to a valid volume size.
+func roundUp(n int64) int64 {
+	return (n + block.SizeQuantum - 1) / block.SizeQuantum * block.SizeQuantum
+}
+
+// racksOf returns the racks that a volume must be reachable from, in order of preference. It skips
+// terms without the rack key, which come from nodes with another version or key set. If no term
+// names a rack, any rack is acceptable, unless the volume must be confined to one.
+func racksOf(r *csispec.TopologyRequirement, access metapb.Policy_Access) ([]string, error) {
+	requisite, preferred := segments(r.GetRequisite()), segments(r.GetPreferred())
+	var racks []string
+	for _, rack := range slices.Concat(preferred, requisite) {
+		if !slices.Contains(racks, rack) && (len(requisite) == 0 || slices.Contains(requisite, rack)) {
+			racks = append(racks, rack)
+		}
+	}
+	if slices.Contains(racks, "") {
+		return nil, fmt.Errorf("%w: the topology segment %s is empty", block.ErrInvalid, driver.TopologyRack)
+	}
+	if len(racks) == 0 && access == metapb.Policy_SAME_RACK && len(r.GetRequisite())+len(r.GetPreferred()) > 0 {
+		return nil, fmt.Errorf("%w: the volume must be in one rack (access: rack), but no requested topology has the key %s: "+
+			"check that those nodes have a rack label, and that the node plugin is running on them", block.ErrNoSpace, driver.TopologyRack)
+	}
+	return racks, nil
+}
+
+func segments(terms []*csispec.Topology) (racks []string) {
+	for _, t := range terms {
+		if rack, ok := t.GetSegments()[driver.TopologyRack]; ok {
+			racks = append(racks, rack)
+		}
+	}
+	return racks
+}
+
+// topologyOf returns the topology that can reach a volume; nil means everywhere.
+func topologyOf(v *metapb.Volume) []*csispec.Topology {
+	if v.Wanted().GetAccess() != metapb.Policy_SAME_RACK || v.GetRack() == "" {
+		return nil
+	}
+	return []*csispec.Topology{{Segments: map[string]string{driver.TopologyRack: v.GetRack()}}}
 }
