@@ -1,10 +1,18 @@
 package node
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
+	"errors"
 	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
 
 	"github.com/gabion-storage/gabion/csi/mount"
+	"github.com/gabion-storage/gabion/internal/atomicfile"
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
@@ -113,4 +121,100 @@ func (s *Service) stageBlock(f *flight, dev Device, v Volume, r stageRequest, un
 	undo.add(func() error { return s.cfg.Mounter.Remove(r.marker()) }) // even if it existed before
 	undo.add(func() error { return s.clear(f, r.marker()) })
 	return s.cfg.Mounter.BindNode(dev.Path, r.marker(), dev.Number, r.readOnly)
+}
+
+// defaultFS is the file system for a blank volume if the request names none.
+const defaultFS = mount.Ext4
+
+// plan lists the steps that prepare a device for mounting.
+type plan struct {
+	fs     mount.FS
+	format bool // run mkfs
+	blank  bool // with format: no extent was ever allocated
+	resume bool // with format: an earlier mkfs may have completed; keep its result if it mounts
+}
+
+// decide is the only function that permits formatting. Permission comes from the metadata; the
+// device's content can only veto it. asked may be "".
+func decide(v Volume, found string, asked mount.FS, readOnly bool) (plan, error) {
+	fs := cmp.Or(asked, defaultFS)
+	isFS := found == string(mount.Ext4) || found == string(mount.XFS)
+	never := v.Format == FormatNone && !v.Allocated // the volume was never written
+	// Unwritten blocks of an encrypted volume read as noise, which can resemble a signature.
+	noise := v.Encrypted && v.Format == FormatStarted
+	switch {
+	case found != "" && !isFS && !noise:
+		return plan{}, fmt.Errorf("%w: it holds %s, which is neither ext4 nor XFS and is never overwritten: use the volume as raw block, or another volume",
+			block.ErrPrecondition, found)
+	case isFS && never:
+		return plan{}, fmt.Errorf("%w: it holds %s, but the metadata service reports that nothing was ever written to the volume: "+
+			"this is not the volume's device",
+			block.ErrCorrupt, found)
+	case readOnly && (never || v.Format == FormatStarted):
+		return plan{}, fmt.Errorf("%w: it has no file system yet and is attached read-only: publish it for writing first", block.ErrPrecondition)
+	case v.Format == FormatStarted:
+		return plan{fs: fs, format: true, resume: found == string(fs)}, nil
+	case never:
+		return plan{fs: fs, format: true, blank: true}, nil
+	case isFS && asked != "" && found != string(asked):
+		return plan{}, fmt.Errorf("%w: it holds %s, but %s was requested: request %s, or leave the type empty", block.ErrPrecondition, found, asked, found)
+	case isFS:
+		return plan{fs: mount.FS(found)}, nil
+	case v.Format == FormatDone:
+		return plan{}, fmt.Errorf("%w: it was formatted or may have been written to outside CSI, but has no file system signature:"+
+			" nothing was changed; attach the volume elsewhere and repair it (e2fsck -b, xfs_repair), or "+
+			"format it there if its data is not needed",
+			block.ErrCorrupt)
+	}
+	return plan{}, fmt.Errorf("%w: it holds data but no recognised file system, and is never overwritten: use the volume as raw block, or another volume",
+		block.ErrPrecondition)
+}
+
+// stagedOptions holds the options that a volume was staged with, in <StateDir>/<volume id>.json. It
+// is written before the mount and removed after the detach, and serves only to compare a repeated
+// stage. It has no secrets, because options that could hold one are rejected.
+type stagedOptions struct {
+	Staging string   `json:"staging"`
+	Options []string `json:"options"`
+}
+
+func (s *Service) optionsPath(id block.VolumeID) string {
+	return filepath.Join(s.cfg.StateDir, id.String()+".json")
+}
+
+func (s *Service) saveOptions(id block.VolumeID, staging string, options []string) {
+	if options == nil {
+		options = []string{}
+	}
+	b, err := json.Marshal(stagedOptions{Staging: staging, Options: options})
+	if err == nil {
+		err = os.MkdirAll(s.cfg.StateDir, 0o700)
+	}
+	if err == nil {
+		err = atomicfile.Write(s.optionsPath(id), b)
+	}
+	if err != nil {
+		s.cfg.Log.Warn("cannot save the mount options; staging again with different options will not be rejected", "volume_id", id, "err", err)
+		s.forget(id) // a missing file is safer than a stale one
+	}
+}
+
+// loadOptions returns the options that a volume was staged with at a path, if that is known.
+func (s *Service) loadOptions(id block.VolumeID, staging string) ([]string, bool) {
+	var m stagedOptions
+	b, err := os.ReadFile(s.optionsPath(id))
+	if err != nil || json.Unmarshal(b, &m) != nil || m.Staging != staging || m.Options == nil {
+		return nil, false
+	}
+	return slices.Clone(m.Options), true
+}
+
+func (s *Service) forget(id block.VolumeID) {
+	name := filepath.Base(s.optionsPath(id))
+	temporary, _ := fs.Glob(os.DirFS(s.cfg.StateDir), "*"+name+".*") // left by a crash
+	for _, file := range append(temporary, name) {
+		if err := os.Remove(filepath.Join(s.cfg.StateDir, file)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			s.cfg.Log.Warn("cannot remove the saved mount options", "volume_id", id, "err", err)
+		}
+	}
 }
