@@ -1,11 +1,31 @@
+// Package kernel attaches volumes as /dev/nbdN through the kernel's nbd driver. It creates, resizes
+// and removes devices, reconnects them when a server fails or stops responding, and rediscovers
+// them from kernel state after a restart. DESIGN.md has the invariants and the order of steps.
+//
+// Manager is the entry point. It reaches the machine through Kernel and Dialer. Linux and TCP are
+// the real implementations, and kerneltest has an in-memory fake. A zombie is a device that is
+// disconnected but still open.
+//
+// Errors wrap sentinels of internal/block:
+//
+//   - ErrNotFound: the volume has no device here, or is not attached to this node
+//   - ErrUnavailable: retry; the metadata service or a server is unreachable or unresponsive
+//   - ErrInUse: the device is mounted, held or still open; the text names the user
+//   - ErrPrecondition: the host or the device's state prevents it; the text names the remedy
+//   - ErrExists: the volume has a device with different properties
+//   - ErrCorrupt: the server's description of the volume contradicts the metadata or the device
+//   - ErrUnknown: the kernel did not answer in time
 package kernel
 
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"syscall"
 	"time"
+
+	"github.com/gabion-storage/gabion/internal/block"
 )
 
 // Kernel gives access to the nbd driver, its TCP sockets, and their state in sysfs and the mount
@@ -172,3 +192,34 @@ type Socket interface {
 	// Close drops this process's reference. The driver's references keep the socket open.
 	Close() error
 }
+
+// Metadata is a Manager's interface to the metadata service. It must be safe for concurrent use.
+type Metadata interface {
+	// Attachment returns this node's attachment to a volume, and never creates one. ErrNotFound
+	// means that the volume is deleted or not attached to this node. That answer must be
+	// linearizable, because it makes the Manager fail devices, and comes with the answering
+	// Cluster. After any other error the state is unknown.
+	Attachment(ctx context.Context, id block.VolumeID) (Attachment, error)
+}
+
+// Attachment is this node's right to use a volume, and where the volume is.
+type Attachment struct {
+	Cluster   block.ClusterID
+	ID        block.AttachmentID
+	Token     Token
+	Epoch     block.CacheEpoch
+	Size      int64 // bytes that are served
+	BlockSize int64 // bytes, of the kernel's device: 4096 or 512
+	ReadOnly  bool
+	Full      bool     // the primary holds writes until a disk has room
+	Addresses []string // host:port of servers, the primary's first
+}
+
+// Token is an attachment's secret, as used in an export name. It is redacted when printed or
+// logged.
+type Token string
+
+func (Token) String() string             { return "…" }
+func (Token) GoString() string           { return "…" }
+func (Token) LogValue() slog.Value       { return slog.StringValue("…") }
+func (Token) Format(f fmt.State, _ rune) { _, _ = f.Write([]byte("…")) }
