@@ -132,10 +132,7 @@ func (c *Core) planCheck(a Check, set *replicaSet, from *Replica) (_ Check, ok b
 // Checked takes the result of Check.
 func (c *Core) Checked(a Check, r CheckResult) {
 	m := a.Op.repair
-	for _, rep := range slices.Concat(a.Sources, a.Targets) {
-		rep.busy--
-		c.audit.returned(rep)
-	}
+	c.actionEnded(slices.Concat(a.Sources, a.Targets)...)
 	c.damage.note(c, r.Findings)
 	switch {
 	case r.Err != nil || c.over != nil:

@@ -51,13 +51,6 @@ func (k *audit) add(n int, replicas ...*Replica) {
 	}
 }
 
-// returned records the result of an action that issued has counted.
-func (k *audit) returned(replicas ...*Replica) {
-	if k != nil {
-		k.add(-1, replicas...)
-	}
-}
-
 func (k *audit) turnCame(m *repair) {
 	if k != nil {
 		k.turns = slices.DeleteFunc(k.turns, func(o *repair) bool { return o == m })

@@ -21,16 +21,14 @@ func (k *scrubbing) startPatrol(c *Core) {
 	k.patrolAt = c.clock.tick + PatrolEvery
 	for _, rep := range c.replicas {
 		if rep.holdsData() && rep.state == replicaLive && rep.seal.checksums && !c.groups.coveredElsewhere(rep, isComplete) {
-			rep.busy++
-			c.act(ListStale{Replica: rep})
+			c.actOn(ListStale{Replica: rep}, rep)
 		}
 	}
 }
 
 // StaleListed takes the result of ListStale. After an error, the next patrol tries again.
 func (c *Core) StaleListed(rep *Replica, regions []block.DirtyExtent, err error) {
-	rep.busy--
-	c.audit.returned(rep)
+	c.actionEnded(rep)
 	if rep.badBlocks.listing {
 		c.scrub.badBlocksListed(c, rep, regions, err)
 		return
@@ -102,8 +100,7 @@ func (k *scrubbing) listBadBlocks(c *Core) {
 	for _, rep := range c.replicas {
 		if rep.badBlocks.reported && !rep.badBlocks.listing && rep.holdsData() && rep.state == replicaLive && rep.seal.checksums {
 			rep.badBlocks = badBlocks{listing: true}
-			rep.busy++
-			c.act(ListStale{Replica: rep})
+			c.actOn(ListStale{Replica: rep}, rep)
 		}
 	}
 }

@@ -103,19 +103,13 @@ func (e *reconciliation) postpone(c *Core, rep *Replica, present []*Replica) {
 }
 
 func (c *Core) readDirtyBits(resyncing *Replica, of []*Replica) {
-	for _, rep := range of {
-		rep.busy++
-	}
-	c.act(ReadDirtyBits{For: resyncing, Of: of})
+	c.actOn(ReadDirtyBits{For: resyncing, Of: of}, of...)
 }
 
 // DirtyBitsRead takes the result of ReadDirtyBits: the union of the dirty bits in order of extent, or an error
 // and the replica that caused it.
 func (c *Core) DirtyBitsRead(a ReadDirtyBits, dirtyBits []block.DirtyExtent, of *Replica, err error) {
-	for _, rep := range a.Of {
-		rep.busy--
-		c.audit.returned(rep)
-	}
+	c.actionEnded(a.Of...)
 	if a.For == nil {
 		c.reconciliation.reading = false
 	}

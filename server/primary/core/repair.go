@@ -145,16 +145,11 @@ func (c *Core) examineRepair(op *Op) {
 	for _, a := range work {
 		switch a := a.(type) {
 		case RepairRange:
-			a.From.busy++
-			a.To.busy++
 			a.Sequence = op.first
-			c.act(a)
+			c.actOn(a, a.From, a.To)
 		case Check:
-			for _, rep := range slices.Concat(a.Sources, a.Targets) {
-				rep.busy++
-			}
 			a.Sequence = op.first
-			c.act(a)
+			c.actOn(a, slices.Concat(a.Sources, a.Targets)...)
 		}
 	}
 }
@@ -174,9 +169,7 @@ func (c *Core) windowRepaired(op *Op) {
 // RangeRepaired takes the result of RepairRange: the bytes copied, or an error and the replica that
 // caused it.
 func (c *Core) RangeRepaired(a RepairRange, copied int64, of *Replica, err error) {
-	a.From.busy--
-	a.To.busy--
-	c.audit.returned(a.From, a.To)
+	c.actionEnded(a.From, a.To)
 	if err == nil {
 		a.Op.repair.noteIntact(a.Length, a.From)
 	}

@@ -273,8 +273,7 @@ func (c *Core) admitting() bool {
 // Sealed takes the result of SealReplica. s is valid only if err is nil. After an error, m is
 // nil unless the seal was sent.
 func (c *Core) Sealed(rep *Replica, m replicaio.Replica, s block.Sealed, err error) {
-	rep.busy--
-	c.audit.returned(rep)
+	c.actionEnded(rep)
 	switched := rep.seal.switching
 	rep.state, rep.seal.switching, rep.seal.corrupt = replicaUnreachable, false, errors.Is(err, block.ErrCorrupt)
 	switch {
@@ -391,8 +390,25 @@ func (c *Core) live(rep *Replica) {
 // startCall records a call in the replica's current life, and asks the driver for it.
 func (c *Core) startCall(rep *Replica, k *call, a Action) {
 	*k = call{running: true, life: rep.life}
-	rep.busy++
+	c.actOn(a, rep)
+}
+
+// actOn asks the driver for an action that keeps replicas busy until its result arrives.
+func (c *Core) actOn(a Action, replicas ...*Replica) {
+	for _, rep := range replicas {
+		rep.busy++
+	}
 	c.act(a)
+}
+
+// actionEnded counts the result of an action that has no call record.
+func (c *Core) actionEnded(replicas ...*Replica) {
+	for _, rep := range replicas {
+		rep.busy--
+	}
+	if c.audit != nil {
+		c.audit.add(-1, replicas...)
+	}
 }
 
 // answered ends a call and reports whether it succeeded in the replica's current life. A failure

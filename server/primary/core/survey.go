@@ -56,18 +56,14 @@ func (c *Core) startSurvey(group block.GroupIndex, of []*Replica, dirty bool) *s
 	if len(of) == 0 || end <= off {
 		return s
 	}
-	for _, rep := range of {
-		rep.busy++
-	}
 	s.waits = len(of)
-	c.act(Survey{Of: of, Geometry: c.geometry, Offset: off, Length: end - off, Dirty: dirty, into: s})
+	c.actOn(Survey{Of: of, Geometry: c.geometry, Offset: off, Length: end - off, Dirty: dirty, into: s}, of...)
 	return s
 }
 
 // Surveyed takes the result of a Survey from one of its replicas.
 func (c *Core) Surveyed(a Survey, rep *Replica, data Regions) {
-	rep.busy--
-	c.audit.returned(rep)
+	c.actionEnded(rep)
 	a.into.waits--
 	if r := a.into.relation; r != nil && r.Purpose.Adopts() && rep == r.Target {
 		c.sequence++ // a sync that began during the adoption does not cover it
