@@ -12,43 +12,14 @@ import (
 // This file executes a core's calls to replicas and to the metadata service, each on its own
 // goroutine.
 
-// call makes the call that an action asks for, and reports its outcome.
+// call makes the calls that an action asks for, and reports their outcome.
 func (v *volume) call(a core.Action) {
 	switch a := a.(type) {
 	case core.SealReplica:
 		v.seal(a)
-	case core.AskLease:
-		err := a.Replica.Handle.GrantLease(v.ctx, v.core.Generation())
-		v.event(func(c *core.Core) { c.LeaseGranted(a.Replica, err) })
-	case core.AllocateGroups:
-		v.allocate(a)
-	case core.StoreLayout:
-		v.storeLayout(a)
-	case core.StoreStamp:
-		err := a.Replica.Handle.StoreStamp(v.ctx, v.core.Generation(), a.Stamp)
-		v.event(func(c *core.Core) { c.StampStored(a, err) })
 	case core.ReportStamps:
-		v.reportStamps(a)
-	case core.GrowReplica:
-		err := v.hit(faultpoint.PrimaryGrow)
-		if err == nil {
-			err = a.Replica.Handle.Grow(v.ctx, v.core.Generation(), a.Size)
-		}
-		v.event(func(c *core.Core) { c.Grown(a.Replica, err) })
-	case core.ClearDirtyBits:
-		err := v.clearDirtyBits(a)
-		v.event(func(c *core.Core) { c.Cleared(a.Replica, err) })
-	case core.RestoreGroups:
-		err := a.Replica.Handle.Restore(v.ctx, v.core.Generation(), a.ExtentGroups)
-		v.event(func(c *core.Core) { c.Restored(a.Replica, err) })
-	case core.ArriveGroups:
-		v.arrive(a)
-	case core.SettleGroups:
-		v.cleanUp(a)
-	case core.StartClone:
-		v.startClone(a)
-	case core.AwaitClone:
-		v.finishClone(a)
+		err := submit(v.ctx, v.m.witness.routine, a)
+		v.event(func(c *core.Core) { c.StampsReported(a, err) })
 	case core.MeetGroup:
 		v.meetGroup(a)
 	case core.ReadDirtyBits:
@@ -62,103 +33,102 @@ func (v *volume) call(a core.Action) {
 		v.check(a)
 	case core.Survey:
 		v.survey(a)
-	case core.ListStale:
-		v.listStale(a)
-	case core.ReportScrub:
-		v.reportScrub(a)
 	case core.Fetch:
 		v.fetch(a)
 	case core.ReportRestore:
 		v.reportRestore(a)
-	case core.HangUp:
-		a.Handle.Close()
+	case core.ReportScrub:
+		_, err := queued(v.ctx, v.m.commands, func(ctx context.Context) (struct{}, error) {
+			return struct{}{}, v.m.cfg.Metadata.ReportScrub(ctx, v.id, v.core.Generation(), a.Scrub)
+		})
+		v.event(func(c *core.Core) { c.ScrubReported(a, err) })
 	case core.Place:
-		v.place(a)
+		groups, err := queued(v.ctx, v.m.queries, func(ctx context.Context) ([]core.ExtentGroup, error) {
+			return v.m.cfg.Metadata.PlaceExtentGroups(ctx, v.id, v.core.Generation(), a.ExtentGroups)
+		})
+		v.event(func(c *core.Core) { c.Placed(groups, err) })
+	case core.ReportFull:
+		remedy, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (core.Remedy, error) {
+			return v.m.cfg.Metadata.ReportFull(ctx, v.id, v.core.Generation(), a.Disk, a.ExtentGroups)
+		})
+		v.event(func(c *core.Core) { c.FullReported(a, remedy, err) })
+	case core.ReadMap:
+		m, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (core.Map, error) {
+			v.event((*core.Core).MapReadAdmitted)
+			return v.m.cfg.Metadata.ReadMap(ctx, v.id)
+		})
+		v.event(func(c *core.Core) { c.MapRead(m, err) })
 	case core.Replace:
 		v.replace(a)
-	case core.ReportFull:
-		v.reportFull(a)
 	case core.Send:
 		v.send(a)
-	case core.ReadMap:
-		v.readMap()
+	default:
+		v.callReplica(v.ctx, v.core.Generation(), a)
+	}
+}
+
+// callReplica is call for the actions that are a single call to one replica.
+func (v *volume) callReplica(ctx context.Context, g block.Generation, a core.Action) {
+	switch a := a.(type) {
+	case core.AskLease:
+		err := a.Replica.Handle.GrantLease(ctx, g)
+		v.event(func(c *core.Core) { c.LeaseGranted(a.Replica, err) })
+	case core.AllocateGroups:
+		err := v.atFaultPoint(faultpoint.PrimaryAllocation, func() error { return a.Replica.Handle.Allocate(ctx, g, a.ExtentGroups) })
+		v.event(func(c *core.Core) { c.Allocated(a.Replica, err) })
+	case core.StoreLayout:
+		err := a.Replica.Handle.StoreLayout(ctx, g, a.Layout)
+		v.event(func(c *core.Core) { c.LayoutStored(a, err) })
+	case core.StoreStamp:
+		err := a.Replica.Handle.StoreStamp(ctx, g, a.Stamp)
+		v.event(func(c *core.Core) { c.StampStored(a, err) })
+	case core.GrowReplica:
+		err := v.atFaultPoint(faultpoint.PrimaryGrow, func() error { return a.Replica.Handle.Grow(ctx, g, a.Size) })
+		v.event(func(c *core.Core) { c.Grown(a.Replica, err) })
+	case core.ClearDirtyBits:
+		err := v.clearDirtyBits(a)
+		v.event(func(c *core.Core) { c.Cleared(a.Replica, err) })
+	case core.RestoreGroups:
+		err := a.Replica.Handle.Restore(ctx, g, a.ExtentGroups)
+		v.event(func(c *core.Core) { c.Restored(a.Replica, err) })
+	case core.ArriveGroups:
+		err := v.atFaultPoint(faultpoint.PrimaryArrive, func() error { return a.Replica.Handle.Arrive(ctx, g, a.ExtentGroups) })
+		v.event(func(c *core.Core) {
+			if a.Replica.Tag == nil {
+				a.Replica.Tag = newLane(v, a.Replica)
+			}
+			c.Arrived(a.Replica, err)
+		})
+	case core.SettleGroups:
+		err := v.atFaultPoint(faultpoint.PrimarySettle, func() error { return a.Replica.Handle.Settle(ctx, g, a.Here, a.Gone) })
+		v.event(func(c *core.Core) { c.Settled(a, err) })
+	case core.StartClone:
+		err := v.atFaultPoint(faultpoint.PrimaryClone, func() error {
+			defer v.beginStep(a.Replica)()
+			return a.Handle.StartClone(ctx, g, a.Clone)
+		})
+		v.event(func(c *core.Core) { c.CloneStarted(a, err) })
+	case core.AwaitClone:
+		err := v.atFaultPoint(faultpoint.PrimaryFinishClone, func() error { return a.Handle.FinishClone(ctx, g, a.Volume) })
+		v.event(func(c *core.Core) { c.CloneAwaited(a, err) })
+	case core.ListStale:
+		end := v.beginStep(a.Replica)
+		regions, err := a.Replica.Handle.Stale(ctx, g)
+		end()
+		v.event(func(c *core.Core) { c.StaleListed(a.Replica, regions, err) })
+	case core.HangUp:
+		a.Handle.Close()
 	default:
 		panic(fmt.Sprintf("primary: no such action: %T", a))
 	}
 }
 
-func (v *volume) place(a core.Place) {
-	groups, err := queued(v.ctx, v.m.queries, func(ctx context.Context) ([]core.ExtentGroup, error) {
-		return v.m.cfg.Metadata.PlaceExtentGroups(ctx, v.id, v.core.Generation(), a.ExtentGroups)
-	})
-	v.event(func(c *core.Core) { c.Placed(groups, err) })
-}
-
-func (v *volume) readMap() {
-	m, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (core.Map, error) {
-		v.event((*core.Core).MapReadAdmitted)
-		return v.m.cfg.Metadata.ReadMap(ctx, v.id)
-	})
-	v.event(func(c *core.Core) { c.MapRead(m, err) })
-}
-
-func (v *volume) reportFull(a core.ReportFull) {
-	remedy, err := queued(v.ctx, v.m.queries, func(ctx context.Context) (core.Remedy, error) {
-		return v.m.cfg.Metadata.ReportFull(ctx, v.id, v.core.Generation(), a.Disk, a.ExtentGroups)
-	})
-	v.event(func(c *core.Core) { c.FullReported(a, remedy, err) })
-}
-
-func (v *volume) allocate(a core.AllocateGroups) {
-	err := v.hit(faultpoint.PrimaryAllocation)
-	if err == nil {
-		err = a.Replica.Handle.Allocate(v.ctx, v.core.Generation(), a.ExtentGroups)
+// atFaultPoint makes a call, unless an injected fault fails it first.
+func (v *volume) atFaultPoint(point string, call func() error) error {
+	if err := v.hit(point); err != nil {
+		return err
 	}
-	v.event(func(c *core.Core) { c.Allocated(a.Replica, err) })
-}
-
-func (v *volume) storeLayout(a core.StoreLayout) {
-	err := a.Replica.Handle.StoreLayout(v.ctx, v.core.Generation(), a.Layout)
-	v.event(func(c *core.Core) { c.LayoutStored(a, err) })
-}
-
-func (v *volume) arrive(a core.ArriveGroups) {
-	err := v.hit(faultpoint.PrimaryArrive)
-	if err == nil {
-		err = a.Replica.Handle.Arrive(v.ctx, v.core.Generation(), a.ExtentGroups)
-	}
-	v.event(func(c *core.Core) {
-		if a.Replica.Tag == nil {
-			a.Replica.Tag = newLane(v, a.Replica)
-		}
-		c.Arrived(a.Replica, err)
-	})
-}
-
-func (v *volume) cleanUp(a core.SettleGroups) {
-	err := v.hit(faultpoint.PrimarySettle)
-	if err == nil {
-		err = a.Replica.Handle.Settle(v.ctx, v.core.Generation(), a.Here, a.Gone)
-	}
-	v.event(func(c *core.Core) { c.Settled(a, err) })
-}
-
-func (v *volume) startClone(a core.StartClone) {
-	err := v.hit(faultpoint.PrimaryClone)
-	if err == nil {
-		end := v.beginStep(a.Replica)
-		err = a.Handle.StartClone(v.ctx, v.core.Generation(), a.Clone)
-		end()
-	}
-	v.event(func(c *core.Core) { c.CloneStarted(a, err) })
-}
-
-func (v *volume) finishClone(a core.AwaitClone) {
-	err := v.hit(faultpoint.PrimaryFinishClone)
-	if err == nil {
-		err = a.Handle.FinishClone(v.ctx, v.core.Generation(), a.Volume)
-	}
-	v.event(func(c *core.Core) { c.CloneAwaited(a, err) })
+	return call()
 }
 
 // meetGroup bypasses the manager's queues. The call waits for other volumes, which may be behind it

@@ -138,20 +138,6 @@ func (v *volume) check(a core.Check) {
 	v.event(func(c *core.Core) { c.Checked(a, r) })
 }
 
-func (v *volume) listStale(a core.ListStale) {
-	end := v.beginStep(a.Replica)
-	regions, err := a.Replica.Handle.Stale(v.ctx, v.core.Generation())
-	end()
-	v.event(func(c *core.Core) { c.StaleListed(a.Replica, regions, err) })
-}
-
-func (v *volume) reportScrub(a core.ReportScrub) {
-	_, err := queued(v.ctx, v.m.commands, func(ctx context.Context) (struct{}, error) {
-		return struct{}{}, v.m.cfg.Metadata.ReportScrub(ctx, v.id, v.core.Generation(), a.Scrub)
-	})
-	v.event(func(c *core.Core) { c.ScrubReported(a, err) })
-}
-
 func (v *volume) survey(a core.Survey) {
 	repair.Relate(a, v.core.Generation(), blockingDriver{v.m.cfg.Replicas, v}, func() {})
 	var running sync.WaitGroup

@@ -90,11 +90,6 @@ func (w *witness) commit(ctx context.Context, first testimony, queue <-chan test
 	}
 }
 
-func (v *volume) reportStamps(a core.ReportStamps) {
-	err := submit(v.ctx, v.m.witness.routine, a)
-	v.event(func(c *core.Core) { c.StampsReported(a, err) })
-}
-
 // stampFinally stamps the replicas whose final sync had no error, and reports whether the metadata
 // now dates the content of all of them.
 func (v *volume) stampFinally(ctx context.Context, plan core.FinalSync, syncErrs []error) bool {
