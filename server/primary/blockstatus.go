@@ -7,7 +7,6 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica/replicaio"
 )
 
 // Status implements block.Device. Like a read it waits for leases, but it waits neither for
@@ -38,7 +37,8 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 		}
 		short := covered < p.Length // the replica has done as much work as one request may cause
 		if p.Handle != nil {
-			stable := d.v.stable(off, covered, p.Handle) // a write may have started meanwhile
+			// A write may have started meanwhile.
+			stable := d.v.ask(func(c *core.Core) int64 { return c.Stable(off, covered, p.Handle) })
 			dst, covered = shorten(dst, covered-stable), stable
 			if covered == 0 {
 				continue
@@ -55,13 +55,6 @@ func (d *device) Status(dst []block.Status, off, length int64, limit int) ([]blo
 		length -= covered
 	}
 	return dst, nil
-}
-
-// stable calls Core.Stable under the lock.
-func (v *volume) stable(off, length int64, on replicaio.Replica) int64 {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	return v.core.Stable(off, length, on)
 }
 
 // shorten removes excess bytes from the end of the range that dst describes.

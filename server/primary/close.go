@@ -62,9 +62,7 @@ func (v *volume) drain(ctx context.Context, end func(*core.Core)) error {
 // write follows, so it also clears the dirty bits, and a reboot after a clean stop needs no
 // recovery. Remote replicas may be stopping too. One that misses the sync keeps its dirty bits.
 func (v *volume) syncAll(ctx context.Context) error {
-	v.mu.Lock()
-	g, plan := v.core.Generation(), v.core.PlanFinalSync()
-	v.mu.Unlock()
+	g, plan := v.core.Generation(), v.ask((*core.Core).PlanFinalSync)
 	errs := make([]error, len(plan.Replicas))
 	var calls sync.WaitGroup
 	for i, rep := range plan.Replicas {

@@ -46,9 +46,7 @@ func newDevice(v *volume, s block.Stream, n name) *device {
 
 // Info implements block.Device.
 func (d *device) Info() block.Info {
-	d.v.mu.Lock()
-	defer d.v.mu.Unlock()
-	return d.v.core.Info(&d.conn)
+	return d.v.ask(func(c *core.Core) block.Info { return c.Info(&d.conn) })
 }
 
 // Submit implements block.Device.

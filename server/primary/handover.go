@@ -13,12 +13,7 @@ import (
 // Serves reports whether a volume is open on this server and is not being closed or handed over.
 func (m *Manager) Serves(id block.VolumeID) bool {
 	v := m.opened(id)
-	if v == nil {
-		return false
-	}
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	return v.core.Active()
+	return v != nil && v.ask((*core.Core).Active)
 }
 
 // HandOver stops serving a volume cleanly, so that another server can take it at once. It finishes

@@ -271,9 +271,7 @@ func (m *Manager) Status() []core.VolumeStatus {
 	list := m.openVolumes()
 	all := make([]core.VolumeStatus, 0, len(list))
 	for _, v := range list {
-		v.mu.Lock()
-		all = append(all, v.core.Status())
-		v.mu.Unlock()
+		all = append(all, v.ask((*core.Core).Status))
 	}
 	return all
 }

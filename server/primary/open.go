@@ -110,7 +110,7 @@ func (m *Manager) find(ctx context.Context, n name) (*volume, block.AttachmentID
 	switch {
 	case ok:
 		return v, id, nil
-	case v.over(): // it ended before it learnt of the attachment; its successor will know it
+	case v.ask((*core.Core).Over) != nil: // it ended before it learnt of the attachment; its successor will know it
 		return nil, block.AttachmentID{}, fmt.Errorf("%w: volume %s is being reopened; retry", block.ErrUnavailable, n.volume)
 	}
 	return nil, block.AttachmentID{}, errNoAccess

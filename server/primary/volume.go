@@ -80,11 +80,11 @@ func (v *volume) authorize(digest [32]byte) (block.AttachmentID, bool) {
 	return v.core.Authorize(digest)
 }
 
-// over reports whether the volume's core has ended.
-func (v *volume) over() bool {
+// ask calls f on the core under its lock. Unlike in event, f must cause no work.
+func (v *volume) ask[T any](f func(*core.Core) T) T {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	return v.core.Over() != nil
+	return f(v.core)
 }
 
 // event calls f on the core under its lock and executes the resulting work.
