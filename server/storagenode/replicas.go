@@ -12,40 +12,30 @@ import (
 
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/wait"
-	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/image"
 	"github.com/gabion-storage/gabion/server/primary/core"
-	"github.com/gabion-storage/gabion/server/replica"
 	"github.com/gabion-storage/gabion/server/replica/link"
 	"github.com/gabion-storage/gabion/server/replica/replicaio"
 	"github.com/gabion-storage/gabion/server/storagenode/adapt"
-	"github.com/gabion-storage/gabion/server/storagenode/copyorder"
 	"github.com/gabion-storage/gabion/server/storagenode/lineage"
 )
 
 // replicaConnector implements primary.Replicas with local disks and links to remote ones.
-type replicaConnector struct {
-	node    string
-	cluster block.ClusterID // as it is named in this server's epoch
-	store   *replica.Store
-	dialer  *link.Dialer
-	view    func() *metadata.View // the local state, which is available without a quorum
-	ports   *portWatch
-	order   *copyorder.Order
-}
+// It reads only the local state, which is available without a quorum.
+type replicaConnector struct{ *Server }
 
 // dialTimeout bounds how long an unresponsive node delays the opening of a volume.
 const dialTimeout = time.Second
 
 func (c replicaConnector) Replica(ctx context.Context, v core.VolumeInfo, disk block.DiskID) (replicaio.Replica, error) {
-	rep, err := c.store.Replica(description(v), disk)
+	rep, err := c.disks.store.Replica(description(v), disk)
 	if err == nil {
 		return rep, nil
 	}
-	view := c.view()
+	view := c.machine.View()
 	node := view.Disk(disk).GetNode()
-	if node == c.node {
+	if node == c.Node {
 		return nil, err
 	}
 	address := view.Node(node).GetReplicaAddress()
@@ -56,11 +46,12 @@ func (c replicaConnector) Replica(ctx context.Context, v core.VolumeInfo, disk b
 	line, _ := view.Lineage(v.ID)
 	line.Older = line.Older[:min(len(line.Older), link.MaxRelatives)]
 	remote, err := c.dialer.DialWithin(ctx, address, link.Hello{
-		Cluster: c.cluster, Disk: disk, Volume: d.ID, Name: d.Name, Size: d.Size, Version: d.Version, Policy: d.Policy,
+		Cluster: c.identity.cluster.InEpoch(c.identity.epoch), Disk: disk,
+		Volume: d.ID, Name: d.Name, Size: d.Size, Version: d.Version, Policy: d.Policy,
 		Relatives: relatives[:min(len(relatives), link.MaxRelatives)], Lineage: line,
 	}, dialTimeout)
 	if err != nil {
-		c.ports.suspect(node)
+		c.registrar.ports.suspect(node)
 		return nil, fmt.Errorf("node %q: %w", node, err)
 	}
 	return remote, nil
@@ -100,8 +91,8 @@ func (c replicaConnector) CheckUnwritten(ctx context.Context, id block.VolumeID,
 	}
 	var err error
 	if !wait.For(ctx, func() { // a disk may hang
-		if err = c.store.CheckUnwritten(id, except); errors.Is(err, block.ErrPrecondition) {
-			err = c.store.CheckUnwritten(id, append(except, c.store.Predating(id, admitted, stamp)...))
+		if err = c.disks.store.CheckUnwritten(id, except); errors.Is(err, block.ErrPrecondition) {
+			err = c.disks.store.CheckUnwritten(id, append(except, c.disks.store.Predating(id, admitted, stamp)...))
 		}
 	}) {
 		return fmt.Errorf("%w: looking for volume %s on the local disks: %w", block.ErrUnavailable, id, ctx.Err())
@@ -114,11 +105,11 @@ func (c replicaConnector) NewHold(snapshot block.VolumeID, to block.DiskID, wake
 }
 
 func (c replicaConnector) Sibling(id block.VolumeID, group block.GroupIndex, disks []block.DiskID) block.VolumeID {
-	return lineage.Sibling(c.view(), id, group, disks)
+	return lineage.Sibling(c.machine.View(), id, group, disks)
 }
 
 func (c replicaConnector) SharesScrub(id block.VolumeID, scrub uint64) bool {
-	return lineage.SharesScrub(c.view(), id, scrub)
+	return lineage.SharesScrub(c.machine.View(), id, scrub)
 }
 
 // openForRemote opens a local replica for a remote primary.

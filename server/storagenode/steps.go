@@ -118,10 +118,7 @@ func (s *Server) startVolumes(context.Context) (err error) {
 	s.manager, err = primary.New(primary.Config{
 		Metadata: s.control.metadata(), Geometry: s.control.geometry, Node: s.Node, Log: s.log, Fault: s.Faults,
 		OpenBackup: func(ctx context.Context, id block.VolumeID) primary.Backup { return s.jobs.OpenBackup(ctx, id) },
-		Replicas: replicaConnector{
-			node: s.Node, cluster: s.identity.cluster.InEpoch(s.identity.epoch), store: s.disks.store, dialer: &s.dialer,
-			view: s.machine.View, ports: &s.registrar.ports, order: s.order,
-		},
+		Replicas:   replicaConnector{s},
 	})
 	if err != nil {
 		return err
