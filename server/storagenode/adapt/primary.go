@@ -112,6 +112,14 @@ func optionalDisk(s string) (d block.DiskID, err error) {
 	return d, err
 }
 
+// diskText is the inverse of optionalDisk.
+func diskText(d block.DiskID) string {
+	if d.IsZero() {
+		return ""
+	}
+	return d.String()
+}
+
 func groupIndexesTo(groups []block.GroupIndex) (out []uint32) {
 	for _, r := range groups {
 		out = append(out, uint32(r))
@@ -164,13 +172,8 @@ func ProposeRequest(f core.Fence, c core.Command) *metapb.ProposeRequest {
 	case core.TakeClone:
 		req.Command = &metapb.ProposeRequest_TakeClone{TakeClone: &metapb.TakeClone{VolumeId: c.Volume.String(), Generation: uint64(c.Generation), Age: int64(c.Age), Identical: c.Identical, Attempt: c.Attempt}}
 	case core.FinishClone:
-		req.Command = &metapb.ProposeRequest_FinishClone{FinishClone: &metapb.FinishClone{VolumeId: c.Volume.String()}}
-		if !c.Full.IsZero() {
-			req.GetFinishClone().FullDiskId = c.Full.String()
-		}
-		if !c.Failed.IsZero() {
-			req.GetFinishClone().FailedDiskId = c.Failed.String()
-		}
+		finish := &metapb.FinishClone{VolumeId: c.Volume.String(), FullDiskId: diskText(c.Full), FailedDiskId: diskText(c.Failed)}
+		req.Command = &metapb.ProposeRequest_FinishClone{FinishClone: finish}
 	default:
 		panic(fmt.Sprintf("a primary's command of type %T has no form in the metadata API", c))
 	}

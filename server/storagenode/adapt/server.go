@@ -22,25 +22,21 @@ type Metadata struct {
 
 // Grant implements primary.Metadata.
 func (m Metadata) Grant(ctx context.Context, id block.VolumeID) (core.Map, error) {
-	r, err := m.API.Grant(ctx, &metapb.GrantRequest{VolumeId: id.String(), Node: m.Node, Process: m.Process.String()})
-	if err != nil {
-		return core.Map{}, err
-	}
-	return Map(r)
+	return mapFrom(m.API.Grant(ctx, &metapb.GrantRequest{VolumeId: id.String(), Node: m.Node, Process: m.Process.String()}))
 }
 
 // ReadMap implements primary.Metadata.
 func (m Metadata) ReadMap(ctx context.Context, id block.VolumeID) (core.Map, error) {
-	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()})
+	return mapFrom(m.API.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String()}))
 }
 
 // ReadGroupMap implements primary.Metadata.
 func (m Metadata) ReadGroupMap(ctx context.Context, id block.VolumeID, group block.GroupIndex) (core.Map, error) {
-	return m.readMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String(), OnlyExtentGroup: new(uint32(group))})
+	return mapFrom(m.API.ReadMap(ctx, &metapb.ReadMapRequest{VolumeId: id.String(), OnlyExtentGroup: new(uint32(group))}))
 }
 
-func (m Metadata) readMap(ctx context.Context, in *metapb.ReadMapRequest) (core.Map, error) {
-	r, err := m.API.ReadMap(ctx, in)
+// mapFrom converts the result of a call that returns a map.
+func mapFrom(r *metapb.VolumeMap, err error) (core.Map, error) {
 	if err != nil {
 		return core.Map{}, err
 	}
@@ -72,10 +68,7 @@ func (m Metadata) ReplaceDisk(ctx context.Context, id block.VolumeID, g block.Ge
 
 // ReportFull implements primary.Metadata.
 func (m Metadata) ReportFull(ctx context.Context, id block.VolumeID, g block.Generation, disk block.DiskID, groups []block.GroupIndex) (core.Remedy, error) {
-	req := &metapb.ReportFullRequest{VolumeId: id.String(), Generation: uint64(g), ExtentGroups: groupIndexesTo(groups)}
-	if !disk.IsZero() {
-		req.DiskId = disk.String()
-	}
+	req := &metapb.ReportFullRequest{VolumeId: id.String(), Generation: uint64(g), DiskId: diskText(disk), ExtentGroups: groupIndexesTo(groups)}
 	r, err := m.API.ReportFull(ctx, req)
 	return Remedy(r.GetRemedy()), err
 }
@@ -100,10 +93,7 @@ func (m Metadata) MeetGroup(ctx context.Context, id block.VolumeID, g block.Gene
 
 // ReportEvent implements primary.Metadata.
 func (m Metadata) ReportEvent(ctx context.Context, e core.Event) error {
-	ev := &metapb.Event{Type: e.Type, VolumeId: e.Volume.String(), Node: m.Node, Message: metapb.TruncateText(e.Message)}
-	if !e.Disk.IsZero() {
-		ev.DiskId = e.Disk.String()
-	}
+	ev := &metapb.Event{Type: e.Type, VolumeId: e.Volume.String(), DiskId: diskText(e.Disk), Node: m.Node, Message: metapb.TruncateText(e.Message)}
 	_, err := m.API.ReportEvent(ctx, &metapb.ReportEventRequest{Event: ev})
 	return err
 }
