@@ -228,3 +228,96 @@ func (v *volume) tick(now time.Duration) {
 func (v *volume) hit(point string) error { return v.m.cfg.Fault.Hit(point, v.name) }
 
 func (v *volume) armed(point string) bool { return v.m.cfg.Fault.Armed(point, v.name) }
+
+// minAlarm is the shortest wait for held requests. At high limits, each alarm starts a batch.
+const minAlarm = time.Millisecond
+
+// alarm wakes the core when a request that it holds back may start. The volume's mu guards it.
+type alarm struct {
+	timer *time.Timer // created on first use
+	set   bool
+	at    time.Duration
+}
+
+// setAlarm makes the alarm ring no later than the core needs it; mu is held.
+func (v *volume) setAlarm() {
+	a := &v.alarm
+	at, held := v.core.HeldUntil()
+	if !held || a.set && a.at <= at {
+		return
+	}
+	a.set, a.at = true, at
+	wait := max(at-clock.Boot(), minAlarm)
+	if a.timer == nil {
+		a.timer = time.AfterFunc(wait, v.ringAlarm)
+	} else {
+		a.timer.Reset(wait)
+	}
+}
+
+// ringAlarm starts the requests that are due. It may run after the core has ended, and then starts
+// nothing.
+func (v *volume) ringAlarm() {
+	s := v.scratchPool.Get().(*scratch)
+	v.mu.Lock()
+	v.alarm.set = false
+	v.pump(s)
+	v.scratchPool.Put(s)
+}
+
+// announce tells a stream of new limits; the volume's mu is held.
+func (d *device) announce(l block.Limits) {
+	d.limits = l
+	d.stream.Limit(l, d.overrun)
+}
+
+func (d *device) overrun() { d.v.event(func(c *core.Core) { c.Overrun(&d.conn) }) }
+
+// onSharedDisk reports whether another volume has recently used the disk of a replica in service.
+func onSharedDisk(rep *core.Replica) bool { return rep.ServesClients() && rep.Handle.Shared() }
+
+// The driver's part in telling slow replicas from dead ones: it passes on what the replicas observe,
+// and which calls wait for them. The core decides. See "Slow or dead" in LOAD.md.
+
+// reportProgress tells the core what each replica has observed; mu is held.
+func (v *volume) reportProgress() {
+	for _, rep := range v.core.Replicas() {
+		replica := rep.Handle
+		if call := v.seals[rep]; call != nil {
+			replica = call.replica
+		}
+		if replica == nil {
+			continue
+		}
+		if replica.Congested() {
+			v.core.Congested(rep)
+		}
+		v.core.StandsStill(rep, replica.Standstill())
+	}
+}
+
+// beginStep lets the core watch a call to a replica until end is called. An action may involve
+// several replicas, and only its single calls show which one hangs.
+func (v *volume) beginStep(rep *core.Replica) (end func()) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	began := v.core.BeginStep(rep)
+	return func() {
+		v.mu.Lock()
+		defer v.mu.Unlock()
+		v.core.EndStep(rep, began)
+	}
+}
+
+// Dependents returns the open volumes whose requests may wait for a disk: they use a replica on it,
+// or are sealing one, even if the metadata does not name it yet.
+func (m *Manager) Dependents(disk block.DiskID) (ids []block.VolumeID) {
+	for _, v := range m.openVolumes() {
+		v.mu.Lock()
+		if slices.ContainsFunc(v.core.Replicas(), func(rep *core.Replica) bool { return rep.Disk == disk && rep.MayDelay() }) {
+			ids = append(ids, v.id)
+		}
+		v.mu.Unlock()
+	}
+	return ids
+}
