@@ -21,7 +21,7 @@ type Core struct {
 	sequence   block.Sequence // of the newest mutation
 	over       error          // why the core has ended; nil while it is active
 	handover   handover       // progress of a handover to another server
-	paused     bool           // requests wait for admission; see admission.go
+	paused     bool           // requests wait for admission; see Pause
 	serving    bool           // the first takeover is done, so sessions are accepted
 	diverged   bool           // a repair was abandoned, so the replicas may differ
 

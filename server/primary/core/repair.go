@@ -12,7 +12,7 @@ import (
 const RepairStep = 1 << 20
 
 // repair makes the replicas of a range identical. It runs in an op that locks the range
-// exclusively. repair_kind.go has the constructors.
+// exclusively. repair_plan.go has the constructors.
 type repair struct {
 	kind        repairKind
 	off, length int64

@@ -110,7 +110,7 @@ type call struct {
 	life    uint64
 	upto    block.Sequence // the last mutation before the call
 	covers  bool
-	early   bool   // a sync that follows a write; see early_sync.go
+	early   bool   // a sync that follows a write; see startEarlySync
 	barrier uint64 // the barrier's number when the call began
 	expiry  uint64 // likewise, the number of the round of expiry
 	ticks   int    // ticks since the call began
