@@ -202,11 +202,11 @@ func (c *scraped) findNamedMetrics(t *testing.T) {
 		"share_exporting":            "csi/share/health.go",
 		"share_exports_total":        "csi/share/health.go",
 		"share_health":               "csi/share/health.go",
-		"volume_wait_seconds":        "server/storagenode/metrics_cluster.go",
-		"volume_standby_failing":     "server/storagenode/metrics_cluster.go",
-		"volume_standby_lag_seconds": "server/storagenode/metrics_cluster.go",
+		"volume_wait_seconds":        "server/storagenode/metrics.go",
+		"volume_standby_failing":     "server/storagenode/metrics.go",
+		"volume_standby_lag_seconds": "server/storagenode/metrics.go",
 
-		"volume_backup_verified_timestamp_seconds": "server/storagenode/metrics_cluster.go",
+		"volume_backup_verified_timestamp_seconds": "server/storagenode/metrics.go",
 	} {
 		if regexp.MustCompile(`(Gauge|Counter)\("` + metric + `"`).MatchString(sourceFile(t, file)) {
 			known = append(known, "gabion_"+metric)

@@ -90,7 +90,7 @@ func serverTiers(seed uint64) table {
 				"server/iosched server/storagenode internal/testkit/loopdisk test/internal/crowd"},
 		{name: "saturation", stage: idle, cost: 280, base: 50, each: 15, narrow: byTest, tests: "test/cluster/saturation_*",
 			paths: "server/primary server/replica/link server/replica/internal/progress nbd/relay " +
-				"server/iosched server/storagenode/resign.go internal/testkit/loopdisk"},
+				"server/iosched server/storagenode/handover.go internal/testkit/loopdisk"},
 		{name: "scale", stage: idle, cost: 520, base: 100, each: 60, narrow: byTest, tests: "test/cluster/scale_*",
 			paths: "server/image server/primary"},
 		{name: "security", stage: longPairs, cost: 110, tests: "test/cluster/tls_*",
