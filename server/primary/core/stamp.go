@@ -10,7 +10,7 @@ import (
 	"github.com/gabion-storage/gabion/internal/text"
 )
 
-// This file dates the replicas' content with stamps, and has the metadata service witness them, and
+// This file dates the replicas' content with stamps, has the metadata service witness them, and
 // draws the conclusions. See server/primary/STAMPS.md.
 
 // StampEvery is the interval between the stamps of a volume that is being written.
