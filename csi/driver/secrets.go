@@ -29,6 +29,7 @@ func withoutSecrets(req any) any {
 	}
 	return stripped
 }
+
 func isSecret(f protoreflect.FieldDescriptor) bool {
 	return proto.HasExtension(f.Options(), csispec.E_CsiSecret) && proto.GetExtension(f.Options(), csispec.E_CsiSecret).(bool)
 }

@@ -48,6 +48,7 @@ func afterMake(path string, err error) (existing fs.FileInfo, _ error) {
 	}
 	return existing, nil
 }
+
 func kind(info fs.FileInfo) string {
 	switch mode := info.Mode(); {
 	case mode.IsDir():

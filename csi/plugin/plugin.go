@@ -266,6 +266,7 @@ func (p *Plugin) dialKube(context.Context) (err error) {
 	}
 	return fmt.Errorf("--guard-servers: %w", err)
 }
+
 func (p *Plugin) scaleServers(ctx context.Context) {
 	s := scaler.Scaler{Target: p.ScaleServers, API: p.kubeAPI, Down: p.serversDown, Log: p.log}
 	s.Run(ctx)

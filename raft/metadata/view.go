@@ -130,8 +130,11 @@ func (v *View) lookup(id block.VolumeID) *volume {
 	if vol, ok := v.volumes.Get(id); ok {
 		return vol
 	}
-	return &volume{extentGroups: newExtentGroups()}
+	return &volume{extentGroups: noExtentGroups}
 }
+
+// noExtentGroups can be shared, because every change makes a copy.
+var noExtentGroups = newExtentGroups()
 
 // lookupText is like lookup, for an id that the state holds as text.
 func (v *View) lookupText(text string) *volume {

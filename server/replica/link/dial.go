@@ -99,6 +99,15 @@ func (d *Dialer) open(ctx context.Context, addr string, p *peer) (conn, stream n
 	return d.secure(ctx, conn)
 }
 
+// Connect is Dial over an established connection, which it closes on failure.
+func (d *Dialer) Connect(ctx context.Context, conn net.Conn, h Hello) (*Client, error) {
+	conn, stream, err := d.secure(ctx, conn)
+	if err != nil {
+		return nil, fmt.Errorf("%w: disk %s: %w", block.ErrUnavailable, h.Disk, err)
+	}
+	return d.connect(ctx, conn, stream, h, newPeer())
+}
+
 // secure prepares a socket and applies the TLS policy. It closes the socket on failure.
 func (d *Dialer) secure(ctx context.Context, dialed net.Conn) (conn, stream net.Conn, err error) {
 	if conn, err = prepare(dialed); err != nil {

@@ -431,12 +431,3 @@ func (p *posted) Settle() {
 func (c *Client) start(io *block.IO, done block.Completion) {
 	c.Start(iosched.Request{IO: io, Done: done}, nil)
 }
-
-// Connect is Dial over an established connection, which it closes on failure.
-func (d *Dialer) Connect(ctx context.Context, conn net.Conn, h Hello) (*Client, error) {
-	conn, stream, err := d.secure(ctx, conn)
-	if err != nil {
-		return nil, fmt.Errorf("%w: disk %s: %w", block.ErrUnavailable, h.Disk, err)
-	}
-	return d.connect(ctx, conn, stream, h, newPeer())
-}

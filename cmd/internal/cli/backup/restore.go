@@ -197,7 +197,7 @@ type restoredView struct {
 	Missing backup.Ranges `json:"missing,omitempty"`
 }
 
-const stillFilling = "can be attached; `gabion volume show` shows the progress of its restore"
+const stillFilling = "can be attached; `gabion status` shows the progress of its restore"
 
 // restoreVolume restores a backup into a new volume. chosen means that the user has not given the backup's id.
 func (r *restoration) restoreVolume(ctx context.Context, repo repository, b backup.Backup, name string, chosen bool) error {

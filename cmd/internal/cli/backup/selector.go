@@ -46,8 +46,11 @@ func parseTime(s string) (time.Time, error) {
 
 func isID(source string) bool { return backup.CheckID(source) == nil }
 
-// check refuses the flags beside the id of a backup.
+// check refuses an empty list of clusters, and the flags beside the id of a backup.
 func (s *selector) check(source string) error {
+	if s.Clusters != nil && len(s.Clusters) == 0 {
+		return process.Usagef("--cluster is empty: give the id of a cluster, or omit the flag")
+	}
 	if isID(source) && (!s.Before.IsZero() || s.Clusters != nil || s.Ignored != nil) {
 		return process.Usagef("--before, --cluster and --ignore choose a backup: omit them, or give a volume in place of the backup's id")
 	}
