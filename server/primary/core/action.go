@@ -7,8 +7,8 @@ import (
 
 // Action is work that a Core asks of its driver. Each action's comment names the Core method that
 // takes its result, if it has one. The driver calls that method exactly once, even after the core
-// has ended, and panics on an action that it does not know.
-type Action any
+// has ended.
+type Action interface{ action() }
 
 // SealReplica finds a replica's Handle and seals it. The result goes to Sealed.
 type SealReplica struct {
@@ -156,3 +156,31 @@ type Report struct{ Event Event }
 
 // Retire announces that the core has ended for good.
 type Retire struct{ Reason error }
+
+func (SealReplica) action()    {}
+func (AskLease) action()       {}
+func (EndLease) action()       {}
+func (SyncReplica) action()    {}
+func (AllocateGroups) action() {}
+func (GrowReplica) action()    {}
+func (ClearDirtyBits) action() {}
+func (RestoreGroups) action()  {}
+func (ArriveGroups) action()   {}
+func (SettleGroups) action()   {}
+func (StartClone) action()     {}
+func (AwaitClone) action()     {}
+func (AbortClone) action()     {}
+func (Replace) action()        {}
+func (MoveOver) action()       {}
+func (ReadDirtyBits) action()  {}
+func (RepairRange) action()    {}
+func (HangUp) action()         {}
+func (AbortSeal) action()      {}
+func (Place) action()          {}
+func (Send) action()           {}
+func (ReadMap) action()        {}
+func (CloseConn) action()      {}
+func (Answer) action()         {}
+func (Report) action()         {}
+func (Retire) action()         {}
+func (ReportFull) action()     {}

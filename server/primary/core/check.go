@@ -42,6 +42,8 @@ type Check struct {
 	selectedFrom int64
 }
 
+func (Check) action() {}
+
 // CheckResult is the outcome of a Check.
 type CheckResult struct {
 	Err error

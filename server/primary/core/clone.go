@@ -389,6 +389,8 @@ type MeetGroup struct {
 	Paused uint64           // it has paused for this attempt
 }
 
+func (MeetGroup) action() {}
+
 // GroupAttempt tells a primary to pause its writes for a group snapshot.
 type GroupAttempt struct {
 	ID    uint64         // 0: no group has all its sources ready yet

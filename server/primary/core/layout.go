@@ -16,6 +16,8 @@ type StoreLayout struct {
 	Layout  *block.Layout
 }
 
+func (StoreLayout) action() {}
+
 // layouts numbers the changes of the volume's layout. All numbers in it are values of serial. No
 // mutation is acknowledged before its replicas have stored the changes that it depends on.
 type layouts struct {

@@ -43,6 +43,9 @@ type ReportRestore struct {
 	Damaged bool   // the failure is damage to the backup
 }
 
+func (Fetch) action()         {}
+func (ReportRestore) action() {}
+
 var errNotRestored = fmt.Errorf("%w: the range is damaged in the backup that the volume is being restored from", block.ErrIO)
 
 // restore is the state of a live restore. Its sets are empty if there is none.

@@ -22,6 +22,9 @@ type ReportScrub struct{ Scrub Scrub }
 // ListStale calls Handle.Stale. The result goes to StaleListed.
 type ListStale struct{ Replica *Replica }
 
+func (ReportScrub) action() {}
+func (ListStale) action()   {}
+
 // scrubbing is the state of the background checks: a scrub and a patrol, which take turns. A scrub's
 // offset passes no data that was not verified.
 type scrubbing struct {

@@ -38,6 +38,9 @@ type ReplicaStamp struct {
 	RolledBack bool
 }
 
+func (StoreStamp) action()   {}
+func (ReportStamps) action() {}
+
 // stamps is the volume's clock for its replicas' content. A stamp only rises, and the metadata
 // witnesses only stamps that a replica has stored.
 type stamps struct {

@@ -23,6 +23,8 @@ type Survey struct {
 	into *survey
 }
 
+func (Survey) action() {}
+
 // survey is a Survey that is under way or has ended. Its owner cancels it by forgetting it.
 type survey struct {
 	group    block.GroupIndex

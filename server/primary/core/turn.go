@@ -87,6 +87,8 @@ type AskTurn struct {
 	repair *repair
 }
 
+func (AskTurn) action() {}
+
 // startStep starts one repair of a resync, migration or scrub, when its turn comes.
 func (c *Core) startStep(m *repair) {
 	a := AskTurn{Length: m.length, repair: m}
