@@ -14,6 +14,9 @@ import (
 // liveLevel is the feature level from which a restore can be live.
 const liveLevel = 13
 
+// releasedLoader marks a live restore that has ended without all its data.
+const releasedLoader = metapb.IncompleteLoader + "released"
+
 // Restoring yields the volumes with an unfinished load or fill, in id order.
 func (v *View) Restoring() iter.Seq[*metapb.Volume] {
 	return matching(v.busy, func(vol *volume) bool { return vol.Loading() || vol.Filling() })
@@ -83,6 +86,6 @@ func (d *draft) releaseFill(v *volume) (*metapb.Volume, error) {
 // abandonFill gives up what a changed volume still lacks.
 func (v *volume) abandonFill() {
 	if v.Filling() {
-		v.Load.Loader, v.Load.Missing, v.Load.Failure, v.Load.Permanent = metapb.IncompleteLoader+"released", nil, "", false
+		v.Load.Loader, v.Load.Missing, v.Load.Failure, v.Load.Permanent = releasedLoader, nil, "", false
 	}
 }

@@ -197,6 +197,9 @@ func (v *volume) stepLoad(c *metapb.UpdateLoadRequest) error {
 		}
 		l.Finished, l.Live = true, false
 	case metapb.UpdateLoadRequest_RELEASE:
+		if l.Live {
+			l.Loader = releasedLoader
+		}
 		l.Finished, l.Suspended, l.Live = true, false, false
 	default:
 		return fmt.Errorf("%w: the update of the load of volume %q names no step", block.ErrInvalid, v.Name)

@@ -1,7 +1,9 @@
 package jobs
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -30,10 +32,11 @@ type Backup struct {
 	cache    *backup.ReadCache
 	paidAt   atomic.Pointer[time.Time] // when the server's rate allows the next background piece
 
-	mu       sync.Mutex
-	cluster  *Connection    // nil until the first fetch
-	fill     *transfer.Fill // nil unless the target is open
-	openedAt time.Time
+	mu      sync.Mutex
+	cluster *Connection    // nil until the first fetch
+	fill    *transfer.Fill // nil unless the target is open
+	triedAt time.Time      // of the last attempt to open it
+	doubted bool           // a fetch has failed since
 }
 
 // OpenBackup returns the backup of a volume, which works until ctx ends. It does not block.
@@ -96,6 +99,9 @@ func (b *Backup) Windows() (background, urgent int) {
 func (b *Backup) Fetch(ctx context.Context, r block.Range, urgent bool) (piece block.Piece, err error) {
 	s := b.server
 	fill, err := b.open()
+	if errors.Is(err, block.ErrCorrupt) { // all data depends on the root
+		return block.Piece{Range: r, Damaged: r.Set(), Damage: err}, nil
+	}
 	if v := s.View().Volume(b.volume); err == nil && !urgent && v.Filling() { // the view may lag
 		err = fill.Reserve(ctx, v, r.Offset)
 	}
@@ -113,12 +119,21 @@ func (b *Backup) Fetch(ctx context.Context, r block.Range, urgent bool) (piece b
 	return piece, nil
 }
 
-func (b *Backup) open() (_ *transfer.Fill, err error) {
+// open returns the open target. It replaces one that has failed, if it can.
+func (b *Backup) open() (*transfer.Fill, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if err := b.lifetime.Err(); b.fill != nil || err != nil {
+	if err := b.lifetime.Err(); err != nil || b.fill != nil && (!b.doubted || time.Since(b.triedAt) < reopenAfter) {
 		return b.fill, err
 	}
+	fill, err := b.openAnew()
+	if b.fill, b.triedAt, b.doubted = cmp.Or(fill, b.fill), time.Now(), false; b.fill == nil {
+		return nil, err
+	}
+	return b.fill, nil
+}
+
+func (b *Backup) openAnew() (_ *transfer.Fill, err error) {
 	if b.cluster == nil { // it must outlast the lifetime, to release the space
 		if b.cluster, err = b.server.Connect(context.WithoutCancel(b.lifetime)); err != nil {
 			return nil, err
@@ -132,16 +147,11 @@ func (b *Backup) open() (_ *transfer.Fill, err error) {
 	if err != nil {
 		return nil, err
 	}
-	b.fill, err = b.cluster.OpenFill(b.lifetime, t.Repository, v, b.cache)
-	b.openedAt = time.Now()
-	return b.fill, err
+	return b.cluster.OpenFill(b.lifetime, t.Repository, v, b.cache)
 }
 
-// doubt lets a later fetch open the target again. The fetches that are under way continue.
 func (b *Backup) doubt() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if time.Since(b.openedAt) >= reopenAfter {
-		b.fill = nil
-	}
+	b.doubted = true
 }

@@ -42,6 +42,10 @@ func (c Cluster) createFor(ctx context.Context, b backup.Backup, in *metapb.Crea
 	}
 	in.Load = load
 	v, err := c.create(ctx, in)
+	taken := fmt.Errorf("%w: the name %q is taken: use another name, or replace that volume's content with --in-place", block.ErrExists, in.GetName())
+	if v.GetOverwrite().GetRunning() { // its load is like this one, but the volume has older content
+		return nil, taken
+	}
 	if !errors.Is(err, block.ErrExists) {
 		return v, err
 	}
@@ -50,7 +54,7 @@ func (c Cluster) createFor(ctx context.Context, b backup.Backup, in *metapb.Crea
 	case v == nil || v.GetLoad().Content() == load.Content():
 		return nil, err
 	case v.GetLoad().BackupID() != b.ID || v.GetOverwrite().GetRunning():
-		return nil, fmt.Errorf("%w: the name %q is taken: use another name, or replace that volume's content with --in-place", block.ErrExists, in.GetName())
+		return nil, taken
 	case v.Loading():
 		return nil, fmt.Errorf("%w: volume %q is being restored from backup %s in another way: repeat the command that began it, or delete the volume",
 			block.ErrExists, in.GetName(), b.ID)

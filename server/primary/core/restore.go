@@ -50,12 +50,14 @@ var errNotRestored = fmt.Errorf("%w: the range is damaged in the backup that the
 
 // restore is the state of a live restore. Its sets are empty if there is none.
 type restore struct {
-	missing    block.RangeSet // as the metadata is known to have it
-	claimed    block.RangeSet // in pieces that are under way or unreported
-	unreported block.RangeSet // durable
-	damaged    block.RangeSet // found since the last retry
-	began      bool
-	due        bool // advance may have work
+	missing     block.RangeSet // as the metadata is known to have it
+	claimed     block.RangeSet // in pieces that are under way or unreported
+	unreported  block.RangeSet // durable
+	damaged     block.RangeSet // found since the last retry
+	everDamaged block.RangeSet // found at any time
+	failed      block.RangeSet // urgent pieces that wait for their retry
+	began       bool
+	due         bool // advance may have work
 
 	conn               Conn // owns the writes of pieces
 	background, urgent pieceLane
@@ -63,7 +65,6 @@ type restore struct {
 
 	outage, damage string // the causes of failures that have not ended
 	failedAt       int    // the tick of the last outage
-	damageAt       int64  // the offset that damage describes
 	reporting      bool
 	reportedAt     int    // a tick
 	retryReportAt  int    // a tick
@@ -130,7 +131,7 @@ func (r *restore) delays(c *Core, op *Op) bool {
 func (r *restore) remove(filled block.RangeSet) {
 	r.missing, r.claimed, r.due = r.missing.Without(filled), r.claimed.Without(filled), true
 	r.unreported, r.damaged = r.unreported.Without(filled), r.damaged.Without(filled)
-	if r.missing.Skip(r.damageAt) == r.damageAt {
+	if r.everDamaged = r.everDamaged.Without(filled); len(r.everDamaged) == 0 {
 		r.damage = ""
 	}
 }
@@ -138,6 +139,9 @@ func (r *restore) remove(filled block.RangeSet) {
 func (r *restore) tick(c *Core) {
 	if r.due = r.due || c.Restoring(); c.ticks%damageRetryTicks == 0 {
 		r.damaged = nil
+	}
+	if c.ticks%fetchRetryTicks == 0 {
+		r.failed = nil
 	}
 }
 
@@ -174,7 +178,7 @@ func (r *restore) meetDamage(c *Core, op *Op) (failed bool) {
 			c.finish(op, errNotRestored)
 			return true
 		}
-		if !r.claimed.Overlaps(lost) && r.urgent.open(c) {
+		if !r.claimed.Overlaps(lost) && !r.failed.Overlaps(lost) && r.urgent.open(c) {
 			r.replace(c, op.Req, lost)
 		}
 	}
@@ -184,7 +188,8 @@ func (r *restore) meetDamage(c *Core, op *Op) (failed bool) {
 // fetchFor is fetch for the units that a request touches.
 func (r *restore) fetchFor(c *Core, op *Op) bool {
 	unit := c.pieceSize() << min(len(r.missing)/edgesPerDoubling, maxDoublings)
-	return r.fetch(c, op.Req.Offset/unit*unit, (rangeOf(op).End()+unit-1)/unit*unit, true)
+	off, end := op.Req.Offset/unit*unit, (rangeOf(op).End()+unit-1)/unit*unit
+	return !r.failed.Overlaps(block.Range{Offset: off, Length: end - off}) && r.fetch(c, off, end, true)
 }
 
 func (c *Core) pieceSize() int64 { return min(maxPiece, c.geometry.ExtentSize) }
@@ -238,8 +243,8 @@ func (r *restore) noteDamage(got block.Piece) {
 			found = append(found, lost.Offset, lost.End())
 		}
 	}
-	if r.damaged = r.damaged.With(found); len(found) > 0 && r.damage == "" {
-		r.damage, r.damageAt = got.Damage.Error(), found[0]
+	if len(found) > 0 {
+		r.damaged, r.everDamaged, r.damage = r.damaged.With(found), r.everDamaged.With(found), cmp.Or(r.damage, got.Damage.Error())
 	}
 }
 
@@ -256,8 +261,9 @@ func (r *restore) replace(c *Core, with *block.Request, lost block.Range) {
 
 func (r *restore) write(c *Core, p *piece, kind block.Op, at block.Range, data []byte) {
 	op := c.newOp(&r.conn, &block.Request{Op: kind, FUA: true, Offset: at.Offset, Length: at.Length, Data: data, Slot: p})
-	op.charged, op.admitted = true, p.Urgent // the rate limits are for clients
-	op.submitted += backgroundYields
+	if op.charged, op.admitted = true, p.Urgent; !p.Urgent { // the rate limits are for clients
+		op.submitted += backgroundYields
+	}
 	p.pending++
 	c.lock(op)
 }
@@ -276,7 +282,11 @@ func (r *restore) ended(c *Core, p *piece, err error) {
 		return
 	}
 	r.claimed = r.claimed.Without(p.fills.With(p.Set()))
-	r.outage, r.failedAt, lane.retryAt = cmp.Or(r.outage, p.err.Error()), c.ticks, c.ticks+fetchRetryTicks
+	if r.outage, r.failedAt = cmp.Or(r.outage, p.err.Error()), c.ticks; p.Urgent {
+		r.failed = r.failed.With(p.Set()) // other requests may need other objects
+	} else {
+		lane.retryAt = c.ticks + fetchRetryTicks
+	}
 }
 
 func (r *restore) report(c *Core) {

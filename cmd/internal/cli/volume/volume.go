@@ -181,8 +181,9 @@ complete, so run this only if you know that it was. Otherwise delete the volume.
 It also ends a live restore that has failed or is suspended, and keeps what clients
 have written. All data that the volume still lacks then reads as zeros.`,
 		RunE: a.VolumeAction(func(ctx context.Context, c *client.Client, found *metapb.GetVolumeResponse) error {
-			if v := found.GetVolume(); v.Filling() {
-				warning := fmt.Sprintf("the %s that %s still lacks will read as zeros for good", block.FormatSize(v.Missing().Bytes()), app.Label(v))
+			if v := found.GetVolume(); v.Filling() || v.GetLoad().GetLive() && v.GetLoad().GetSuspended() {
+				lacks := app.Choose(v.Filling(), "the "+block.FormatSize(v.Missing().Bytes()), "all data")
+				warning := fmt.Sprintf("%s that %s still lacks will read as zeros for good", lacks, app.Label(v))
 				if err := a.Confirm(app.VolumeConfirmation(v, warning), yes); err != nil {
 					return err
 				}
