@@ -1,6 +1,7 @@
 package image
 
 import (
+	"context"
 	"errors"
 	"fmt"
 
@@ -9,11 +10,33 @@ import (
 	"github.com/gabion-storage/gabion/server/image/internal/volume"
 )
 
+// StartClone starts a snapshot or clone on this disk, with the current contents of c's extent groups;
+// Finish completes it. It waits for no sync. From then on a write clones its region first. It
+// aborts any clone of this image in progress. ErrUnavailable: a write is in progress.
+// ErrInvalid: c does not fit this volume.
+func (i *Image) StartClone(c block.Clone) error {
+	what := fmt.Sprintf("clone volume %s into %s", i.handle.Name, c.Volume)
+	return i.handle.Operation(what, func() error { return i.copier.StartClone(c) })
+}
+
+// Finish returns the function that completes the latest attempt to clone the image into a volume, even
+// if another attempt starts before its call. That function returns when the clone is durable and
+// independent of this image. It can be repeated, even after success. If its context ends, the clone
+// stays in progress. ErrStale: no clone is in progress, or it was aborted. Any other error has
+// aborted the clone.
+func (i *Image) Finish(volume block.VolumeID) func(context.Context) error {
+	return i.copier.Finisher(volume)
+}
+
+// AbortClone aborts the clone into a volume unless it is complete. It does not block; RemoveClones
+// deletes the partial files.
+func (i *Image) AbortClone(volume block.VolumeID) { i.copier.Abort(volume) }
+
 // RemoveClones deletes the files of aborted clones. It can be slow.
 func (i *Image) RemoveClones() {
 	if i.handle.Enter() == nil {
 		defer i.handle.Leave()
-		i.RemoveAborted()
+		i.copier.RemoveClones()
 	}
 }
 
@@ -66,6 +89,20 @@ func (h *holder) peek() (index.Header, error) {
 		return index.Header{}, err
 	}
 	return img.handle.Headers.Current(), nil
+}
+
+// Fill executes f and returns the blocks that it had to write; see block.Fill. relatives lists the
+// volumes that may have equal blocks, the most likely first. They need not be on this disk, and may
+// change at any time. Fill takes its own space credit, and is durable after the next Sync. It
+// returns the errors of Reserve and Execute.
+func (i *Image) Fill(f *block.Fill, relatives []block.VolumeID) (written block.BlockSet, err error) {
+	return i.copier.Fill(f, relatives)
+}
+
+// Offer is a Fill that knows only the XXH64 of each block under seed, and ignores f.Data. It
+// returns the blocks that this disk does not have, which the caller must then pass to Fill.
+func (i *Image) Offer(f *block.Fill, seed uint64, sums []uint64, relatives []block.VolumeID) (missing block.BlockSet, err error) {
+	return i.copier.Offer(f, seed, sums, relatives)
 }
 
 // Adopt is a Fill with the content of another snapshot on this disk, for the blocks that are

@@ -23,12 +23,11 @@ import (
 // ErrIO from a mutating operation or Sync means that the disk instance has failed. After
 // Quarantine, CloseIfIdle or Disk.Close, all operations return ErrShutdown.
 type Image struct {
-	*copying.Copier // its clones and fills
-
 	disk    *Disk
 	handle  *volume.Handle
 	index   *index.Index // of handle
 	content content
+	copier  *copying.Copier
 
 	idle    atomic.Bool // not looked up since the last IdleImages
 	loading preload
@@ -37,15 +36,15 @@ type Image struct {
 // close waits for running operations and closes the files. It syncs first if sync is set.
 func (i *Image) close(sync bool) (err error) {
 	closed := fmt.Errorf("%w: the image is closed", block.ErrShutdown)
-	i.EndClones(closed) // a running Finish would delay the close
+	i.copier.EndClones(closed) // a running Finish would delay the close
 	if sync {
 		if err = i.syncForClose(); errors.Is(err, block.ErrIO) {
 			err = nil // the instance has failed, which was already reported
 		}
 	}
 	i.handle.Shut(func() {
-		i.EndClones(closed)
-		i.RemoveAborted()
+		i.copier.EndClones(closed)
+		i.copier.RemoveClones()
 		i.content.Close()
 		i.storeChanges()
 	})
@@ -118,7 +117,7 @@ func (i *Image) Seal(g, admitted block.Generation) error {
 		return err
 	}
 	defer i.handle.Leave()
-	abort := func() { i.EndClones(fmt.Errorf("%w: the volume was sealed again", block.ErrStale)) }
+	abort := func() { i.copier.EndClones(fmt.Errorf("%w: the volume was sealed again", block.ErrStale)) }
 	if err := i.index.Seal(g, admitted, abort); err != nil {
 		return err
 	}

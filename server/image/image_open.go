@@ -108,7 +108,7 @@ func (i *Image) openPlain(dir vfs.Dir) error {
 		p.Close()
 		return err
 	}
-	i.content, i.Copier = source, d.copies.ForSource(source)
+	i.content, i.copier = source, d.copies.ForSource(source)
 	return nil
 }
 
@@ -123,7 +123,7 @@ func (i *Image) openLogged(dir vfs.Dir) error {
 	if i.noteLostChain(err); err != nil {
 		return err
 	}
-	i.content, i.Copier = l, d.copies.ForLogged(l)
+	i.content, i.copier = l, d.copies.ForLogged(l)
 	return nil
 }
 

@@ -45,7 +45,7 @@ func (c *clone) assemblePart(r grid.Range, supply func(*assembly) error, noteBad
 	if err := supply(&a); err != nil {
 		return err
 	}
-	c.from.image.Images.NoteLosses(c.Volume, chain.DamageIn(blocks, grid.Ranges{r}))
+	c.from.Images.NoteLosses(c.Volume, chain.DamageIn(blocks, grid.Ranges{r}))
 	noteBad(blocks, grid.Ranges{r})
 	return a.recordDamage()
 }
@@ -184,7 +184,7 @@ func (a *assembly) shareWithClones(set grid.Ranges) (grid.Ranges, error) {
 		missing.Add(off - span.Off)
 	}
 	var waited time.Duration
-	for _, r := range c.from.shared.relativesHere(c.from.image.Images, c.chooseDonors()) {
+	for _, r := range c.from.shared.relativesHere(c.from.Images, c.chooseDonors()) {
 		if missing.Empty() || waited >= relativesWait {
 			break
 		}

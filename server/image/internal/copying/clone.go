@@ -73,31 +73,23 @@ func (c *clone) extent(e block.ExtentIndex) *receivedExtent {
 // has reports whether the new image has an extent. Called with c.turn held.
 func (c *clone) has(e block.ExtentIndex) bool { return c.Takes(e) && !c.extent(e).lost }
 
-// StartClone starts a snapshot or clone on this disk, with the current contents of c's extent groups;
-// Finish completes it. It waits for no sync. From then on a write clones its region first. It
-// aborts any clone of this image in progress. ErrUnavailable: a write is in progress.
-// ErrInvalid: c does not fit this volume.
-func (cp *Copier) StartClone(c block.Clone) error {
-	what := fmt.Sprintf("clone volume %s into %s", cp.image.Name, c.Volume)
-	return cp.image.Operation(what, func() error { return cp.startClone(c) })
-}
-
-func (cp *Copier) startClone(spec block.Clone) error {
+// StartClone fixes the point in time of a clone; see Image.StartClone.
+func (cp *Copier) StartClone(spec block.Clone) error {
 	earlier := cp.completed()
 	cp.EndClones(index.ErrAnother)
 	if err := cp.checkClone(spec); err != nil {
 		return err
 	}
 	c := &clone{
-		Clone: spec, from: cp, disk: cp.image.Disk, turn: device.NewTurn(), received: make(map[block.GroupIndex]*receivedGroup, len(spec.ExtentGroups)),
+		Clone: spec, from: cp, disk: cp.Disk, turn: device.NewTurn(), received: make(map[block.GroupIndex]*receivedGroup, len(spec.ExtentGroups)),
 		dir: fmt.Sprintf("%s%s.%d", device.Unfinished, spec.Volume, cp.shared.attempts.Add(1)),
 	}
-	c.Capture = cp.image.Captures.New(spec, c)
+	c.Capture = cp.Captures.New(spec, c)
 	for _, group := range spec.ExtentGroups {
 		c.received[group] = new(receivedGroup)
 	}
 	if c.Snapshot {
-		c.entry = cp.image.Images.EntryFor(c.Volume)
+		c.entry = cp.Images.EntryFor(c.Volume)
 	}
 	cp.content.plan(c, earlier)
 	err := c.create()
@@ -114,9 +106,9 @@ func (cp *Copier) checkClone(c block.Clone) error {
 	if err := block.ValidateSize(c.Size); err != nil {
 		return err
 	}
-	size := cp.image.Size()
-	groups := cp.image.Index.Geometry.ExtentGroups(size)
-	if c.Volume.IsZero() || c.Volume == cp.image.ID || c.Generation == 0 || c.Size < size ||
+	size := cp.Size()
+	groups := cp.Index.Geometry.ExtentGroups(size)
+	if c.Volume.IsZero() || c.Volume == cp.ID || c.Generation == 0 || c.Size < size ||
 		slices.ContainsFunc(c.ExtentGroups, func(r block.GroupIndex) bool { return int64(r) >= groups }) {
 		return fmt.Errorf("%w: a clone of %d bytes at generation %d with %d extent groups, from a volume of %d bytes", block.ErrInvalid, c.Size, c.Generation, len(c.ExtentGroups), size)
 	}
@@ -146,19 +138,19 @@ func (cp *Copier) takeMoment(c *clone) error {
 	cp.clonesMu.Lock()
 	defer cp.clonesMu.Unlock()
 	return c.Start(c.Clone, index.CaptureScope{Regions: !c.Snapshot, Extents: c.perExtent}, func() {
-		c.mayHaveSums, c.layout = (c.HadSums || c.perExtent) && !c.Snapshot, cp.image.CurrentLayout()
+		c.mayHaveSums, c.layout = (c.HadSums || c.perExtent) && !c.Snapshot, cp.CurrentLayout()
 		if c.checked = cp.content.checksumsOn(); c.Snapshot && c.layer == nil {
-			c.appendLayer(cp.image.Index)
+			c.appendLayer(cp.Index)
 		}
 		if len(c.Baselines) > 0 {
-			c.cut = cp.image.Changes.Cut(c.ExtentGroups)
+			c.cut = cp.Changes.Cut(c.ExtentGroups)
 		}
 		cp.clones = append(cp.clones, c)
 	})
 }
 
 func (cp *Copier) finishClone(ctx context.Context, c *clone) error {
-	cp.RemoveAborted()
+	cp.RemoveClones()
 	if c == nil {
 		return fmt.Errorf("%w: no clone is in progress", block.ErrStale)
 	}
@@ -175,10 +167,10 @@ func (cp *Copier) finishClone(ctx context.Context, c *clone) error {
 			err = cp.complete(c)
 		}
 		if err != nil {
-			c.End(cp.image.Disk.FailOnIOError(err))
+			c.End(cp.Disk.FailOnIOError(err))
 		}
 	}
-	cp.RemoveAborted()
+	cp.RemoveClones()
 	if err := c.Outcome(); !errors.Is(err, errWhole) {
 		return err
 	}
@@ -210,8 +202,8 @@ func (cp *Copier) EndClones(why error) {
 	cp.clones = slices.DeleteFunc(cp.clones, func(c *clone) bool { return errors.Is(c.Outcome(), errWhole) })
 }
 
-// RemoveAborted deletes the files of aborted clones, within an operation or the close of the image.
-func (cp *Copier) RemoveAborted() {
+// RemoveClones deletes the files of aborted clones.
+func (cp *Copier) RemoveClones() {
 	cp.clonesMu.Lock()
 	var over []*clone
 	for _, c := range cp.clones {
@@ -231,7 +223,7 @@ func (cp *Copier) RemoveAborted() {
 // remove deletes an incomplete clone. If that fails, the next open of the disk deletes it.
 func (c *clone) remove() {
 	if c.cut != nil { // or failed attempts would accumulate
-		c.from.image.Changes.Prune(c.Baselines)
+		c.from.Changes.Prune(c.Baselines)
 	}
 	if c.leave() && c.disk.Err() == nil {
 		_ = device.RemoveDir(c.disk.Volumes, c.dir) // without c.turn, which a writer may still be waiting for
@@ -253,21 +245,16 @@ func (c *clone) leave() bool {
 	return true
 }
 
-// Finish returns the function that completes the latest attempt to clone the image into a volume, even
-// if another attempt starts before its call. That function returns when the clone is durable and
-// independent of this image. It can be repeated, even after success. If its context ends, the clone
-// stays in progress. ErrStale: no clone is in progress, or it was aborted. Any other error has
-// aborted the clone.
-func (cp *Copier) Finish(volume block.VolumeID) func(context.Context) error {
-	c, what := cp.cloneInto(volume), fmt.Sprintf("finish cloning volume %s into %s", cp.image.Name, volume)
+// Finisher returns a function that completes the latest attempt to clone the image into a volume.
+func (cp *Copier) Finisher(volume block.VolumeID) func(context.Context) error {
+	c, what := cp.cloneInto(volume), fmt.Sprintf("finish cloning volume %s into %s", cp.Name, volume)
 	return func(ctx context.Context) error {
-		return cp.image.Operation(what, func() error { return cp.finishClone(ctx, c) })
+		return cp.Operation(what, func() error { return cp.finishClone(ctx, c) })
 	}
 }
 
-// AbortClone aborts the clone into a volume unless it is complete. It does not block; RemoveClones
-// deletes the partial files.
-func (cp *Copier) AbortClone(volume block.VolumeID) {
+// Abort ends the latest attempt to clone the image into a volume, unless that is complete.
+func (cp *Copier) Abort(volume block.VolumeID) {
 	if c := cp.cloneInto(volume); c != nil {
 		c.End(fmt.Errorf("%w: the clone attempt was abandoned", block.ErrStale))
 	}

@@ -75,7 +75,7 @@ func (l *lab) start(id block.VolumeID) func(context.Context) error {
 	l.t.Helper()
 	clone := block.Clone{Volume: id, Size: volumetest.Size, Generation: 1, ExtentGroups: []block.GroupIndex{0}}
 	testkit.Check(l.t, l.source.copier.StartClone(clone))
-	return l.source.copier.Finish(id)
+	return l.source.copier.Finisher(id)
 }
 
 func TestCloneHasTheContentOfItsMoment(t *testing.T) {
@@ -94,7 +94,7 @@ func TestFailedAttemptsLeaveNothing(t *testing.T) {
 		end  func(*lab)
 		want error
 	}{
-		"aborted":    {func(l *lab) { l.source.copier.AbortClone(volumetest.B) }, block.ErrStale},
+		"aborted":    {func(l *lab) { l.source.copier.Abort(volumetest.B) }, block.ErrStale},
 		"superseded": {func(l *lab) { testkit.Check(t, l.start(volumetest.C)(t.Context())) }, block.ErrStale},
 		"refused during a write, which succeeds": {func(l *lab) {
 			testkit.Check(t, l.images.Disk.Rules.Add("clone * * unsupported"))

@@ -25,7 +25,7 @@ func (cp *Copier) complete(c *clone) error {
 		cp.content.noteShared()
 	}
 	return c.publish(func() error {
-		if err := c.disk.Err(); err != nil {
+		if err := cp.Disk.Err(); err != nil {
 			return err
 		}
 		return c.Outcome()
@@ -54,8 +54,8 @@ func (c *clone) inheritChanges() error {
 	if c.cut == nil {
 		return nil
 	}
-	c.from.image.Changes.Prune(c.Baselines)
-	earlier := c.from.image.Changes.Name(c.cut, block.Baseline{Snapshot: c.Volume, Generation: c.Generation})
+	c.from.Changes.Prune(c.Baselines)
+	earlier := c.from.Changes.Name(c.cut, block.Baseline{Snapshot: c.Volume, Generation: c.Generation})
 	return device.OnlyIO(earlier.Store(c.disk, c.dir, c.header(false).Owner()))
 }
 

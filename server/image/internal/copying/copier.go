@@ -31,7 +31,7 @@ type Replacer func(clone block.Clone, aborted <-chan struct{}, may func() error,
 
 // Copier makes the clones of one open image, and fills it. It is safe for concurrent use.
 type Copier struct {
-	image   *volume.Handle
+	*volume.Handle
 	shared  *Shared
 	content copyContent
 
@@ -66,12 +66,12 @@ type copyContent interface {
 
 // ForSource returns the copier of a plain image.
 func (s *Shared) ForSource(i *snapshot.SourceImage) *Copier {
-	return &Copier{image: i.Handle, shared: s, content: plainCopies{i, s}}
+	return &Copier{Handle: i.Handle, shared: s, content: plainCopies{i, s}}
 }
 
 // ForLogged returns the copier of a logged snapshot.
 func (s *Shared) ForLogged(l *snapshot.Logged) *Copier {
-	return &Copier{image: l.Handle, shared: s, content: loggedCopies{l}}
+	return &Copier{Handle: l.Handle, shared: s, content: loggedCopies{l}}
 }
 
 // plainCopies is the copyContent of a plain image.

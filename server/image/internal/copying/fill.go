@@ -25,12 +25,9 @@ type fillRequest struct {
 	write  bool                          // write the blocks that the disk does not have
 }
 
-// Fill executes f and returns the blocks that it had to write; see block.Fill. relatives lists the
-// volumes that may have equal blocks, the most likely first. They need not be on this disk, and may
-// change at any time. Fill takes its own space credit, and is durable after the next Sync. It
-// returns the errors of Reserve and Execute.
+// Fill is the operation Image.Fill.
 func (cp *Copier) Fill(f *block.Fill, relatives []block.VolumeID) (written block.BlockSet, err error) {
-	return newFill(f).run(cp.image, cp.content, relatives)
+	return newFill(f).run(cp.Handle, cp.content, relatives)
 }
 
 func newFill(f *block.Fill) fillRequest {
@@ -42,15 +39,14 @@ func newFill(f *block.Fill) fillRequest {
 	}}
 }
 
-// Offer is a Fill that knows only the XXH64 of each block under seed, and ignores f.Data. It
-// returns the blocks that this disk does not have, which the caller must then pass to Fill.
+// Offer is the operation Image.Offer.
 func (cp *Copier) Offer(f *block.Fill, seed uint64, sums []uint64, relatives []block.VolumeID) (missing block.BlockSet, err error) {
 	if int64(len(sums))*block.FillBlock != f.Length {
-		return missing, cp.image.ErrorAt("fill", f.Offset, f.Length, fmt.Errorf("%w: %d checksums", block.ErrInvalid, len(sums)))
+		return missing, cp.ErrorAt("fill", f.Offset, f.Length, fmt.Errorf("%w: %d checksums", block.ErrInvalid, len(sums)))
 	}
 	hash := volume.Summer{Seed: seed}
 	r := fillRequest{Fill: f, wanted: func(at int64, p []byte) bool { return hash.Sum(p) == sums[at/block.FillBlock] }}
-	return r.run(cp.image, cp.content, relatives)
+	return r.run(cp.Handle, cp.content, relatives)
 }
 
 // run is an operation that checks the request, and has the image's content execute it.

@@ -15,6 +15,7 @@ import (
 // Give reflinks those of the given regions that are pending, so that they can be modified. A failed
 // reflink aborts the clone; the writer sees no error.
 func (c *clone) Give(e block.ExtentIndex, regions uint64) {
+	i := c.from
 	pending, whole := c.Claim(e, regions)
 	if pending &= regions; pending == 0 && !whole {
 		return
@@ -22,10 +23,10 @@ func (c *clone) Give(e block.ExtentIndex, regions uint64) {
 	began := time.Now()
 	c.turn.Lock()
 	defer c.turn.Unlock()
-	c.from.giveExtent(c, e)
+	i.giveExtent(c, e)
 	for ; pending != 0; pending &= pending - 1 {
-		c.from.cloneRegion(c, e, bits.TrailingZeros64(pending))
-		c.disk.Advanced(began)
+		i.cloneRegion(c, e, bits.TrailingZeros64(pending))
+		i.Disk.Advanced(began)
 		if pending&(pending-1) != 0 { // other writers need not wait for all regions of a long trim
 			c.turn.Unlock()
 			c.turn.Lock()
@@ -36,7 +37,7 @@ func (c *clone) Give(e block.ExtentIndex, regions uint64) {
 // cloneRegion reflinks a region if c is in progress and the region is pending. Called with c.turn
 // held.
 func (cp *Copier) cloneRegion(c *clone, e block.ExtentIndex, region int) {
-	x := cp.image.Index
+	x := cp.Index
 	if pending, _ := c.Pending(e); pending>>region&1 == 0 {
 		return
 	}
@@ -50,20 +51,21 @@ func (cp *Copier) cloneRegion(c *clone, e block.ExtentIndex, region int) {
 
 // abandonClone aborts a clone after a failed reflink.
 func (cp *Copier) abandonClone(c *clone, err error) {
-	c.disk.Log.Error("snapshot or clone attempt abandoned", "disk_id", c.disk.Name, "volume_id", cp.image.Name, "new_volume_id", c.Volume.String(), "err", err)
-	c.End(fmt.Errorf("disk %s: %w", c.disk.Name, err))
+	cp.Disk.Log.Error("snapshot or clone attempt abandoned", "disk_id", cp.Disk.Name, "volume_id", cp.Name, "new_volume_id", c.Volume.String(), "err", err)
+	c.End(fmt.Errorf("disk %s: %w", cp.Disk.Name, err))
 }
 
 // GiveAll reflinks the pending regions of extents that are about to be removed.
 func (c *clone) GiveAll(extents []block.ExtentIndex) error {
+	i := c.from
 	began := time.Now()
-	return c.from.cloneRest(context.Background(), c, slices.Values(extents), func() { c.disk.Advanced(began) })
+	return i.cloneRest(context.Background(), c, slices.Values(extents), func() { i.Disk.Advanced(began) })
 }
 
 // cloneRest reflinks the extents' pending regions. It does so one region at a time, because a
 // reflink blocks all I/O on the image.
 func (cp *Copier) cloneRest(ctx context.Context, c *clone, extents iter.Seq[block.ExtentIndex], advanced func()) error {
-	g := cp.image.Index.Geometry
+	g := cp.Index.Geometry
 	dataFrom := cp.content.dataFinder()
 	for e := range extents {
 		if c.perExtent && ctx.Err() != nil {
@@ -81,7 +83,7 @@ func (cp *Copier) cloneRest(ctx context.Context, c *clone, extents iter.Seq[bloc
 			region := bits.TrailingZeros64(pending)
 			at, err := dataFrom(start+int64(region)*g.RegionSize(), start+g.ExtentSize)
 			if err != nil {
-				c.disk.NoteReadError(err)
+				cp.Disk.NoteReadError(err)
 				c.End(err)
 				return nil
 			}
