@@ -134,9 +134,18 @@ type Service struct {
 	wait   sync.WaitGroup
 }
 
-// securityAPI answers the calls that concern TLS, credentials and enrollment. The manager's other
-// names are one level deeper than those of the other groups, and so yield to them.
-type securityAPI struct{ *access.Manager }
+// securityAPI is the part of the API that access.Manager implements.
+type securityAPI interface {
+	GetTLS(context.Context, *metapb.GetTLSRequest) (*metapb.GetTLSResponse, error)
+	ConfigureTLS(context.Context, *metapb.ConfigureTLSRequest) (*metapb.Trust, error)
+	RotateCA(context.Context, *metapb.RotateCARequest) (*metapb.Trust, error)
+	CreateJoinToken(context.Context, *metapb.CreateJoinTokenRequest) (*metapb.CreateJoinTokenResponse, error)
+	RevokeJoinTokens(context.Context, *metapb.RevokeJoinTokensRequest) (*metapb.RevokeJoinTokensResponse, error)
+	Enroll(context.Context, *metapb.EnrollRequest) (*metapb.EnrollResponse, error)
+	IssueCredential(context.Context, *metapb.IssueCredentialRequest) (*metapb.IssuedCertificate, error)
+	RenewCredential(context.Context, *metapb.RenewCredentialRequest) (*metapb.IssuedCertificate, error)
+	RevokeCredential(context.Context, *metapb.RevokeCredentialRequest) (*metapb.RevokeCredentialResponse, error)
+}
 
 // New returns a Service and starts its background tasks, which Stop ends.
 func New(c Config) *Service {
@@ -319,7 +328,7 @@ func (s *Service) connect() {
 	s.eventAPI = eventAPI{env: e}
 	s.recoveryAPI = recoveryAPI{e}
 	s.localAPI = localAPI{e}
-	s.securityAPI = securityAPI{s.security}
+	s.securityAPI = s.security
 	s.server = (&interceptor{env: e, created: time.Now()}).newServer()
 }
 

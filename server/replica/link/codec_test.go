@@ -39,9 +39,13 @@ func TestPayloadsOfVersion9(t *testing.T) {
 
 // The fields of these types define the protocol, so a change to one must not go unnoticed.
 func TestRecordsKeepTheirEncoding(t *testing.T) {
+	zeros := strings.Repeat("\x00", 15)
 	for want, records := range map[string]any{
-		"\x01\x00\x00\x00": []block.GroupIndex{1},
-		"\x02\x00\x00\x00": []block.ExtentIndex{2},
+		"\x01" + zeros + "\x02" + zeros + "\x03" + zeros: block.Incarnation{Boot: block.UUID{1}, Process: block.UUID{2}, Instance: block.UUID{3}},
+		"\x04" + zeros:                  []block.VolumeID{{UUID: block.UUID{4}}},
+		"\x05" + zeros + "\x00" + zeros: []block.BlockSet{{5}},
+		"\x01\x00\x00\x00":              []block.GroupIndex{1},
+		"\x02\x00\x00\x00":              []block.ExtentIndex{2},
 		"\x01\x00\x00\x00\x02\x00\x00\x00\x00\x00\x00\x00":     []block.DirtyExtent{{Extent: 1, Regions: 2}},
 		"\x01\x02\x00\x00\x00\x00\x00\x00\x00\x03\x00\x00\x00": []block.Verdict{{Kind: 1, Offset: 2, Sum: 3}},
 	} {

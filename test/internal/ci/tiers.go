@@ -79,7 +79,7 @@ func serverTiers(seed uint64) table {
 			paths: "csi/luks csi/internal/kms"},
 		{name: "backups", stage: longPairs, cost: 450, base: 20, each: 30, narrow: byTest,
 			tests: "test/cluster/backup_* test/cluster/recovery_*",
-			paths: "internal/backup server/backup raft/client/remote server/rescue server/storagenode/lineage server/image server/replica/revert* raft/service " +
+			paths: "internal/backup server/backup raft/client/remote server/rescue server/storagenode/lineage server/image server/replica/deletion.go raft/service " +
 				"raft/consensus raft/internal/inventory cmd/internal/cli/backup cmd/internal/cli/recovery"},
 		{name: "space", stage: longPairs, cost: 560, base: 20, each: 40, narrow: byTest, tests: "test/cluster/space_*",
 			paths: "raft/placement raft/internal/planner raft/internal/space raft/internal/primaries " +
@@ -97,7 +97,7 @@ func serverTiers(seed uint64) table {
 			paths: "raft/security csi/kube/kubetrust internal/socket raft/internal/access raft/internal/channel raft/metapb " +
 				"cmd/internal/cli/security"},
 		{name: "monitoring", stage: longPairs, cost: 130, tests: "test/cluster/monitoring_*",
-			paths: "raft/internal/diagnosis raft/eventlog raft/view cmd/internal/cli/monitor cmd/internal/support " +
+			paths: "raft/internal/diagnosis raft/eventlog raft/view cmd/internal/cli/monitor " +
 				"cmd/internal/demo deploy/helm/gabion/files deploy/helm/gabion/templates/monitoring"},
 		{name: "cluster", stage: alone, cost: 600, base: 30, each: 15, narrow: byTest, tests: "test/cluster",
 			paths: "server raft internal nbd/*.go nbd/client nbd/relay nbd/resend nbd/internal cmd/gabion cmd/internal/cli " +
