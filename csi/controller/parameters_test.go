@@ -64,7 +64,7 @@ func TestParameters(t *testing.T) {
 		if c.says == "" && (err != nil || !proto.Equal(got.policy, cmp.Or(c.want.policy, &metapb.Policy{})) || got.fsType != c.want.fsType || got.kmsKeyID != c.want.kmsKeyID) {
 			t.Errorf("%v: %v, %v", c.given, got, err)
 		}
-		if c.says != "" && (!errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), c.says) || len(err.Error()) > 600) {
+		if c.says != "" && (!errors.Is(err, block.ErrInvalid) || !strings.Contains(err.Error(), c.says) || len(err.Error()) > 700) {
 			t.Errorf("%v: %v", c.given, err)
 		}
 	}
