@@ -76,14 +76,14 @@ func OnePerNode(list []*Attachment) []*Attachment {
 
 // ServesAsBaseline reports whether the change records can stand in for a backup's snapshot. Each record
 // starts from its own replica's content, so all replicas must have had the content that was backed up.
-func (x *Volume) ServesAsBaseline() bool {
-	b := x.GetSource().GetBaseline()
-	return b != nil && !x.Source.Pending && x.CacheEpoch == 1 && (x.Source.Identical || b.Generation == 0)
+func (v *Volume) ServesAsBaseline() bool {
+	b := v.GetSource().GetBaseline()
+	return b != nil && !v.Source.Pending && v.CacheEpoch == 1 && (v.Source.Identical || b.Generation == 0)
 }
 
 // BaselineOf returns the baseline of a volume's snapshot, or nil if the volume does not keep it.
-func (x *Volume) BaselineOf(snapshotID string) *Baseline {
-	for _, b := range x.GetBaselines() {
+func (v *Volume) BaselineOf(snapshotID string) *Baseline {
+	for _, b := range v.GetBaselines() {
 		if b.SnapshotId == snapshotID {
 			return b
 		}
@@ -115,24 +115,24 @@ func (d *Departure) Displaces(p *Policy) bool {
 }
 
 // LastNode returns the node that has the disk or, if none has, the one that had it last.
-func (x *Disk) LastNode() string { return cmp.Or(x.GetNode(), x.GetLocation().GetNode()) }
+func (d *Disk) LastNode() string { return cmp.Or(d.GetNode(), d.GetLocation().GetNode()) }
 
 // Place returns the device of a disk that Gabion formatted, and the directory of any other.
-func (x *Disk) Place() string {
-	if x.GetLocation().GetManaged() {
-		return cmp.Or(x.GetLocation().GetDevice(), x.GetPath())
+func (d *Disk) Place() string {
+	if d.GetLocation().GetManaged() {
+		return cmp.Or(d.GetLocation().GetDevice(), d.GetPath())
 	}
-	return x.GetPath()
+	return d.GetPath()
 }
 
 // IsAt reports whether a path on LastNode is the disk's directory, or a name of its device.
-func (x *Disk) IsAt(path string) bool {
-	return path != "" && (path == x.GetPath() || path == x.GetLocation().GetDevice() || path == x.GetLocation().GetAlias())
+func (d *Disk) IsAt(path string) bool {
+	return path != "" && (path == d.GetPath() || path == d.GetLocation().GetDevice() || path == d.GetLocation().GetAlias())
 }
 
 // TookPlaceOf reports whether the disk is on the node of another, at its directory or device.
-func (x *Disk) TookPlaceOf(old *Disk) bool {
-	return old.LastNode() == x.GetNode() && (old.IsAt(x.Place()) || old.IsAt(x.GetLocation().GetAlias()))
+func (d *Disk) TookPlaceOf(old *Disk) bool {
+	return old.LastNode() == d.GetNode() && (old.IsAt(d.Place()) || old.IsAt(d.GetLocation().GetAlias()))
 }
 
 // MaxDamagedRanges limits Scrub.Damaged.
