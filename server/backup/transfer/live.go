@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 
@@ -38,7 +39,11 @@ func (c Cluster) RestoreLive(ctx context.Context, from remote.Target, id string,
 			return nil, suspended(v)
 		case l.GetPermanent():
 			_, err = call(ctx, c.API.DeleteVolume, &metapb.DeleteVolumeRequest{Volume: byID(v.GetId())})
-			return nil, errors.Join(fmt.Errorf("%w: volume %q was not restored: %s", block.ErrPrecondition, v.GetName(), l.GetFailure()), err)
+			cause := block.ErrPrecondition
+			if strings.Contains(l.GetFailure(), block.ErrNoSpace.Error()) { // the load has only the text of its failure
+				cause = block.ErrNoSpace
+			}
+			return nil, errors.Join(fmt.Errorf("%w: volume %q was not restored: %s", cause, v.GetName(), l.GetFailure()), err)
 		case l.GetFailure() != failure:
 			failure = l.GetFailure()
 			c.noticef("the cluster will try again: %s", failure)
