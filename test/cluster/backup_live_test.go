@@ -53,6 +53,7 @@ func TestLiveRestoreMatchesAModel(t *testing.T) {
 	t.Log("seed", seed)
 	random, s := rand.New(rand.NewPCG(seed, 0)), newLiveSite(t, 3, noise(1, 0, 160*mib), "192MiB")
 	model := append(s.content, make([]byte, 32*mib)...)
+	s.AwaitVoters(t)
 	mentions(t, cli(t, s.Servers[0], "backup", "restore", "db", "copy", "--live"), "can be attached")
 	uris := testkit.Must(s.Servers[0].Attach(t.Context(), "copy"))
 	c := s.Follow(t, uris)
