@@ -33,7 +33,9 @@ type codec struct {
 func newCodec(k *keys) (*codec, error) {
 	var c codec
 	var err error
-	c.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(codecJobs), zstd.WithWindowSize(chunkSize),
+	// The default level stores 3% less of a database, and takes more than twice as long.
+	c.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithAllLitEntropyCompression(true),
+		zstd.WithEncoderConcurrency(codecJobs), zstd.WithWindowSize(chunkSize),
 		zstd.WithSingleSegment(true), zstd.WithZeroFrames(true), zstd.WithEncoderCRC(false))
 	if err == nil {
 		c.decoder, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(codecJobs), zstd.WithDecodeAllCapLimit(true),

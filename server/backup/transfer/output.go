@@ -123,6 +123,8 @@ type fileSink struct{ file *os.File }
 
 func (s fileSink) WriteAt(_ context.Context, p []byte, offset int64) error {
 	_, err := s.file.WriteAt(p, offset)
+	// The write-back begins now, so that a checkpoint has little to wait for. Its sync reports any error.
+	_ = unix.SyncFileRange(int(s.file.Fd()), offset, int64(len(p)), unix.SYNC_FILE_RANGE_WRITE)
 	return fileError(err)
 }
 
