@@ -108,7 +108,7 @@ func postgresqlLiveRestore(t *lab.T) {
 	t.LoadDriver()
 	t.InstallPostgreSQL()
 	backups, targets := filepath.Join(t.Dir, "backups"), filepath.Join(t.Dir, "targets.yaml")
-	t.Write(targets, "targets: {default: {url: "+backups+"}}\n")
+	t.Check(os.WriteFile(targets, []byte("targets: {default: {url: "+backups+"}}\n"), 0o600), "the targets")
 	s, p := t.Server("--backup-targets", targets, "--backup-rate", "1MiB/s"), t.Plugin()
 	original := t.Volume(p, p, lab.VolumeSpec{Name: "original", Size: 192 * mib})
 	mount := original.Up("pod")
