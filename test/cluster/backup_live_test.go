@@ -77,7 +77,7 @@ func TestLiveRestoreMatchesAModel(t *testing.T) {
 			testkit.Check(t, use(random.Int64N(int64(len(model))/4096-8)*4096, 4096*(1+random.Int64N(8))))
 		}
 	}
-	for _, fault := range random.Perm(3) {
+	for _, fault := range append([]int{2}, random.Perm(2)...) { // the outage needs missing data, even on a slow machine
 		useSome()
 		switch primary := s.Primary(t, "copy"); fault {
 		case 0:
