@@ -100,10 +100,13 @@ var features = []feature{
 	{13, "failing disks", namesFailingDisk},
 	{omissionLevel, "snapshots without a failing disk", func(c *metapb.Command) bool { return c.GetFenced().GetFinishClone().GetFailedDiskId() != "" }},
 	{batchLevel, "moves of several extent groups", func(c *metapb.Command) bool { return len(c.GetFenced().GetMoveExtentGroup().GetFurtherGroups()) > 0 }},
-	{liveLevel, "live restores", func(c *metapb.Command) bool {
-		return c.GetCreateVolume().GetLoad().GetLive() || c.GetReportRestore() != nil
-	}},
+	{liveLevel, "live restores", restoresLive},
 	{BaselineLevel, "backups without a kept snapshot", func(c *metapb.Command) bool { return c.GetCreateVolume().GetBackupSeries() != "" }},
+}
+
+func restoresLive(c *metapb.Command) bool {
+	live := func(l *metapb.Load) bool { return l.GetLive() || len(l.GetMissing()) > 0 }
+	return live(c.GetCreateVolume().GetLoad()) || live(c.GetUndo().GetOverwrite().GetLoad()) || c.GetReportRestore() != nil
 }
 
 // namesFailingDisk finds what only the leader's memory should hold. An older voter would halt at it.
