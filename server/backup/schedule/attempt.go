@@ -167,11 +167,8 @@ func (a *attempt) finish(ctx context.Context, f *metapb.ScheduleCommand_Finish) 
 }
 
 // message returns an error as one line that the replicated state accepts.
-func message(err error) string { return shorten(err, maxMessage) }
-
-// shorten returns an error as one line of at most limit bytes.
-func shorten(err error, limit int) string {
-	return text.Truncate(strings.Join(strings.Fields(err.Error()), " "), limit)
+func message(err error) string {
+	return text.Truncate(strings.Join(strings.Fields(err.Error()), " "), maxMessage)
 }
 
 // maxCloneAttempts is the number of attempts at one clone beyond which a job stops waiting for it.

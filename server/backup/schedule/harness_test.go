@@ -238,8 +238,7 @@ func (w *world) BackUp(ctx context.Context, to jobs.Target, s *metapb.Volume, la
 }
 
 func (w *world) Fail(_ context.Context, vol *metapb.Volume, cause error) error {
-	id := vol.GetId()
-	return w.failLoad(id, cause.Error(), false)
+	return w.failLoad(vol.GetId(), metadata.FailureText(cause.Error()), false)
 }
 
 func (w *world) failLoad(id, failure string, permanent bool) error {

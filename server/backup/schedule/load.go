@@ -65,7 +65,7 @@ func (c *Config) restore(ctx context.Context, vol *metapb.Volume) error {
 	}
 	log.Warn("a restore failed", "err", err)
 	// The cause loses its sentinel, so that it is not permanent: an operator can repair the target.
-	if text := message(err); (!opened || errors.Is(err, jobs.ErrStalled)) && text != vol.GetLoad().GetFailure() {
+	if text := metadata.FailureText(err.Error()); (!opened || errors.Is(err, jobs.ErrStalled)) && text != vol.GetLoad().GetFailure() {
 		if err := c.Transfers.Fail(ctx, vol, errors.New(text)); err != nil {
 			log.Warn("cannot record that a restore failed", "err", err)
 		}
@@ -206,7 +206,7 @@ func (c *Config) follow(ctx context.Context, vol *metapb.Volume, f *follower) er
 func (c *Config) recordProblem(ctx context.Context, vol *metapb.Volume, problem error) {
 	log, text := c.Log.With("volume_id", vol.GetId(), "target", vol.GetLoad().GetTarget()), ""
 	if problem != nil {
-		text = shorten(problem, metadata.MaxLoadFailure)
+		text = metadata.FailureText(problem.Error())
 	}
 	if text == vol.GetLoad().GetFailure() {
 		return

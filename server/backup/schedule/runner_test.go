@@ -15,6 +15,7 @@ import (
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/jobs"
+	"github.com/gabion-storage/gabion/server/backup/targets"
 )
 
 func TestSnapshotsFollowTheSchedule(t *testing.T) {
@@ -219,6 +220,18 @@ func TestRestoresRetryUnlessPermanent(t *testing.T) {
 		t.Errorf("%d attempts, although the failure is permanent", attempts)
 	}
 	w.wantSnapshots() // of a partly restored volume
+}
+
+func TestRestoreRecordsALongFailureOnce(t *testing.T) {
+	w := newWorld(t)
+	w.targets["default"] = targets.Target{Target: backup.Target{URL: w.TempDir() + strings.Repeat("/absent", 100)}}
+	id := w.add(&metapb.CreateVolume{Name: "db", Load: &metapb.Load{Target: "default", Backup: "b"}}).GetId()
+	w.pass(0)
+	first := jobs.VolumeOf(w.state.View(), id).GetLoad()
+	w.pass(minPause)
+	if load := jobs.VolumeOf(w.state.View(), id).GetLoad(); len(load.GetFailure()) != metadata.MaxLoadFailure || load.GetLoader() != first.GetLoader() {
+		t.Errorf("the load changed from %v to %v", first, load)
+	}
 }
 
 func BenchmarkIdleRound(b *testing.B) {
