@@ -14,9 +14,6 @@ import (
 // liveLevel is the feature level from which a restore can be live.
 const liveLevel = 13
 
-// releasedLoader marks a live restore that has ended without all its data.
-const releasedLoader = metapb.IncompleteLoader + "released"
-
 // Restoring yields the volumes with an unfinished load or fill, in id order.
 func (v *View) Restoring() iter.Seq[*metapb.Volume] {
 	return matching(v.busy, func(vol *volume) bool { return vol.Loading() || vol.Filling() })
@@ -65,7 +62,7 @@ func (d *draft) reportRestore(c *metapb.ReportRestoreRequest) error {
 		next = next.changed() // so that the replicas stop describing it as incomplete
 		next.Load.Failure, next.Load.Permanent = "", false
 		d.emitVolume(LoadFinished, next, v.grant.GetNode(), "volume %q has all data of %s", v.Name, v.Load.Content())
-	case c.Failure != "" && c.Failure != v.Load.Failure:
+	case c.Failure != "" && v.Load.Failure == "", c.Damaged && !v.Load.Permanent: // the text varies with the object
 		d.emitVolume(LoadFailed, next, v.grant.GetNode(), "filling volume %q failed: %s", v.Name, c.Failure)
 	}
 	d.store(next)
@@ -86,6 +83,6 @@ func (d *draft) releaseFill(v *volume) (*metapb.Volume, error) {
 // abandonFill gives up what a changed volume still lacks.
 func (v *volume) abandonFill() {
 	if v.Filling() {
-		v.Load.Loader, v.Load.Missing, v.Load.Failure, v.Load.Permanent = releasedLoader, nil, "", false
+		v.Load.Loader, v.Load.Missing, v.Load.Failure, v.Load.Permanent = metapb.ReleasedLoader, nil, "", false
 	}
 }

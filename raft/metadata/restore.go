@@ -198,7 +198,7 @@ func (v *volume) stepLoad(c *metapb.UpdateLoadRequest) error {
 		l.Finished, l.Live = true, false
 	case metapb.UpdateLoadRequest_RELEASE:
 		if l.Live {
-			l.Loader = releasedLoader
+			l.Loader = metapb.ReleasedLoader
 		}
 		l.Finished, l.Suspended, l.Live = true, false, false
 	default:

@@ -13,6 +13,9 @@ import (
 // that could record this.
 const IncompleteLoader = "gabion-incomplete-load-"
 
+// ReleasedLoader marks a live restore that has ended without all its data.
+const ReleasedLoader = IncompleteLoader + "released"
+
 // Loading reports whether a restore or an import has yet to fill the volume.
 func (v *Volume) Loading() bool { return v.GetLoad() != nil && !v.GetLoad().GetFinished() }
 

@@ -100,8 +100,12 @@ func checkWhole(v *metapb.Volume) error {
 	if !skippedDamage(v.GetLoad().GetLoader()) {
 		return nil
 	}
-	return fmt.Errorf("%w: volume %q was restored without some ranges of %s, which `gabion backup verify %s --target TARGET` lists: "+
-		"to try again, delete the volume or choose another name", block.ErrCorrupt, v.GetName(), v.GetLoad().Content(), v.GetLoad().BackupID())
+	which := fmt.Sprintf("which `gabion backup verify %s --target TARGET` lists", v.GetLoad().BackupID())
+	if v.GetLoad().GetLoader() == metapb.ReleasedLoader {
+		which = "because it was released before it was filled"
+	}
+	return fmt.Errorf("%w: volume %q was restored without some ranges of %s, %s: to try again, delete the volume or choose another name",
+		block.ErrCorrupt, v.GetName(), v.GetLoad().Content(), which)
 }
 
 func (l *loader) update(ctx context.Context, in *metapb.UpdateLoadRequest) (*metapb.Volume, error) {
