@@ -15,8 +15,13 @@ import (
 	"github.com/gabion-storage/gabion/internal/block"
 )
 
-// readAhead is how many chunks a Reader downloads ahead of sequential reads.
-const readAhead = 16
+const (
+	// readAhead is how many chunks a Reader downloads ahead of sequential reads.
+	readAhead = 16
+	// readerDownloads bounds a Reader's downloads. It covers the chunks of a live restore's three windows, so
+	// that failing pieces cannot take the turns of the others.
+	readerDownloads = 3 * maxWindow
+)
 
 // ReadCache keeps what some Readers have downloaded. It holds at most about 256 MiB.
 type ReadCache struct {
@@ -26,7 +31,7 @@ type ReadCache struct {
 }
 
 type cacheKey struct {
-	reader *Reader
+	reader block.UUID // a pointer would keep a closed Reader in memory
 	number int64
 }
 
@@ -45,6 +50,7 @@ type Reader struct {
 	scan  *scan // is not changed, because only its methods that read are used
 	root  table
 	cache *ReadCache
+	key   block.UUID // in the cache
 
 	ctx        context.Context // of the downloads, which several reads may share
 	cancel     context.CancelFunc
@@ -65,7 +71,7 @@ func (r *Repository) OpenReader(ctx context.Context, id string, cache *ReadCache
 	if err != nil {
 		return nil, err
 	}
-	rd := &Reader{Backup: k.public(), scan: &scan{r: r, known: k, badSectors: true}, root: root, cache: cache, downloads: semaphore.NewWeighted(maxWindow)}
+	rd := &Reader{Backup: k.public(), scan: &scan{r: r, known: k, badSectors: true}, root: root, cache: cache, key: block.NewUUID(), downloads: semaphore.NewWeighted(readerDownloads)}
 	rd.ctx, rd.cancel = context.WithCancel(ctx)
 	return rd, nil
 }
@@ -111,7 +117,9 @@ func (rd *Reader) Fetch(r block.Range) (block.Piece, error) {
 			return block.Piece{}, err
 		} else if err != nil {
 			piece.Damaged = piece.Damaged.With(block.Range{Offset: r.Offset + int64(i)*blockSize, Length: blockSize}.Set())
-			piece.Damage = cmp.Or(piece.Damage, fmt.Errorf("backup %s: %w", rd.ID, err))
+			if piece.Damage == nil {
+				piece.Damage = fmt.Errorf("backup %s: %w", rd.ID, err)
+			}
 		}
 	}
 	var written rangeSink
@@ -232,7 +240,7 @@ func (rd *Reader) index(shard uint32) (shardIndex, error) {
 // download returns an object through a cache. It records damage in the background, because that reads the
 // indexes of all the volume's backups.
 func (rd *Reader) download[V any](c *cache[cacheKey, V], number int64, read func() (_ V, weight int64, _ error)) (V, error) {
-	return c.get(cacheKey{rd, number}, func() (value V, weight int64, err error) {
+	return c.get(cacheKey{rd.key, number}, func() (value V, weight int64, err error) {
 		if err := rd.downloads.Acquire(rd.ctx, 1); err != nil {
 			return value, 0, err
 		}

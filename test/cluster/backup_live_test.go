@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/nbd/client"
 	"github.com/gabion-storage/gabion/raft/metapb"
@@ -112,6 +113,27 @@ func TestLiveRestoreMatchesAModel(t *testing.T) {
 	}
 }
 
+func TestLiveRestoreWithoutItsRoot(t *testing.T) {
+	t.Parallel()
+	site := newLiveSite(t, 1, noise(1, 0, 64*mib), "64MiB")
+	s, root, got := site.Servers[0], testkit.Must(filepath.Glob(site.backups + "/data/*/root/*"))[0], make([]byte, 64*mib)
+	cli(t, s, "backup", "restore", "db", "copy", "--live")
+	s.Kill()
+	testkit.Check(t, errors.Join(os.Rename(root, root+"~"), s.Start(t.Context())))
+	mentions(t, outputWith(t, s, filepath.Base(root), "status"), "gabion volume release")
+	useVolume(t, s, "copy", func(c *client.Client) {
+		if _, err := c.ReadAt(got[:mib], 63*mib); !errors.Is(err, block.ErrIO) {
+			t.Errorf("a read of missing data returns %v", err)
+		}
+		testkit.Check(t, os.Rename(root+"~", root))
+		testkit.Eventually(t, 2*time.Minute, "all data is readable", func() bool {
+			_, err := c.ReadAt(got, 0)
+			return err == nil
+		})
+	})
+	sameBytes(t, "the volume", got, site.content)
+}
+
 func TestLiveRestoreOfADamagedBackup(t *testing.T) {
 	t.Parallel()
 	site := newLiveSite(t, 1, noise(1, 0, 6*mib), "16GiB")
@@ -148,7 +170,7 @@ func TestLiveRestoreOfADamagedBackup(t *testing.T) {
 	})
 	mentions(t, cliRefuses(t, s, 1, "volume", "release", "released"), "1MiB", "zeros", "--yes")
 	asAdvised(t, s, cli(t, s, "volume", "show", "released"), "volume release", "--yes", "released")
-	mentions(t, cliRefuses(t, s, 1, "backup", "restore", "db", "released", "--live"), "without some ranges")
+	mentions(t, cliRefuses(t, s, 1, "backup", "restore", "db", "released", "--live"), "without some ranges", "it was released")
 	if damaged := metric(t, s, "gabion_volume_damaged"); damaged != 2 {
 		t.Errorf("the metrics have %v damaged volumes", damaged)
 	}

@@ -9,12 +9,15 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/gabion-storage/gabion/internal/backup"
 	"github.com/gabion-storage/gabion/internal/block"
 	"github.com/gabion-storage/gabion/internal/testkit"
 	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 	"github.com/gabion-storage/gabion/server/backup/targets"
+	"github.com/gabion-storage/gabion/server/backup/transfer"
 )
 
 func discard(*metapb.BackupJobUpdate) error { return nil }
@@ -50,6 +53,36 @@ func TestJobsShareTheRate(t *testing.T) {
 			t.Errorf("20 MiB took %v at 2 MiB/s", took)
 		}
 	})
+}
+
+// refusingAPI fails the first step of opening a live restore's backup.
+type refusingAPI struct {
+	metapb.MetadataClient
+	err   error
+	calls int
+}
+
+func (a *refusingAPI) GetVolume(context.Context, *metapb.GetVolumeRequest, ...grpc.CallOption) (*metapb.GetVolumeResponse, error) {
+	a.calls++
+	return nil, a.err
+}
+
+func TestPiecesShareAFailedOpen(t *testing.T) {
+	for cause, want := range map[error]int{block.ErrCorrupt: 2, block.ErrNotFound: 40} {
+		synctest.Test(t, func(t *testing.T) {
+			api := &refusingAPI{err: cause}
+			b := &Backup{server: NewServer(Config{View: metadata.New().View}), lifetime: t.Context(), cluster: &Connection{Cluster: transfer.Cluster{API: api}}}
+			for range 200 {
+				if piece, err := b.Fetch(t.Context(), block.Range{Length: 4096}, true); !errors.Is(errors.Join(err, piece.Damage), cause) {
+					t.Fatalf("got %v, %v", piece, err)
+				}
+				time.Sleep(100 * time.Millisecond)
+			}
+			if api.calls != want {
+				t.Errorf("%v: %d attempts, want %d", cause, api.calls, want)
+			}
+		})
+	}
 }
 
 func TestMuteTargetFailsWithItsName(t *testing.T) {

@@ -20,8 +20,11 @@ const (
 	piecesAtOnce = 16
 	// ratePerPiece keeps the pieces under way to what the server's rate allows in half a second.
 	ratePerPiece = 8 << 20
-	// reopenAfter is the age at which a failing target is opened again. An operator may have corrected it.
+	// reopenAfter is the age at which a failing or damaged target is opened again. An operator may have
+	// corrected it. Each attempt may derive a key, and search all backups of the volume for the damage.
 	reopenAfter = 10 * time.Second
+	// retryOpenAfter is the same for a target that has never answered.
+	retryOpenAfter = 500 * time.Millisecond
 )
 
 // Backup is the backup of a live restore that this server is the primary of.
@@ -36,6 +39,7 @@ type Backup struct {
 	cluster *Connection    // nil until the first fetch
 	fill    *transfer.Fill // nil unless the target is open
 	triedAt time.Time      // of the last attempt to open it
+	refusal error          // of that attempt
 	doubted bool           // a fetch has failed since
 }
 
@@ -123,12 +127,19 @@ func (b *Backup) Fetch(ctx context.Context, r block.Range, urgent bool) (piece b
 func (b *Backup) open() (*transfer.Fill, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if err := b.lifetime.Err(); err != nil || b.fill != nil && (!b.doubted || time.Since(b.triedAt) < reopenAfter) {
-		return b.fill, err
+	pause := reopenAfter
+	if b.fill == nil && !errors.Is(b.refusal, block.ErrCorrupt) {
+		pause = retryOpenAfter
 	}
-	fill, err := b.openAnew()
-	if b.fill, b.triedAt, b.doubted = cmp.Or(fill, b.fill), time.Now(), false; b.fill == nil {
+	if err := b.lifetime.Err(); err != nil {
 		return nil, err
+	}
+	if (b.fill == nil || b.doubted) && time.Since(b.triedAt) >= pause {
+		fill, err := b.openAnew()
+		b.fill, b.triedAt, b.refusal, b.doubted = cmp.Or(fill, b.fill), time.Now(), err, false
+	}
+	if b.fill == nil {
+		return nil, b.refusal
 	}
 	return b.fill, nil
 }
