@@ -75,6 +75,16 @@ func (s RangeSet) With(o RangeSet) RangeSet { return s.overlay(o, true) }
 // Without returns the part of the set that another lacks.
 func (s RangeSet) Without(o RangeSet) RangeSet { return s.overlay(o, false) }
 
+// Within returns the intersection of two sets.
+func (s RangeSet) Within(o RangeSet) (result RangeSet) {
+	for r := range s.All() {
+		for part := range o.In(r) {
+			result = append(result, part.Offset, part.End())
+		}
+	}
+	return result
+}
+
 // overlay returns a set that has all ranges of o or none of them, and otherwise equals s.
 func (s RangeSet) overlay(o RangeSet, has bool) (result RangeSet) {
 	done := 0 // edges of s

@@ -36,7 +36,7 @@ func TestRangeSetMatchesABitmap(t *testing.T) {
 			skipped++
 		}
 		if !slices.Equal(s.With(setOf(b)), setOf(a|b)) || !slices.Equal(s.Without(setOf(b)), setOf(a&^b)) || !slices.Equal(parts, setOf(within)) ||
-			s.Overlaps(r) != (within != 0) || s.Skip(r.Offset) != skipped || !s.Valid(32) || !slices.Equal(s, setOf(a)) {
+			!slices.Equal(s.Within(setOf(b)), setOf(a&b)) || s.Overlaps(r) != (within != 0) || s.Skip(r.Offset) != skipped || !s.Valid(32) || !slices.Equal(s, setOf(a)) {
 			t.Fatalf("%v, with %v and %v", s, setOf(b), r)
 		}
 	}

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -16,9 +17,11 @@ import (
 type target struct {
 	content       []byte
 	data, damaged block.RangeSet
+	failing       block.RangeSet // a fetch of these fails, as slowly as S3's retries do
 	down          bool
 	window        int
 	slowest       time.Duration // of a fetch
+	fetches       int
 }
 
 var errTargetDown = errors.New("the target is down")
@@ -56,16 +59,20 @@ func (b *target) piece(r block.Range) block.Piece {
 		return p
 	}
 	outside := block.RangeSet{0, size}.Without(r.Set())
-	p.Data, p.Damaged, p.Damage = slices.Clone(b.content[r.Offset:r.End()]), b.damaged.Without(outside), block.ErrCorrupt
+	p.Data, p.Damaged, p.Damage = slices.Clone(b.content[r.Offset:r.End()]), b.damaged.Without(outside), fmt.Errorf("piece %d: %w", r.Offset/geometry.ExtentSize, block.ErrCorrupt)
 	p.Written = b.data.Without(outside).Without(b.damaged)
 	return p
 }
 
 func (v *volume) fetch(a core.Fetch) {
 	b := v.switches.backup
-	v.later(v.between(time.Millisecond, b.slowest), func() {
+	delay, fails := v.between(time.Millisecond, b.slowest), b.failing.Overlaps(a.Range)
+	if b.fetches++; fails {
+		delay += 15 * time.Second
+	}
+	v.later(delay, func() {
 		var err error
-		if b.down {
+		if b.down || fails {
 			err = errTargetDown
 		}
 		v.tracef("volume: fetched [%d, +%d), urgent %t: %s", a.Offset, a.Length, a.Urgent, outcome(err))

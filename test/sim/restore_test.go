@@ -1,11 +1,14 @@
 package sim
 
 import (
-	"errors"
+	"fmt"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/gabion-storage/gabion/internal/block"
+	"github.com/gabion-storage/gabion/raft/metadata"
 	"github.com/gabion-storage/gabion/raft/metapb"
 )
 
@@ -20,9 +23,12 @@ func TestRandomLiveRestore(t *testing.T) {
 				o.after(at, func() {
 					b.down, b.window = o.chance(15), o.rand.IntN(3)
 					o.hot[o.rand.IntN(len(o.hot))] = o.rand.Int64N(o.size/geometry.ExtentSize) * geometry.ExtentSize
+					if b.failing = nil; o.chance(15) {
+						b.failing = block.Range{Offset: o.hot[0], Length: blockSize}.Set()
+					}
 				})
 			}
-			o.after(end-o.now, func() { b.down, b.window = false, 4 })
+			o.after(end-o.now, func() { b.down, b.failing, b.window = false, nil, 4 })
 		})
 	})
 }
@@ -55,6 +61,96 @@ func TestRequestsWaitForTheTarget(t *testing.T) {
 	b.down = false
 	s.done(first)
 	s.fills()
+}
+
+func TestFailingObjectsDelayOnlyTheirOwnRequests(t *testing.T) {
+	s, b, d := restoring(t, setup{})
+	b.failing, b.window = block.RangeSet{0, 12 * geometry.ExtentSize}, 1
+	var stuck []*call
+	for i := range int64(9) { // three times the window
+		stuck = append(stuck, read(i*geometry.ExtentSize, blockSize))
+		d.submit(stuck[i])
+	}
+	s.waits(time.Minute, stuck...)
+	healthy := read(s.size-blockSize, blockSize)
+	d.submit(healthy)
+	if s.run(time.Second); !healthy.done {
+		s.failf("%s waits behind other objects", healthy)
+	}
+	for range 300 {
+		if s.run(time.Second); s.volume().Load.Failure == "" {
+			s.failf("the load has no failure, although requests wait")
+		}
+	}
+	if missing := s.volume().Missing(); !slices.Equal(missing, b.failing) {
+		s.failf("%v is missing", missing)
+	}
+	b.failing, b.window = block.RangeSet{0, 8 * geometry.ExtentSize}, 0
+	s.done(stuck[8])
+	b.failing = nil
+	s.done(stuck...)
+	s.until("the failure has ended", func() bool { return s.volume().Load.Failure == "" })
+	s.fills()
+}
+
+func TestStatusNamesDamageThatRemains(t *testing.T) {
+	for repaired := range int64(2) {
+		s, b, _ := restoring(t, setup{})
+		b.damaged, b.window = block.RangeSet{0, blockSize, geometry.ExtentSize, geometry.ExtentSize + blockSize}, 4
+		s.until("only the damage is missing", func() bool { return slices.Equal(s.volume().Missing(), b.damaged) })
+		b.damaged = slices.Delete(b.damaged, 2*int(repaired), 2*int(repaired)+2)
+		s.until("the status names the other piece", func() bool {
+			l := s.volume().Load
+			return slices.Equal(l.Missing, b.damaged) && l.Permanent && strings.Contains(l.Failure, fmt.Sprint("piece ", 1-repaired))
+		})
+		events, _ := s.view().Events(0)
+		if events = slices.DeleteFunc(slices.Clone(events), func(e *metapb.Event) bool { return e.Type != metadata.LoadFailed }); len(events) != 1 {
+			s.failf("the events of one lasting failure are %v", events)
+		}
+	}
+}
+
+func TestBackgroundPausesAfterDamage(t *testing.T) {
+	s, b, _ := restoring(t, setup{})
+	b.damaged, b.window = block.RangeSet{0, s.size}, 1
+	if s.run(3 * time.Second); b.fetches == 0 || b.fetches > 10 {
+		s.failf("%d fetches", b.fetches)
+	}
+}
+
+func TestBackgroundPassesDamageThatAClientRereads(t *testing.T) {
+	s, b, d := restoring(t, setup{size: 8 * groupSize})
+	b.damaged, b.window = block.RangeSet{0, 6 * groupSize}, 1 // takes longer to cross than damage is remembered
+	for range 18 {
+		s.fails(d, read(0, blockSize))
+		s.run(10 * time.Second)
+	}
+	if missing := s.volume().Missing(); !slices.Equal(missing, b.damaged) {
+		s.failf("%v is missing", missing)
+	}
+}
+
+func TestRepairIsNoticedDuringALongFill(t *testing.T) {
+	s, b, _ := restoring(t, setup{size: 16 * groupSize})
+	b.damaged, b.window, b.slowest = block.RangeSet{0, 3 * geometry.ExtentSize}, 1, 2*time.Second
+	s.until("the fill has passed the damage", func() bool { return len(s.volume().Missing()) > 2 })
+	b.damaged = nil
+	if s.run(40 * time.Second); s.volume().Load.Failure != "" || !s.volume().Filling() {
+		s.failf("the load is %v", s.volume().Load)
+	}
+}
+
+func TestDamageSplitsOnlySoManyRanges(t *testing.T) {
+	s, b, d := restoring(t, setup{})
+	b.damaged = block.RangeSet{0, s.size}
+	report := &metapb.ReportRestoreRequest{VolumeId: s.id.String(), Generation: uint64(s.status().Generation)}
+	for edge := range int64(1 << 16) {
+		report.Filled = append(report.Filled, groupSize+edge)
+	}
+	s.must("report-restore", &metapb.Command{Kind: &metapb.Command_ReportRestore{ReportRestore: report}})
+	s.killed()
+	s.fails(d, write(2*blockSize, blockSize))
+	s.do(d, write(0, blockSize))
 }
 
 // A client may repeat a part of a write that it has given up, and then overwrite that part.
@@ -106,15 +202,8 @@ func TestPiecesSurviveAPowerCut(t *testing.T) {
 func TestDamageFailsOnlyItsOwnBlocks(t *testing.T) {
 	s, b, d := restoring(t, setup{replicas: 3})
 	b.damaged, b.window = block.RangeSet{0, 3 * blockSize}, 4
-	fails := func(k *call) {
-		t.Helper()
-		d.submit(k)
-		if s.until("an answer", func() bool { return k.done }); !errors.Is(k.err, block.ErrIO) {
-			s.failf("%s: %v", k, k.err)
-		}
-	}
-	fails(read(0, blockSize))
-	fails(write(grain, grain))
+	s.fails(d, read(0, blockSize))
+	s.fails(d, write(grain, grain))
 	s.do(d, read(3*blockSize, blockSize), write(4*blockSize, blockSize))
 	s.until("only the damage is missing", func() bool { return s.volume().Missing().Bytes() == 3*blockSize && s.volume().Load.Permanent })
 	if s.clone("early", true) != nil {
@@ -124,7 +213,7 @@ func TestDamageFailsOnlyItsOwnBlocks(t *testing.T) {
 	s.do(d, write(0, blockSize), trim(blockSize, blockSize))
 	s.killed()
 	s.do(d, read(0, 2*blockSize))
-	fails(read(2*blockSize, blockSize))
+	s.fails(d, read(2*blockSize, blockSize))
 	b.damaged = nil
 	s.fills()
 }

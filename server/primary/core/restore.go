@@ -18,12 +18,12 @@ const (
 	// Larger units close gaps, which bounds the list in the metadata.
 	edgesPerDoubling = 8192
 	maxDoublings     = 6
-	// Beyond maxEdges, a piece with any damage stays missing as a whole.
+	// Beyond maxEdges, neither damage nor its replacement splits a piece.
 	maxEdges = 1 << 16
 
 	fetchRetryTicks  = 3
 	progressTicks    = 5   // between two reports that no request waits for
-	outageOverTicks  = 25  // without a failed piece, so that one failing object is a lasting failure
+	failureTicks     = 25  // for which a failure and its text last at least
 	damageRetryTicks = 150 // an operator may have put the object back
 
 	// backgroundYields is how long a background write lets later requests go first in its queue.
@@ -34,6 +34,7 @@ const (
 type Fetch struct {
 	block.Range
 	Urgent bool // a request waits for it
+	lane   *pieceLane
 }
 
 // ReportRestore calls Metadata.ReportRestore. The result goes to RestoreReported.
@@ -55,36 +56,33 @@ type restore struct {
 	unreported  block.RangeSet // durable
 	damaged     block.RangeSet // found since the last retry
 	everDamaged block.RangeSet // found at any time
-	failed      block.RangeSet // urgent pieces that wait for their retry
+	failing     block.RangeSet // urgent pieces that have failed, and that requests still need
+	failed      block.RangeSet // failing pieces that have had their turn in this round of retries
 	began       bool
 	due         bool // advance may have work
 
-	conn               Conn // owns the writes of pieces
-	background, urgent pieceLane
-	cursor             int64 // where the background continues
+	conn Conn // owns the writes of pieces
+	// Failing pieces have their own lane, because each can hold its turn for a long time.
+	background, urgent, retries pieceLane
+	cursor                      int64 // where the background continues
 
-	outage, damage string // the causes of failures that have not ended
+	outage, damage string // the latest causes of failures that have not ended
+	damageAt       int64  // the offset that damage describes
 	failedAt       int    // the tick of the last outage
+	succeeded      bool   // a piece has, since then
 	reporting      bool
 	reportedAt     int    // a tick
 	retryReportAt  int    // a tick
 	reported       string // the failure that the metadata has
 }
 
-// pieceLane bounds the pieces of one urgency that are under way.
+// pieceLane bounds the pieces of one kind that are under way.
 type pieceLane struct {
 	window, running int
 	retryAt         int // the tick before which none starts, after a failure
 }
 
 func (l *pieceLane) open(c *Core) bool { return l.running < l.window && c.ticks >= l.retryAt }
-
-func (r *restore) lane(urgent bool) *pieceLane {
-	if urgent {
-		return &r.urgent
-	}
-	return &r.background
-}
 
 // piece is the writes of one fetched range, or of a mutation that replaces damaged blocks.
 type piece struct {
@@ -110,7 +108,8 @@ func (c *Core) Restoring() bool { return len(c.restore.missing) > 0 }
 
 // SetRestoreWindows says how many pieces may be under way for the background, and for waiting requests.
 func (c *Core) SetRestoreWindows(background, urgent int) {
-	c.restore.background.window, c.restore.urgent.window, c.restore.due = background, urgent, true
+	r := &c.restore
+	r.background.window, r.urgent.window, r.retries.window, r.due = background, urgent, urgent, true
 }
 
 func rangeOf(op *Op) block.Range { return block.Range{Offset: op.Req.Offset, Length: op.Req.Length} }
@@ -133,6 +132,8 @@ func (r *restore) remove(filled block.RangeSet) {
 	r.unreported, r.damaged = r.unreported.Without(filled), r.damaged.Without(filled)
 	if r.everDamaged = r.everDamaged.Without(filled); len(r.everDamaged) == 0 {
 		r.damage = ""
+	} else if filled.Skip(r.damageAt) != r.damageAt {
+		r.damage, r.damageAt = fmt.Sprintf("the backup is damaged at offset %d", r.everDamaged[0]), r.everDamaged[0]
 	}
 }
 
@@ -140,8 +141,11 @@ func (r *restore) tick(c *Core) {
 	if r.due = r.due || c.Restoring(); c.ticks%damageRetryTicks == 0 {
 		r.damaged = nil
 	}
-	if c.ticks%fetchRetryTicks == 0 {
-		r.failed = nil
+	if c.ticks%fetchRetryTicks == 0 && r.retries.open(c) { // no failing piece still awaits its turn
+		r.failing, r.failed = r.failing.Within(r.claimed).With(r.failed), nil
+	}
+	if r.succeeded && len(r.failing) == 0 && c.ticks >= r.failedAt+failureTicks {
+		r.outage = ""
 	}
 }
 
@@ -164,17 +168,33 @@ func (r *restore) advance(c *Core) {
 			op = op.next
 		}
 	}
+	r.revisitDamage(c)
 	for more := true; more; {
-		more = r.fetch(c, r.cursor, c.info.Size, false) || r.fetch(c, 0, r.cursor, false)
+		more = r.fetch(c, r.cursor, c.info.Size, &r.background) || r.fetch(c, 0, r.cursor, &r.background)
 	}
 	r.report(c)
+}
+
+// revisitDamage fetches known damage again until some of it proves to remain. Otherwise the status
+// would show a repaired backup as damaged until the background came by.
+func (r *restore) revisitDamage(c *Core) {
+	cursor := r.cursor
+	for lost := range r.everDamaged.All() {
+		if len(r.damaged) > 0 || r.outage != "" || !r.background.open(c) {
+			break
+		}
+		for r.fetch(c, lost.Offset, lost.End(), &r.background) {
+			r.cursor = cursor
+		}
+	}
 }
 
 // meetDamage fails a request that needs damaged blocks, and reports whether it has. A mutation that
 // covers such blocks replaces them instead.
 func (r *restore) meetDamage(c *Core, op *Op) (failed bool) {
 	for lost := range r.damaged.In(rangeOf(op)) {
-		if !op.Req.Op.Mutates() || lost.Offset%block.LockGrain != 0 || lost.Length%block.LockGrain != 0 {
+		splitsTooMany := len(r.missing)+len(r.unreported) > maxEdges && r.missing.Skip(lost.Offset-1) > lost.End()
+		if !op.Req.Op.Mutates() || lost.Offset%block.LockGrain != 0 || lost.Length%block.LockGrain != 0 || splitsTooMany {
 			c.finish(op, errNotRestored)
 			return true
 		}
@@ -189,14 +209,16 @@ func (r *restore) meetDamage(c *Core, op *Op) (failed bool) {
 func (r *restore) fetchFor(c *Core, op *Op) bool {
 	unit := c.pieceSize() << min(len(r.missing)/edgesPerDoubling, maxDoublings)
 	off, end := op.Req.Offset/unit*unit, (rangeOf(op).End()+unit-1)/unit*unit
-	return !r.failed.Overlaps(block.Range{Offset: off, Length: end - off}) && r.fetch(c, off, end, true)
+	if units := (block.Range{Offset: off, Length: end - off}); r.failing.Overlaps(units) {
+		return !r.failed.Overlaps(units) && r.fetch(c, off, end, &r.retries)
+	}
+	return r.fetch(c, off, end, &r.urgent)
 }
 
 func (c *Core) pieceSize() int64 { return min(maxPiece, c.geometry.ExtentSize) }
 
 // fetch starts the first piece in [off, end) that is missing and not under way, and reports whether it has.
-func (r *restore) fetch(c *Core, off, end int64, urgent bool) bool {
-	lane := r.lane(urgent)
+func (r *restore) fetch(c *Core, off, end int64, lane *pieceLane) bool {
 	if !lane.open(c) {
 		return false
 	}
@@ -206,8 +228,12 @@ func (r *restore) fetch(c *Core, off, end int64, urgent bool) bool {
 			next, at = at, r.damaged.Skip(r.claimed.Skip(at))
 		}
 		if at < lack.End() {
-			r.cursor = min(at-at%c.pieceSize()+c.pieceSize(), r.missing[len(r.missing)-1])
-			a := Fetch{block.Range{Offset: at, Length: r.cursor - at}, urgent}
+			stop := min(at-at%c.pieceSize()+c.pieceSize(), r.missing[len(r.missing)-1])
+			// Repeated requests for failing or damaged objects must not keep the background there.
+			if lane == &r.background || lane == &r.urgent && r.everDamaged.Skip(at) == at {
+				r.cursor = stop
+			}
+			a := Fetch{block.Range{Offset: at, Length: stop - at}, lane != &r.background, lane}
 			r.claimed, lane.running = r.claimed.With(a.Set()), lane.running+1
 			c.act(a)
 			return true
@@ -225,32 +251,20 @@ func (c *Core) Fetched(a Fetch, got block.Piece, err error) {
 		}
 		p.fills = got.Set().Without(got.Damaged)
 		r.claimed = r.claimed.Without(got.Damaged).With(p.fills)
-		r.noteDamage(got)
-		for data := range got.Written.All() {
-			for part := range r.missing.In(data) {
-				r.write(c, p, block.OpWrite, part, got.Data[part.Offset-a.Offset:][:part.Length])
-			}
+		if lost := got.Damaged.Within(r.missing); len(lost) > 0 { // a client may have replaced the others
+			r.damaged, r.everDamaged = r.damaged.With(lost), r.everDamaged.With(lost)
+			r.damage, r.damageAt = got.Damage.Error(), lost[0]
+		}
+		for part := range got.Written.Within(r.missing).All() {
+			r.write(c, p, block.OpWrite, part, got.Data[part.Offset-a.Offset:][:part.Length])
 		}
 	}
 	r.ended(c, p, err)
 }
 
-// noteDamage ignores the blocks that a client has replaced meanwhile.
-func (r *restore) noteDamage(got block.Piece) {
-	var found block.RangeSet
-	for damaged := range got.Damaged.All() {
-		for lost := range r.missing.In(damaged) {
-			found = append(found, lost.Offset, lost.End())
-		}
-	}
-	if len(found) > 0 {
-		r.damaged, r.everDamaged, r.damage = r.damaged.With(found), r.everDamaged.With(found), cmp.Or(r.damage, got.Damage.Error())
-	}
-}
-
 // replace fills damaged blocks with the data of a mutation that covers them.
 func (r *restore) replace(c *Core, with *block.Request, lost block.Range) {
-	p := &piece{Fetch: Fetch{lost, true}, fills: lost.Set()}
+	p := &piece{Fetch: Fetch{lost, true, &r.urgent}, fills: lost.Set()}
 	r.claimed, r.urgent.running = r.claimed.With(p.fills), r.urgent.running+1
 	var data []byte
 	if with.Op == block.OpWrite { // the request may be answered before the piece is written
@@ -273,19 +287,17 @@ func (r *restore) ended(c *Core, p *piece, err error) {
 	if p.err, p.pending = cmp.Or(p.err, err), p.pending-1; p.pending > 0 {
 		return
 	}
-	lane := r.lane(p.Urgent)
-	lane.running, r.due = lane.running-1, true
-	if p.err == nil {
-		if r.unreported = r.unreported.With(p.fills); c.ticks >= r.failedAt+outageOverTicks {
-			r.outage = ""
-		}
+	p.lane.running, r.due = p.lane.running-1, true
+	if !p.Urgent && (p.err != nil || len(p.fills) == 0) {
+		p.lane.retryAt = c.ticks + fetchRetryTicks
+	}
+	if r.succeeded = p.err == nil; r.succeeded {
+		r.unreported, r.failing = r.unreported.With(p.fills), r.failing.Without(p.Set())
 		return
 	}
 	r.claimed = r.claimed.Without(p.fills.With(p.Set()))
-	if r.outage, r.failedAt = cmp.Or(r.outage, p.err.Error()), c.ticks; p.Urgent {
-		r.failed = r.failed.With(p.Set()) // other requests may need other objects
-	} else {
-		lane.retryAt = c.ticks + fetchRetryTicks
+	if r.outage, r.failedAt = p.err.Error(), c.ticks; p.Urgent {
+		r.failing, r.failed = r.failing.With(p.Set()), r.failed.With(p.Set())
 	}
 }
 
@@ -294,7 +306,8 @@ func (r *restore) report(c *Core) {
 	if r.damage != "" && r.outage != "" {
 		a.Failure = r.outage + "; " + r.damage
 	}
-	news := c.Restoring() && (len(a.Filled) > 0 || a.Failure != r.reported)
+	newFailure := a.Failure != r.reported && (r.reported == "" || c.ticks >= r.reportedAt+failureTicks)
+	news := c.Restoring() && (len(a.Filled) > 0 || newFailure)
 	awaited := c.count[opRestoring] > 0 || r.background.open(c)
 	if news && !r.reporting && c.ticks >= r.retryReportAt && (awaited || c.ticks >= r.reportedAt+progressTicks) {
 		r.reporting, r.reportedAt = true, c.ticks
