@@ -5,7 +5,6 @@ package nfsd
 import (
 	"bufio"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -73,12 +72,10 @@ func (s *Server) start(c Config) error {
 		return fmt.Errorf("%w: starting the NFS server's process: %w", block.ErrUnavailable, err)
 	}
 	s.input, s.output = child.Stdin, bufio.NewReader(child.Stdout)
-	proc := fmt.Sprint("/proc/", child.PID)
-	s.netns, err = os.Open(proc + "/ns/net")
 	alive, exited := context.WithCancel(context.Background())
 	context.AfterFunc(s.ctx, func() {
 		s.Stop()
-		_, _ = child.Stdin.Close(), s.netns.Close()
+		_ = child.Stdin.Close()
 		context.AfterFunc(alive, func() { _ = child.Stdout.Close() })
 	})
 	var starting sync.Mutex // lets start report a better error than the exit
@@ -91,8 +88,16 @@ func (s *Server) start(c Config) error {
 		defer starting.Unlock()
 		s.stop(fmt.Errorf("%w: the NFS server's process has exited: %v", block.ErrUnavailable, err))
 	}()
-	pipefs, readErr := s.answer()
-	if err = errors.Join(readErr, err); err == nil {
+	proc := fmt.Sprint("/proc/", child.PID)
+	pipefs, err := s.answer()
+	if err == nil { // until it answers, the child may be in the namespace of its blockSizeSetting
+		s.netns, err = os.Open(proc + "/ns/net")
+	}
+	if err == nil {
+		context.AfterFunc(s.ctx, func() {
+			s.Stop() // so that no Connect uses the descriptor
+			_ = s.netns.Close()
+		})
 		go s.tracker.run(alive, s.ctx, proc+"/fd/"+pipefs+"/nfsd/cld", s.fail)
 		c.Starting.Lock()
 		err = s.command(commandStart)
