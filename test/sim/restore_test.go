@@ -140,15 +140,27 @@ func TestRepairIsNoticedDuringALongFill(t *testing.T) {
 	}
 }
 
-func TestDamageSplitsOnlySoManyRanges(t *testing.T) {
-	s, b, d := restoring(t, setup{})
-	b.damaged = block.RangeSet{0, s.size}
+// splitMissing adds edges to the missing ranges, beyond the first extent group.
+func (s *sim) splitMissing(edges int64) {
 	report := &metapb.ReportRestoreRequest{VolumeId: s.id.String(), Generation: uint64(s.status().Generation)}
-	for edge := range int64(1 << 16) {
+	for edge := range edges {
 		report.Filled = append(report.Filled, groupSize+edge)
 	}
 	s.must("report-restore", &metapb.Command{Kind: &metapb.Command_ReportRestore{ReportRestore: report}})
 	s.killed()
+}
+
+func TestRequestDoesNotWaitForFailingPiecesOfItsUnit(t *testing.T) {
+	s, b, d := restoring(t, setup{})
+	b.failing = block.RangeSet{0, 3 * geometry.ExtentSize}
+	s.splitMissing(1 << 14) // a unit has four pieces
+	s.do(d, read(3*geometry.ExtentSize, blockSize))
+}
+
+func TestDamageSplitsOnlySoManyRanges(t *testing.T) {
+	s, b, d := restoring(t, setup{})
+	b.damaged = block.RangeSet{0, s.size}
+	s.splitMissing(1 << 16)
 	s.fails(d, write(2*blockSize, blockSize))
 	s.do(d, write(0, blockSize))
 }

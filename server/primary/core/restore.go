@@ -205,14 +205,21 @@ func (r *restore) meetDamage(c *Core, op *Op) (failed bool) {
 	return false
 }
 
-// fetchFor is fetch for the units that a request touches.
+// fetchFor is fetch for the units that a request touches. If a piece of those fails, the request gets only
+// its own pieces, so that it does not wait for its neighbours.
 func (r *restore) fetchFor(c *Core, op *Op) bool {
-	unit := c.pieceSize() << min(len(r.missing)/edgesPerDoubling, maxDoublings)
-	off, end := op.Req.Offset/unit*unit, (rangeOf(op).End()+unit-1)/unit*unit
-	if units := (block.Range{Offset: off, Length: end - off}); r.failing.Overlaps(units) {
-		return !r.failed.Overlaps(units) && r.fetch(c, off, end, &r.retries)
+	touched := func(unit int64) block.Range {
+		off := op.Req.Offset / unit * unit
+		return block.Range{Offset: off, Length: (rangeOf(op).End()+unit-1)/unit*unit - off}
 	}
-	return r.fetch(c, off, end, &r.urgent)
+	wanted := touched(c.pieceSize() << min(len(r.missing)/edgesPerDoubling, maxDoublings))
+	if r.failing.Overlaps(wanted) {
+		wanted = touched(c.pieceSize())
+	}
+	if r.failing.Overlaps(wanted) {
+		return !r.failed.Overlaps(wanted) && r.fetch(c, wanted.Offset, wanted.End(), &r.retries)
+	}
+	return r.fetch(c, wanted.Offset, wanted.End(), &r.urgent)
 }
 
 func (c *Core) pieceSize() int64 { return min(maxPiece, c.geometry.ExtentSize) }
