@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -214,8 +215,14 @@ func TestPiecesSurviveAPowerCut(t *testing.T) {
 func TestDamageFailsOnlyItsOwnBlocks(t *testing.T) {
 	s, b, d := restoring(t, setup{replicas: 3})
 	b.damaged, b.window = block.RangeSet{0, 3 * blockSize}, 4
-	s.fails(d, read(0, blockSize))
-	s.fails(d, write(grain, grain))
+	fails := func(k *call) {
+		t.Helper()
+		if s.fails(d, k); !errors.Is(k.err, block.ErrIO) {
+			s.failf("%s: %v", k, k.err)
+		}
+	}
+	fails(read(0, blockSize))
+	fails(write(grain, grain))
 	s.do(d, read(3*blockSize, blockSize), write(4*blockSize, blockSize))
 	s.until("only the damage is missing", func() bool { return s.volume().Missing().Bytes() == 3*blockSize && s.volume().Load.Permanent })
 	if s.clone("early", true) != nil {
@@ -225,7 +232,7 @@ func TestDamageFailsOnlyItsOwnBlocks(t *testing.T) {
 	s.do(d, write(0, blockSize), trim(blockSize, blockSize))
 	s.killed()
 	s.do(d, read(0, 2*blockSize))
-	s.fails(d, read(2*blockSize, blockSize))
+	fails(read(2*blockSize, blockSize))
 	b.damaged = nil
 	s.fills()
 }
